@@ -6,7 +6,9 @@ import threading
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
+from random import Random
 
+import duckdb
 import pytest
 from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import NewTopic
@@ -16,12 +18,13 @@ from kio.schema.streams_group_heartbeat.v0.request import StreamsGroupHeartbeatR
 
 from e2e.test_replay_wal import check_repeated_replay
 from kit.checkers.kafka_responses import KafkaConnection
-from kit.clients import group_protocols
+from kit.clients import group_protocols, transactions
 from kit.fault_injection.kafka_proxy import CREATE_TOPICS, PRODUCE, kafka_proxy_to
 from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
+from kit.harnesses.record_outputs import parse_json_lines, read_export
 from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, topic_acl
 from kit.harnesses.source_check import delete_records, produce
 from kit.harnesses.wal_recovery import WalArchive
@@ -37,10 +40,22 @@ pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 SETTINGS = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "controller.quota.window.num": "1",
+    "log.cleaner.enable": "true",
+    "log.cleaner.backoff.ms": "200",
+    "log.cleaner.dedupe.buffer.size": "4000000",
     "super.users": "User:ANONYMOUS",
     "group.share.min.heartbeat.interval.ms": "200",
     "group.share.heartbeat.interval.ms": "200",
 }
+SQL_CONDITIONS = {
+    "value.status == 'FAILED'": "(value->>'status') = 'FAILED'",
+    "value.total > `50` && value.paid == `false`": "(value->'total')::INT > 50 AND NOT (value->'paid')::BOOL",
+    "value.customer.city == 'Tromsø' || partition == `1`": "(value->>'$.customer.city') = 'Tromsø' OR partition = 1",
+    "value.items[?sku == 'A-7']": "list_contains(value->>'$.items[*].sku', 'A-7')",
+    "starts_with(key, 'order-1') && offset >= `20`": "starts_with(key, 'order-1') AND \"offset\" >= 20",
+    "value == `null`": "value IS NULL",
+}
+"""By the equivalent expression for `--where`."""
 
 
 @pytest.fixture(scope="module")
@@ -237,6 +252,108 @@ def test_topic_that_became_compacted_keeps_its_history(broker, tmp_path, capsys)
     rows = json.loads(tierd(capsys, "restore", *words).out)["topics"]
     skipped = {row["topic"]: [item["name"] for item in row["not_applied"]] for row in rows}
     assert (skipped["users"], skipped["table"]) == (["cleanup.policy"], [])
+
+
+def create_order(rng):
+    order = {
+        "status": rng.choice(["NEW", "SHIPPED", "FAILED"]),
+        "total": rng.randrange(100),
+        "paid": rng.random() < 0.5,
+        "customer": rng.choice([{"city": "Oslo"}, {"city": "Tromsø"}, {}]),
+        "items": [{"sku": f"A-{number}"} for number in rng.sample(range(10), rng.randrange(4))],
+    }
+    return json.dumps(order).encode()
+
+
+def write_orders(cluster, topic, start_ms):
+    """Write a round of records each second from *start_ms*. Return the committed ones, by partition and in order."""
+    rng = Random(1)
+    plain = Producer(cluster.properties)
+    transactional = transactions.producer(cluster.address, topic)
+    ledger = {partition: [] for partition in range(3)}
+    for number, kind in enumerate(["plain", "commit", "abort"] * 4):
+        producer = plain if kind == "plain" else transactional
+        timestamp_ms = start_ms + 1000 * number
+        if kind != "plain":
+            producer.begin_transaction()
+        for order in rng.choices(range(60), k=30):
+            key = b"order-%d" % order
+            value = None if rng.random() < 0.2 else create_order(rng)
+            producer.produce(topic, value, key, partition=order % 3, timestamp=timestamp_ms)
+            if kind != "abort":
+                ledger[order % 3].append((timestamp_ms, key, value))
+        assert not producer.flush(WAIT_S)
+        if kind == "commit":
+            producer.commit_transaction(WAIT_S)
+        elif kind == "abort":
+            producer.abort_transaction(WAIT_S)
+    return ledger
+
+
+def build_table(records_by_partition, until_ms=None):
+    """Return the sorted rows of partition, key, timestamp and value that a consumer of these records keeps."""
+    table = {}
+    for partition, records in records_by_partition.items():
+        for timestamp_ms, key, value, *_ in records:
+            if until_ms is None or timestamp_ms < until_ms:
+                table[partition, key] = partition, key, timestamp_ms, value
+    return sorted(row for row in table.values() if row[-1] is not None)
+
+
+def consume_rows(cluster, topic):
+    records = ((partition, record) for partition, found in cluster.read(topic).items() for record in found)
+    return [(partition, record.key, record.timestamp_ms, record.value) for partition, record in records]
+
+
+def test_searches_of_a_compacted_topic_agree_with_a_consumer_and_duckdb(broker, tmp_path, capsys, start):
+    cluster = Target(broker.address)
+    delayed = {"min.compaction.lag.ms": str(2**40), "min.cleanable.dirty.ratio": "0", "internal.segment.bytes": "3000"}
+    cluster.create("orders", 3, {"cleanup.policy": "compact", **delayed})
+    start_ms = SystemClock().now_ms() - 60_000
+    until_ms = start_ms + 6_000
+    ledger = write_orders(cluster, "orders", start_ms)
+    earlier_table = build_table(ledger, until_ms)
+    until("the markers are written", lambda: build_table(contents(cluster.read("orders"))) == build_table(ledger))
+    url = f"file:{tmp_path / 'bucket'}"
+    only_orders = "--set", "mirror.topics.include=orders"
+    mirror = start(MirrorDaemon(tmp_path / "mirror", url, extra=only_orders, bootstrap=broker.address))
+    daemon_ops.copy(mirror, roll=True)
+
+    def has_compacted_each_partition():
+        removed = set(earlier_table) - set(consume_rows(cluster, "orders"))
+        return {partition for partition, *_ in removed} == set(ledger)
+
+    kafka_cluster.Cluster({1: broker}).alter("orders", min_compaction_lag_ms=0)
+    until("the cleaner has removed values of the earlier table", has_compacted_each_partition)
+    table = build_table(contents(cluster.read("orders")))
+
+    def run(command, *words):
+        result = tierd(capsys, command, "orders", "--remote", url, *words)
+        assert result.code == 0, result
+        assert "warning" not in result.err
+        return result.out
+
+    def check_state(name, expected, *words):
+        printed = parse_json_lines(run("cat", "--json", *words))
+        run("export", "--format", "jsonl", "--to", tmp_path / name, *words)
+        for records in (printed, read_export(tmp_path / name)):
+            assert sorted((item.partition, item.key, item.timestamp, item.value) for item in records) == expected
+        run("replay", "--bootstrap", broker.address, "--to-topic", name, *words)
+        until("the replayed records are visible", lambda: len(consume_rows(cluster, name)) >= len(expected))
+        assert sorted(consume_rows(cluster, name)) == expected
+
+    check_state("orders-now", table, "--latest-per-key")
+    check_state("orders-earlier", earlier_table, "--latest-per-key", "--until", until_ms)
+
+    run("export", "--text", "--format", "parquet", "--to", tmp_path / "all")
+    with duckdb.connect(config={"autoinstall_known_extensions": False}) as db:
+        exported = db.read_parquet(f"{tmp_path}/all/*.parquet")
+        assert len(exported) == sum(map(len, ledger.values()))
+        for expression, condition in SQL_CONDITIONS.items():
+            expected = exported.filter(condition).select("partition", '"offset"').fetchall()
+            printed = parse_json_lines(run("cat", "--json", "--where", expression))
+            assert 0 < len(expected) < len(exported), condition
+            assert [(record.partition, record.offset) for record in printed] == sorted(expected), expression
 
 
 @pytest.mark.full

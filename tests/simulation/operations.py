@@ -21,6 +21,7 @@ from simulation.reads.export import check_export
 from simulation.reads.frozen_archive import FrozenArchive
 from simulation.reads.replay import Replay
 from simulation.reads.restore import Restore
+from simulation.reads.searches import check_searches
 from simulation.target import clients
 
 _GROUPS_INTERVAL_MS = 5_000
@@ -33,7 +34,11 @@ class Operations:
     def __init__(self, scenario):
         self._scenario = scenario
         self._cluster = getattr(scenario, "cluster", None)
-        self._rng = random.Random(scenario.rng.random())
+        seed = scenario.rng.random()
+        self._rng = random.Random(seed)
+        self._search_rng = random.Random(f"searches {seed}")
+        self._used = []
+        """The archives with which `use_archive` has started."""
         self._commits = GroupCommits(self._rng, scenario.nodes, self._cluster)
         self._output = GroupOutput(self._cluster)
         self._reports = None
@@ -60,6 +65,7 @@ class Operations:
         for is_consistent in (False, self._cluster is not None):
             Restore(archive, self._rng, self._commits, is_consistent=is_consistent, has_until=not is_consistent).check()
             Replay(archive, self._rng, self._commits, lambda: archive, is_consistent=is_consistent).check()
+        check_searches([*self._used[-2:], archive], self._search_rng, self._commits, rounds=1)
 
     def use_series(self, archives):
         """Run many operations on copies of one bucket. An export or a replay resumes on the later *archives*."""
@@ -67,6 +73,7 @@ class Operations:
         for operation in [self._cat, self._export] * 3 + [self._replay] * 2 + [self._restore] * 7:
             later = iter(archives[self._rng.randrange(len(archives)) :])
             operation(next(later), partial(next, later, archives[-1]))
+        check_searches(archives, self._search_rng, self._commits, rounds=3)
 
     def freeze(self):
         """The results are compared with `cat`, which reads only segments. `wal` checks what the WAL adds."""
@@ -88,6 +95,7 @@ class Operations:
             return archive
 
         if archive.topics:
+            self._used.append(archive)
             operations = [self._cat, self._export, self._restore, self._replay]
             self._rng.choices(operations, [2, 1, 3, 2])[0](archive, advance)
 

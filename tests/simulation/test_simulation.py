@@ -66,6 +66,9 @@ VERSIONING_RULES = {
 OPERATIONS = {
     *(f"cat --{option}" for option in ("since", "until", "from-offset", "to-offset", "key", "last", "limit", "order")),
     *(f"{command}: {outcome}" for command in ("export", "replay") for outcome in ("killed", "resumed")),
+    *(f"{command} --{option}" for command in ("cat", "export", "replay") for option in ("where", "latest-per-key")),
+    "state: resumed on a later archive",
+    "state: partition with missing records is held back",
     *(f"{command}: group offset" for command in ("restore", "replay")),
     "archive with head pages",
     "deletion of head pages",

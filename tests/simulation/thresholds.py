@@ -52,6 +52,12 @@ _SMALL_VALUES = {
     "tools.replay.topic_writer._MAX_TOMBSTONES": (2,),
     "tools.replay.writer._COMMIT_INTERVAL_MS": (30, 300),
 }
+_SMALL_KEY_SCAN_VALUES = {
+    "archive.records.key_table._MEMORY_BYTES": (1, 400),
+    "archive.records.key_table._FILE_BITS": (1, 2),
+    "archive.records.key_table._CHUNK_OFFSETS": (1, 3),
+    "archive.records.offset_file._MEMORY_BYTES": (1, 40),
+}
 _SMALL_WAL_VALUES = {
     "archive.wal.conversion.SEGMENT_BYTES": (200, 1_000),
     "archive.wal.conversion._BUFFER_BYTES": (1, 500),
@@ -92,6 +98,8 @@ def lower(rng):
     for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
+    for path, values in _SMALL_KEY_SCAN_VALUES.items():
+        _replace(path, rng.choice(values))
 
 
 def lower_for_wal(rng):

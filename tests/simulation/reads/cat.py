@@ -1,20 +1,22 @@
 """`tierd cat` with filters, `--last`, `--limit` and `--order time`."""
 
 import heapq
+import math
 from itertools import zip_longest
 
 from simulation.kernel import Violation, kernel
 from simulation.reads.frozen_archive import EXIT_FAILED, Report, parse_lines
-from simulation.reads.omissions import require_no_false_alarm, require_reported
+from simulation.reads.omissions import require_no_false_alarm, require_reported, require_unreadable_reported
 from simulation.reads.selection import Selection
 
 
-def check_cat(topic, rng):
+def check_cat(topic, rng, selection=None):
     shape = rng.choice([None, None, None, "--last", "--limit"])
     count = rng.choice([1, 3, rng.randint(1, 40)])
     is_by_time = rng.random() < 0.3
     is_filtered = (shape is None and not is_by_time) or rng.random() < 0.5
-    selection = Selection.choose(rng, topic) if is_filtered else Selection()
+    if selection is None:
+        selection = Selection.choose(rng, topic) if is_filtered else Selection()
     options = {shape: count, "--order": "time" if is_by_time else None}
     options = {option: value for option, value in options.items() if option and value}
     words = ["cat", topic.name, *selection.words, *(word for pair in options.items() for word in pair)]
@@ -38,6 +40,9 @@ def check_cat(topic, rng):
     require_no_false_alarm(reader, [topic], selection, report)
     if shape is None or len(expected) < count:
         require_reported(reader, topic, selection, report)
+    elif selection.latest_per_key:  # a later range may have replaced a printed record
+        printed = {partition: math.inf for partition, _ in expected[:count]}
+        require_unreadable_reported(reader, [topic], selection, report, printed)
 
 
 def _rank(row):

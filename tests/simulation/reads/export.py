@@ -9,18 +9,24 @@ from simulation.kernel import Violation, kernel
 from simulation.reads.frozen_archive import EXIT_FAILED, Report, parse_document, parse_lines
 from simulation.reads.omissions import Output
 from simulation.reads.selection import Selection
+from simulation.reads.state_output import StateOutput
 
 
-def check_export(topic, rng, advance):
+def check_export(topic, rng, advance, selection=None):
     """*advance* returns the frozen archive for the next run."""
-    selection = Selection.choose(rng, topic) if rng.random() < 0.4 else Selection()
+    if selection is None:
+        selection = Selection.choose(rng, topic) if rng.random() < 0.4 else Selection()
     flags = [flag for flag in ("--by-date", "--skip-missing") if rng.random() < 0.4]
     directory = topic.archive.bucket.root / f"exported-{next(kernel.ids):08d}"
     options = [*selection.words, *flags, "--file-size", rng.choice([1, 1_000, 2**20, 2**20])]
     reader = " ".join(map(str, ["export", topic.name, *options]))
     output = Output(reader, selection)
+    if selection.latest_per_key:
+        output = StateOutput(reader, selection, flags, has_progress=(directory / ".tierd-export").exists)
+    selection.count("export")
     for flag in flags:
         kernel.count(f"export {flag}")
+    stops_at_missing = "--skip-missing" not in flags and not selection.latest_per_key
 
     for is_interrupted in [*rng.choices([True, True, False], k=rng.randint(1, 3)), False]:
         output.add_run(topic)
@@ -30,7 +36,7 @@ def check_export(topic, rng, advance):
         output.check_written(written)
         document = parse_document(process)
         if "complete" in document:
-            report = Report.from_document(document, stops_at_missing="--skip-missing" not in flags)
+            report = Report.from_document(document, stops_at_missing=stops_at_missing)
             if process.exit_code != (EXIT_FAILED if report.missing else 0):
                 raise Violation(f"8: {reader} exited with {process.exit_code}, and reports {report}")
             output.check_complete(written, report)

@@ -43,6 +43,10 @@ class Report:
     replaced: set = field(default_factory=set)
     """The partitions in which records that an earlier run has read were replaced."""
     has_all_partitions: bool = True
+    unaccepted: set = field(default_factory=set)
+    """The partitions with a missing range whose loss is not accepted."""
+    has_fixed_end: bool = False
+    """Whether it leaves out records that were archived after the first run."""
 
     @classmethod
     def from_text(cls, text):
@@ -63,12 +67,14 @@ class Report:
         for row in document["missing"]:
             is_endless = row["stop"] is None or (stops_at_missing and not row["is_accepted"])
             report.missing.append(Missing(row["partition"], row["start"], math.inf if is_endless else row["stop"]))
+        report.unaccepted = {row["partition"] for row in document["missing"] if not row["is_accepted"]}
         report.add_notes(document["not_covered"])
         return report
 
     def add_notes(self, notes):
         for note in notes:
             self.has_all_partitions &= note["kind"] != "unknown_partitions"
+            self.has_fixed_end |= note["kind"] == "fixed_end"
             for partition in note["partitions"]:
                 if note["kind"] in ("archive_end", "archiving_stopped"):
                     self.end_ms[partition] = note["time_ms"]
@@ -154,6 +160,7 @@ class FrozenArchive:
 
     def __init__(self, bucket, ledger, topic_of, rng):
         self.ledger = ledger
+        self._topic_of = topic_of
         self.rng = rng
         self.time_ms = kernel.now_ms
         self.written = ledger.list_written()
@@ -166,6 +173,16 @@ class FrozenArchive:
         self.topics = [topic for topic in topics if topic.ledger_name is not None]
         self.exclusions = [word for topic in topics if topic not in self.topics for word in ("--exclude-topic", topic)]
         """The options that leave out the topics with displaced records."""
+
+    def copy(self, rng, lost_keys):
+        """Return the same archive without the objects *lost_keys*. *rng* decides its faults."""
+        bucket = self.bucket.snapshot()
+        bucket.page_keys = self.bucket.page_keys
+        bucket.store.delete(lost_keys)
+        copy = FrozenArchive(bucket, self.ledger, self._topic_of, rng)
+        copy.time_ms = self.time_ms
+        copy.written = self.written
+        return copy
 
     @cached_property
     def group_offsets(self):

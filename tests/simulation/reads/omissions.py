@@ -13,7 +13,7 @@ def require_reported(reader, topic, selection, report):
     found = {(partition, record.offset) for partition, records in reference.records.items() for record in records}
     for entry in topic.list_written():
         partition, offset = place = entry.partition, entry.offset
-        if place in found or not selection.selects(partition, entry) or report.is_missing(*place):
+        if place in found or not selection.depends_on(partition, entry) or report.is_missing(*place):
             continue
         if reference.report.is_missing(*place):
             raise Violation(f"5: {reader} does not report that {entry} is unreadable. It reports {report}")
@@ -23,6 +23,19 @@ def require_reported(reader, topic, selection, report):
             require_end_noted(reader, topic, entry, selection.until, report)
         elif offset >= reference.report.open_from.get(partition, math.inf) and partition not in report.open_from:
             raise Violation(f"5: {reader} does not report that an open transaction hides {entry}. It reports {report}")
+
+
+def require_unreadable_reported(reader, topics, selection, report, end_offsets):
+    """Check *report* against the records before *end_offsets* that none of *topics* can read."""
+    for entry in topics[0].list_written():
+        place = entry.partition, entry.offset
+        is_needed = entry.offset < end_offsets.get(entry.partition, 0) and selection.depends_on(entry.partition, entry)
+        if (
+            is_needed
+            and all(topic.read().report.is_missing(*place) for topic in topics)
+            and not report.is_missing(*place)
+        ):
+            raise Violation(f"5: {reader} does not report that {entry} is unreadable. It reports {report}")
 
 
 def require_end_noted(reader, topic, entry, until_ms, report):

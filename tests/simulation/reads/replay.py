@@ -7,16 +7,22 @@ from simulation.reads.cuts import check_consistent
 from simulation.reads.frozen_archive import EXIT_FAILED, EXIT_REFUSED, Report, parse_document
 from simulation.reads.omissions import Output
 from simulation.reads.selection import Selection
+from simulation.reads.state_output import StateOutput
 from simulation.target.cluster import TargetCluster
 
 _ATTEMPTS = 3
 """A run without faults still fails if a late request of an earlier run fences it, or if a day passes."""
+_LATE_REQUEST_S = 5
+"""After this time, no request of an ended run takes effect."""
 
 
 class Replay:
-    """All runs of one replay. *advance* returns the frozen archive for the next run."""
+    """All runs of one replay. *advance* returns the frozen archive for the next run.
 
-    def __init__(self, archive, rng, commits, advance, *, is_consistent=False):
+    *search* is a topic and its selection. By default, the replay chooses them.
+    """
+
+    def __init__(self, archive, rng, commits, advance, *, is_consistent=False, search=None):
         self._archive = archive
         self._rng = rng
         self._commits = commits
@@ -31,14 +37,31 @@ class Replay:
             self._flags.append("--consistent")
         else:
             self._flags += [flag for flag, share in _SHARES_OF_FLAGS.items() if rng.random() < share]
-            if rng.random() < 0.4:
-                self._topics = [rng.choice(archive.topics)]
-                self._selection = Selection.choose(rng, self._topics[0])
-                self._names = [self._topics[0].name, "--to-topic", self._topics[0].name]
+            if search:
+                self._select(*search)
+            elif rng.random() < 0.4:
+                topic = rng.choice(archive.topics)
+                self._select(topic, Selection.choose(rng, topic))
         self._flags += rng.choice([[], [], ["--rate", 20], ["--rate", 100]])
         self._flags += rng.choice([[], [], ["-X", "batch.size=150"]])
         self._reader = " ".join(map(str, ["replay", *self._names[:1], *self._selection.words, *self._flags]))
-        self._outputs = defaultdict(lambda: Output(self._reader, self._selection))
+        self._outputs = defaultdict(self._create_output)
+
+    def _select(self, topic, selection):
+        self._topics = [topic]
+        self._selection = selection
+        self._names = [topic.name, "--to-topic", topic.name]
+        if selection.latest_per_key and "--groups" in self._flags:
+            self._flags.remove("--groups")
+        selection.count("replay")
+
+    def _create_output(self):
+        if self._selection.latest_per_key:
+            return StateOutput(self._reader, self._selection, self._flags, has_progress=self._has_progress)
+        return Output(self._reader, self._selection)
+
+    def _has_progress(self):
+        return bool(self._target.read_committed("tierd-replay-progress", 0))
 
     def check(self):
         rng = self._rng
@@ -48,13 +71,16 @@ class Replay:
             rng.choice([self._run_interrupted] * 5 + [self._run_overtaken, self._run])(*standby)
             if is_standby or not self._is_consistent:  # only a standby can continue to a later cut
                 self._follow(self._advance())
-        if "--groups" not in self._flags:  # the offsets are then inside the spans that the checkpoints describe
-            self._run(*standby)
+        if "--groups" not in self._flags and not self._selection.latest_per_key:
+            self._run(*standby)  # the offsets are then inside the spans that the checkpoints describe
             self._flags.append("--groups")
         self._run()
 
     def _follow(self, archive):
         """An operator must delete the target of a topic that was replaced. The replay keeps the old archive instead."""
+        if self._selection.latest_per_key and archive is not self._archive:
+            kernel.sleep(_LATE_REQUEST_S)  # otherwise it is unknown which archive has given the end offsets
+            self._read_target()
         later = archive.topics if "--all" in self._names else [archive.find(self._topics[0].id)]
         if {(topic.name, topic.id) for topic in self._topics} <= {(one.name, one.id) for one in later if one}:
             self._archive = archive
@@ -164,7 +190,8 @@ class Replay:
         return pairs
 
     def _check_topic(self, topic, result, written, cut):
-        report = Report.from_document(result, stops_at_missing="--skip-missing" not in self._flags)
+        stops_at_missing = "--skip-missing" not in self._flags and not self._selection.latest_per_key
+        report = Report.from_document(result, stops_at_missing=stops_at_missing)
         records = _without_positions(written)
         if cut is None:
             self._outputs[topic.id].check_complete(records, report)

@@ -1,9 +1,11 @@
 """The filters of `cat`, `export` and `replay`."""
 
+import math
 import re
 from dataclasses import dataclass, fields
 
 from simulation.kernel import kernel
+from simulation.reads.conditions import Condition, choose_condition
 
 
 @dataclass
@@ -18,6 +20,8 @@ class Selection:
     key: str | None = None
     grep: str | None = None
     isolation: str | None = None
+    where: Condition | None = None
+    latest_per_key: bool = False
 
     @classmethod
     def choose(cls, rng, topic):
@@ -39,35 +43,72 @@ class Selection:
             self.grep = "[0-3]$"
         return self
 
+    @classmethod
+    def choose_search(cls, rng, topic):
+        """Return `--where`, `--latest-per-key` or both, often with other filters."""
+        self = cls.choose(rng, topic) if rng.random() < 0.5 else cls()
+        self.latest_per_key = rng.random() < 0.75
+        if self.latest_per_key:
+            self.isolation = None
+        records = [record for found in topic.read().records.values() for record in found]
+        if records and (not self.latest_per_key or rng.random() < 0.4):
+            self.where = choose_condition(rng, records)
+        return self
+
     @property
     def is_committed(self):
         return self.isolation is None
 
     @property
     def words(self):
-        values = {f"--{item.name.replace('_', '-')}": getattr(self, item.name) for item in fields(self)}
-        return [word for option, value in values.items() if value is not None for word in (option, value)]
+        return [word for words in self._list_options() for word in words]
+
+    def _list_options(self):
+        for item in fields(self):
+            option = f"--{item.name.replace('_', '-')}"
+            value = getattr(self, item.name)
+            if value is True:
+                yield (option,)
+            elif value is not None and value is not False:
+                yield option, value
 
     def count(self, command):
-        for option in self.words[::2]:
+        for option, *_ in self._list_options():
             kernel.count(f"{command} {option}")
 
-    def selects(self, partition, record):
-        """*record* may also be an entry of the ledger."""
+    def depends_on(self, partition, record):
+        """Whether the result may be wrong without *record*, which may also be an entry of the ledger."""
+        return self._covers(partition, record) and (self.latest_per_key or self._matches(partition, record))
+
+    def _covers(self, partition, record):
         return (
             self.partition in (None, partition)
             and _is_in_range(record.timestamp_ms, self.since, self.until)
             and _is_in_range(record.offset, self.from_offset, self.to_offset)
             and self.key in (None, record.key.decode())
-            and (self.grep is None or bool(re.search(self.grep, (record.value or b"").partition(b"@")[0].decode())))
         )
 
-    def apply(self, topic):
-        """Return the selected records of the reference, by partition."""
-        return {
-            partition: [record for record in records if self.selects(partition, record)]
-            for partition, records in topic.read(is_committed=self.is_committed).records.items()
-        }
+    def _matches(self, partition, record):
+        text = (record.value or b"").partition(b"@")[0].decode()
+        if self.grep is not None and not re.search(self.grep, text):
+            return False
+        return self.where is None or self.where.holds(partition, record, text)
+
+    def apply(self, topic, end_offsets=None):
+        """Return the selected records of the reference, by partition. A partition without an end offset has none."""
+        selected = {}
+        for partition, records in topic.read(is_committed=self.is_committed).records.items():
+            end = math.inf if end_offsets is None else end_offsets.get(partition, 0)
+            covered = [record for record in records if record.offset < end and self._covers(partition, record)]
+            if self.latest_per_key:
+                covered = _keep_latest(covered)
+            selected[partition] = [record for record in covered if self._matches(partition, record)]
+        return selected
+
+
+def _keep_latest(records):
+    latest = {record.key: record for record in records}
+    return [record for record in records if latest[record.key] is record and record.value is not None]
 
 
 def choose_time(rng, archive, records):

@@ -330,7 +330,7 @@ def test_searches_of_a_compacted_topic_agree_with_a_consumer_and_duckdb(broker, 
     def run(command, *words):
         result = tierd(capsys, command, "orders", "--remote", url, *words)
         assert result.code == 0, result
-        assert "warning" not in result.err
+        assert "WARNING" not in result.err
         return result.out
 
     def check_state(name, expected, *words):

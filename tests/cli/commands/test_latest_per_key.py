@@ -165,13 +165,16 @@ def test_gap_is_reported_once_however_little_is_printed(topic, words):
     assert "any key of this partition may be missing or outdated" in result.err
 
 
-def test_export_writes_nothing_of_a_partition_until_its_gap_is_filled(topic):
+def test_export_writes_nothing_of_a_partition_until_its_gaps_are_filled(topic):
     topic.add("a1 b1")
     topic.add("a", is_uploaded=False)
     topic.add("c1")
-    assert (ranges(topic.export(code=1)), topic.exported()) == ([(2, 3, False)], "")
-    topic.upload((2, 3))
-    assert (ranges(topic.export()), topic.exported()) == ([], "b1 c1")
+    topic.add("b", is_uploaded=False)
+    topic.add("d1")
+    for gap in ((2, 3), (4, 5)):
+        assert (ranges(topic.export(code=1)), topic.exported()) == ([(*gap, False)], "")
+        topic.upload(gap)
+    assert (ranges(topic.export()), topic.exported()) == ([], "c1 d1")
 
 
 @pytest.mark.parametrize(("written", "is_filled"), [(0, False), (1, False), (1, True)])
@@ -179,7 +182,7 @@ def test_skipped_gap_is_recorded_before_the_records_that_it_may_replace(topic, m
     monkeypatch.setattr(exporter, "CHECKPOINT_INTERVAL_MS", 0)
     topic.add("a1")
     topic.add("b1")
-    topic.add("a", is_uploaded=False)
+    topic.add("a2", is_uploaded=False)
     topic.add("c1")
     add_block = exporter.Exporter._add_block
 
@@ -207,6 +210,13 @@ def test_repeated_export_keeps_the_end_offsets_of_its_first_run(topic):
     summary = topic.export()
     assert (topic.exported(), kinds(summary)) == ("a1 b1", {"fixed_end"})
     assert summary["not_covered"][-1]["partitions"] == [0, 1]
+
+
+def test_repeated_export_still_notes_the_open_transaction_at_its_end(topic):
+    topic.add("a1")
+    topic.log.data(T0_MS, producer=(1, 0))
+    topic.upload((1, 2))
+    assert kinds(topic.export()) == kinds(topic.export()) == {"open_transaction"}
 
 
 def test_export_fails_if_the_archive_has_lost_the_end_of_its_state(topic):

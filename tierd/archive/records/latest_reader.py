@@ -5,7 +5,8 @@ filters on headers and values. Whether a record is in the state depends only on 
 the rest, up to the end offsets of the first run.
 
 A missing range may replace or delete any earlier record. It is therefore reported before all records of its partition,
-so that a caller which stops at it has written none of them.
+so that a caller which stops at it has written none of them. A range that a run has passed stays out of the state even
+if it becomes readable, or a key could be returned twice.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
 from tierd.archive.records.key_scan import KeyScan
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
+from tierd.archive.records.packed_records import take, view_offsets
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog
 from tierd.archive.records.plan import ReadPlan, SegmentRead, find_time_bounds, plan_partition
 from tierd.archive.records.reader import RecordReader
@@ -25,7 +27,7 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.time_merge import Renderer
 from tierd.base.errors import DiskFull
-from tierd.base.offset_ranges import uncovered
+from tierd.base.offset_ranges import Span, covers, intersect, uncovered
 from tierd.base.text import counted
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.store_factory import Bucket
@@ -61,7 +63,7 @@ class LatestReader(RecordReader):
             logs = [log.with_cut(PartitionCut(bounds.end_offsets.get(log.partition, 0), {})) for log in logs]
         super().__init__(bucket, logs, selection, resume_at, *arguments, decoder=decoder)
         self.bounds: StateBounds = bounds or StateBounds({plan.log.partition: plan.stop for plan in self.plans})
-        self._skipped = skipped
+        self._skipped = _group_spans(skipped)
         self._scan = KeyScan(decoder)
 
     def stop_counting(self) -> None:
@@ -93,7 +95,7 @@ class LatestReader(RecordReader):
 
         try:
             with closing(scan.events(skip_missing=True)) as events:
-                self._scan.run(events, show_progress)
+                self._scan.run(map(self._drop_skipped, events), show_progress)
         except OSError as error:
             raise DiskFull(
                 f"cannot keep the keys for --latest-per-key in {choose_scratch_parent()}: {error.strerror}; "
@@ -115,7 +117,7 @@ class LatestReader(RecordReader):
         if missing := self._list_missing(plan):
             yield RecordBlock(partition, RecordColumns(), self._resume_at.get(partition, plan.start))
             blocking = [item for item in missing if not (item.is_accepted or skip_missing)]
-            yield from blocking or missing
+            yield from blocking[:1] or missing
             if blocking:
                 self._unfinished.discard(partition)
                 return
@@ -132,6 +134,19 @@ class LatestReader(RecordReader):
 
     def _read_steps(self, *arguments: Any) -> Iterator[Event | None]:
         return self._drop_reported(super()._read_steps(*arguments))
+
+    def _describe_bounds(self, plan: ReadPlan, selection: Selection) -> Iterator[NotCovered]:
+        """The end offsets of the first run are not the user's choice, so they hide no note."""
+        return super()._describe_bounds(plan, self.selection)
+
+    def _drop_skipped(self, event: Event) -> Event:
+        if isinstance(event, MissingRecords) or not event.records:
+            return event
+        offsets = view_offsets(event.records)
+        if not (spans := intersect(self._skipped.get(event.partition, ()), offsets[0], offsets[-1] + 1)):
+            return event
+        kept = [at for at, offset in enumerate(offsets) if not covers(spans, offset, offset + 1)]
+        return RecordBlock(event.partition, take(event.records, kept), event.next_offset)
 
     def _find_scanned_missing(self, partition: int) -> list[MissingRecords]:
         """A range after the end of the state, such as one without an end, is left to the second pass."""
@@ -151,7 +166,7 @@ class LatestReader(RecordReader):
     def _drop_reported(self, items: Iterable[T]) -> Iterator[T | MissingRecords]:
         for item in items:
             if isinstance(item, MissingRecords):
-                yield from _subtract(item, self._find_scanned_missing(item.partition))
+                yield from _subtract(item, _group_spans(self._find_scanned_missing(item.partition)))
             else:
                 yield item
 
@@ -186,11 +201,19 @@ class LatestReader(RecordReader):
         return end < plan.stop and any(replace(plan, start=max(end, plan.start)).steps)
 
 
-def _subtract(missing: MissingRecords, others: Iterable[MissingRecords]) -> list[MissingRecords]:
+def _group_spans(ranges: Iterable[MissingRecords]) -> dict[int, list[Span]]:
+    spans: dict[int, list[Span]] = {}
+    for item in ranges:
+        if item.stop is not None:
+            spans.setdefault(item.partition, []).append((item.start, item.stop))
+    return spans
+
+
+def _subtract(missing: MissingRecords, spans: Mapping[int, Sequence[Span]]) -> list[MissingRecords]:
     if missing.stop is None:
         return [missing]
-    spans = [(item.start, item.stop) for item in others if item.partition == missing.partition and item.stop]
-    return [replace(missing, start=start, stop=stop) for start, stop in uncovered(spans, missing.start, missing.stop)]
+    rest = uncovered(spans.get(missing.partition, ()), missing.start, missing.stop)
+    return [replace(missing, start=start, stop=stop) for start, stop in rest]
 
 
 def _find_compacted(scan: RecordReader, probe: RecordReader) -> list[int]:

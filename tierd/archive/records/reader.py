@@ -238,7 +238,7 @@ class RecordReader:
         """Return what the result does not include by design. Call it after the read, which may have ended early."""
         found = list(self._topic_notes)
         for plan in self.plans:
-            found += _describe_bounds(plan, self._selection_of(plan.log), self._resume_at.get(plan.log.partition, 0))
+            found += self._describe_bounds(plan, self._selection_of(plan.log))
         if self._where is not None:
             found += self._where.not_covered()
         return [
@@ -266,6 +266,9 @@ class RecordReader:
                     f"reading {counted(len(segments), 'segment')} ({sum(segments) >> 20} MiB) after the end time, "
                     "because their smallest timestamps are not recorded; --max-lateness DURATION skips them"
                 )
+
+    def _describe_bounds(self, plan: ReadPlan, selection: Selection) -> Iterator[NotCovered]:
+        return _describe_bounds(plan, selection, self._resume_at.get(plan.log.partition, 0))
 
     def _load_first_steps(self, group: TaskGroup) -> None:
         """Make the first requests of all plans in parallel. The segment lists keep the results."""

@@ -171,9 +171,10 @@ def test_export_writes_nothing_of_a_partition_until_its_gaps_are_filled(topic):
     topic.add("c1")
     topic.add("b", is_uploaded=False)
     topic.add("d1")
-    for gap in ((2, 3), (4, 5)):
-        assert (ranges(topic.export(code=1)), topic.exported()) == ([(*gap, False)], "")
-        topic.upload(gap)
+    assert (ranges(topic.export(code=1)), topic.exported()) == ([(2, 3, False), (4, 5, False)], "")
+    topic.upload((2, 3))
+    assert (ranges(topic.export(code=1)), topic.exported()) == ([(4, 5, False)], "")
+    topic.upload((4, 5))
     assert (ranges(topic.export()), topic.exported()) == ([], "c1 d1")
 
 

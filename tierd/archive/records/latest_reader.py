@@ -116,9 +116,8 @@ class LatestReader(RecordReader):
         assert plan.log.latest is not None
         if missing := self._list_missing(plan):
             yield RecordBlock(partition, RecordColumns(), self._resume_at.get(partition, plan.start))
-            blocking = [item for item in missing if not (item.is_accepted or skip_missing)]
-            yield from blocking[:1] or missing
-            if blocking:
+            yield from missing
+            if not (skip_missing or all(item.is_accepted for item in missing)):
                 self._unfinished.discard(partition)
                 return
         yield from super().read_partition(plan, *arguments, skip_missing=skip_missing, **options)

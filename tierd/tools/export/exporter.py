@@ -66,6 +66,8 @@ class Exporter:
         self._committed_ms = clock.monotonic_ms()
         self._count_omissions = count_omissions
         self._committed_counts = Counter[str]()
+        self.blocking: list[MissingRecords] = []
+        """The missing ranges that this run has not passed. A position stores only one of each partition."""
 
     def run(self, events: Iterable[Event]) -> None:
         """Raises RemoteUnavailable, and the errors of the target."""
@@ -98,6 +100,7 @@ class Exporter:
             if self._target.job.bounds is None:  # a read of the latest records reports it ahead of earlier ones
                 self._move(event.partition, Position(event.stop))
         else:
+            self.blocking.append(event)
             self._move(event.partition, Position(self._resume_offset(event), blocked_by=event))
         is_full = self._file is not None and self._file.uncompressed_bytes >= self._file_bytes
         if is_full or self._clock.monotonic_ms() - self._committed_ms >= CHECKPOINT_INTERVAL_MS:

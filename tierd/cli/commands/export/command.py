@@ -193,13 +193,12 @@ def _export_topic(
         for notice in (*_resume_notices(target, job), *reader.notices()):
             print_message("note", notice if label == topic else f"{topic}: {notice}")
         is_resumed, files_before = target.is_resumed, len(target.committed.files)
-        if not dry_run:
-            _write_records(target, reader, decoder, options, bars, label)
+        blocking = [] if dry_run else _write_records(target, reader, decoder, options, bars, label)
     if decoder:
         decoder.finish()
     added, total = Commit(target.committed.files[files_before:]), target.committed
     would_read = dry_run and reader.selection.limit != 0
-    missing = _list_missing(total.skipped, reader.gaps() if would_read else total.blocking)
+    missing = _list_missing(total.skipped, reader.gaps() if would_read else {*total.blocking, *blocking})
     not_covered = reader.not_covered()
     unverified = reader.unverified()
     summary = {
@@ -231,7 +230,8 @@ def _write_records(
     options: _ExportOptions,
     bars: Progress,
     label: str,
-) -> None:
+) -> list[MissingRecords]:
+    """Return the missing ranges that have stopped partitions."""
     if reader.selection.latest_per_key:
         scan_keys(reader, bars, label)
         target.job = replace(target.job, bounds=reader.bounds)
@@ -255,6 +255,7 @@ def _write_records(
     formats_ahead = options.file_format is FileFormat.JSONL and not decoder and not options.by_date
     formatter = contents.format_json_lines if formats_ahead else None
     _run(exporter, reader, reader.events(skip_missing=options.skip_missing, formatter=formatter), bars, label)
+    return exporter.blocking
 
 
 def _count_omissions(reader: RecordReader, decoder: RecordDecoder | None) -> Counter[str]:

@@ -168,7 +168,9 @@ class Scenario(ClusterHosts):
             entry = self.ledger.entries.get(value)
             return entry.topic if entry and entry.topic.startswith(name) else name
 
-        return readers.fetch(node, topics).rename(rename)
+        reading = readers.fetch(node, topics)
+        self.ledger.follow_cluster()  # a node that stays up archives what Kafka is asked to write while another is down
+        return reading.rename(rename)
 
     # --- events ------------------------------------------------------------------------------------------------------
     def import_logs(self, node):

@@ -9,6 +9,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from kit.builders.schema_records import Registry, frame, record, upload_topic
 from kit.harnesses.cli import tierd
+from kit.harnesses.record_outputs import upload
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 from tierd.tools.export.file_encoders import FileContents
@@ -63,6 +64,21 @@ def test_json_lines_and_parquet_end_with_the_schema_fields(capsys, cat, bucket, 
     [row] = pq.read_table(next((tmp_path / "parquet").glob("*.parquet"))).to_pylist()
     assert list(row)[-6:] == SCHEMA_FIELDS
     assert [row[name] for name in SCHEMA_FIELDS] == [None, None, None, "1", "E", '{"payload":"Closed"}']
+
+
+@pytest.mark.parametrize("file_format", ["jsonl", "parquet"])
+def test_export_that_an_earlier_release_began_keeps_its_columns(capsys, bucket, tmp_path, file_format):
+    upload_topic(bucket, "_schemas", [(b'{"keytype":"NOOP"}', None)])
+    log = upload_topic(bucket, "t", [(b"k", b"v")] * 2, (0, 1))
+    out = tmp_path / "out"
+    export = partial(tierd, capsys, "export", "t", f"--remote=file:{bucket}", "--decode", "--format", file_format)
+    assert export("--to", out).code == 0
+    progress = out / ".tierd-export"
+    progress.write_text(progress.read_text().replace('"version":4', '"version":2'))
+    upload(bucket, log, (1, 2))
+    assert "do not have the schema ids and types" in export("--to", out).err
+    first, second = sorted(out.glob("part-*"))
+    assert (b"value_type" in first.read_bytes(), b"value_type" in second.read_bytes()) == (True, False)
 
 
 def test_export_without_types_has_no_schema_fields():

@@ -17,7 +17,7 @@ from tierd.config.topic_definitions import BY_NAME
 
 FREE_TEXT = {"NAME", "TOPIC", "GROUP", "COMMAND", "TEXT", "ID", "BASE64", "KEY", "KEY=VALUE", "NAME=VALUE"}
 """The placeholders of parameters whose value is taken as it is."""
-OWN_SYNTAX = {"--header-base64", "--grep", "--format", "--schema-registry"}
+OWN_SYNTAX = {"--header-base64", "--grep", "--where", "--format", "--schema-registry"}
 """The options whose syntax no setting shares, and that are parsed where they are used."""
 SETTING_OPTIONS = {field.name for field in fields(CommandLineOptions)}
 """The options whose text is parsed as the value of a setting."""

@@ -55,7 +55,10 @@ def test_listings_have_every_object_in_pages_of_1000(archive: ServedArchive) -> 
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(not (servers.has_kafka() and shutil.which("kcat")), reason="needs kcat, Java 17 and Maven")
+@pytest.mark.skipif(
+    not (servers.has_kafka() and shutil.which("kcat") and shutil.which("jq")),
+    reason="needs kcat, jq, Java 17 and Maven",
+)
 def test_all_rows_run(tmp_path: Path) -> None:
     figures = tmp_path / "figures.json"
     options = ["--shape", "2x3x64KiB", "--json", str(figures), "--place", str(tmp_path)]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from importlib.util import find_spec
 from inspect import signature
+from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult
 
@@ -16,6 +17,7 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.decoded_fields import Field
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
+from tierd.cli.common.options import PATH
 from tierd.cli.common.read_notes import print_message
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.urls import parse_http_url
@@ -80,10 +82,16 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
         help=f"Decode with the schemas in this archived topic. Default: {SCHEMAS_TOPIC}.",
     )
     @click.option(
-        "--key-schema", metavar="FILE[:MESSAGE]", help="Decode keys with this .avsc, .proto or descriptor set."
+        "--key-schema",
+        metavar="FILE[:MESSAGE]",
+        type=PATH,
+        help="Decode keys with this .avsc, .proto or descriptor set.",
     )
     @click.option(
-        "--value-schema", metavar="FILE[:MESSAGE]", help="Decode values with this .avsc, .proto or descriptor set."
+        "--value-schema",
+        metavar="FILE[:MESSAGE]",
+        type=PATH,
+        help="Decode values with this .avsc, .proto or descriptor set.",
     )
     @click.option(
         "--connect-types", is_flag=True, help="Decode Kafka Connect's and Debezium's decimals, dates and times to text."
@@ -109,11 +117,11 @@ def _parse_decoding(
     decode: bool,
     schema_registry: str | None,
     schemas_topic: str | None,
-    key_schema: str | None,
-    value_schema: str | None,
+    key_schema: Path | None,
+    value_schema: Path | None,
     connect_types: bool,
 ) -> Decoding | None:
-    arguments: dict[Field, str | None] = {"key": key_schema, "value": value_schema}
+    arguments: dict[Field, Path | None] = {"key": key_schema, "value": value_schema}
     has_files = key_schema is not None or value_schema is not None
     has_source = schema_registry is not None or schemas_topic is not None
     uses_ids = decode or has_source or (connect_types and not has_files)
@@ -126,7 +134,7 @@ def _parse_decoding(
             "decoding needs tierd's extra `schemas`: pip install fastavro grpcio-tools googleapis-common-protos"
         )
     registry = None if schema_registry is None else _parse_registry(schema_registry)
-    files = {name: load_schema_file(f"--{name}-schema", text) for name, text in arguments.items() if text is not None}
+    files = {name: load_schema_file(f"--{name}-schema", str(path)) for name, path in arguments.items() if path}
     return Decoding(registry, (schemas_topic or SCHEMAS_TOPIC) if uses_ids else None, files, connect_types)
 
 

@@ -12,6 +12,7 @@ if it becomes readable, or a key could be returned twice.
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
+from itertools import chain
 from typing import Any, TypeVar
 
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges
@@ -27,7 +28,7 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.time_merge import Renderer
 from tierd.base.errors import DiskFull
-from tierd.base.offset_ranges import Span, covers, intersect, uncovered
+from tierd.base.offset_ranges import Span, intersect, uncovered
 from tierd.base.text import counted
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.store_factory import Bucket
@@ -65,6 +66,7 @@ class LatestReader(RecordReader):
         self.bounds: StateBounds = bounds or StateBounds({plan.log.partition: plan.stop for plan in self.plans})
         self._skipped = _group_spans(skipped)
         self._scan = KeyScan(decoder)
+        self._scanned_missing: dict[int, list[Span]] = {}
 
     def stop_counting(self) -> None:
         super().stop_counting()
@@ -106,6 +108,7 @@ class LatestReader(RecordReader):
             compacted=sorted({*self.bounds.compacted, *_find_compacted(scan, probe)}),
             undecodable=sorted({*self.bounds.undecodable, *self._scan.undecodable}),
         )
+        self._scanned_missing = _group_spans(chain.from_iterable(map(self._find_scanned_missing, self._scan.latest)))
         self.plans = [replace(p, log=replace(p.log, latest=self._scan.latest[p.log.partition])) for p in self.plans]
         self.done_bytes = 0
 
@@ -134,9 +137,9 @@ class LatestReader(RecordReader):
     def _read_steps(self, *arguments: Any) -> Iterator[Event | None]:
         return self._drop_reported(super()._read_steps(*arguments))
 
-    def _describe_bounds(self, plan: ReadPlan, selection: Selection) -> Iterator[NotCovered]:
+    def _requested_of(self, log: PartitionLog) -> Selection:
         """The end offsets of the first run are not the user's choice, so they hide no note."""
-        return super()._describe_bounds(plan, self.selection)
+        return self.selection
 
     def _drop_skipped(self, event: Event) -> Event:
         if isinstance(event, MissingRecords) or not event.records:
@@ -144,7 +147,7 @@ class LatestReader(RecordReader):
         offsets = view_offsets(event.records)
         if not (spans := intersect(self._skipped.get(event.partition, ()), offsets[0], offsets[-1] + 1)):
             return event
-        kept = [at for at, offset in enumerate(offsets) if not covers(spans, offset, offset + 1)]
+        kept = [at for at, offset in enumerate(offsets) if not any(start <= offset < stop for start, stop in spans)]
         return RecordBlock(event.partition, take(event.records, kept), event.next_offset)
 
     def _find_scanned_missing(self, partition: int) -> list[MissingRecords]:
@@ -165,7 +168,7 @@ class LatestReader(RecordReader):
     def _drop_reported(self, items: Iterable[T]) -> Iterator[T | MissingRecords]:
         for item in items:
             if isinstance(item, MissingRecords):
-                yield from _subtract(item, _group_spans(self._find_scanned_missing(item.partition)))
+                yield from _subtract(item, self._scanned_missing)
             else:
                 yield item
 

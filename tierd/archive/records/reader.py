@@ -238,7 +238,8 @@ class RecordReader:
         """Return what the result does not include by design. Call it after the read, which may have ended early."""
         found = list(self._topic_notes)
         for plan in self.plans:
-            found += self._describe_bounds(plan, self._selection_of(plan.log))
+            resume_at = self._resume_at.get(plan.log.partition, 0)
+            found += _describe_bounds(plan, self._requested_of(plan.log), resume_at)
         if self._where is not None:
             found += self._where.not_covered()
         return [
@@ -267,8 +268,9 @@ class RecordReader:
                     "because their smallest timestamps are not recorded; --max-lateness DURATION skips them"
                 )
 
-    def _describe_bounds(self, plan: ReadPlan, selection: Selection) -> Iterator[NotCovered]:
-        return _describe_bounds(plan, selection, self._resume_at.get(plan.log.partition, 0))
+    def _requested_of(self, log: PartitionLog) -> Selection:
+        """Return what the user has asked for of a partition, which decides about the notes."""
+        return self._selection_of(log)
 
     def _load_first_steps(self, group: TaskGroup) -> None:
         """Make the first requests of all plans in parallel. The segment lists keep the results."""

@@ -154,9 +154,9 @@ def _parse_decoded(data: bytes | None, decoded: Decoded | Undecodable | None) ->
     if isinstance(decoded, Undecodable):
         return Unparsed(None, decoded)
     try:
-        return (
-            json.loads(decoded.json, object_hook=_mark_opaque) if decoded.has_opaque_body else _load_json(decoded.json)
-        )
+        if decoded.has_opaque_body:
+            return json.loads(decoded.json, object_hook=_mark_opaque)
+        return _load_json(decoded.json)
     except (ValueError, RecursionError):
         return Unparsed(_show_bytes(decoded.json))
 
@@ -166,7 +166,7 @@ def _mark_opaque(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def _load_json(data: bytes) -> object:
-    """The first parser is twice as fast. It refuses a byte order mark, half a surrogate pair and deep nesting."""
+    """The first parser is faster, but it refuses a byte order mark, half a surrogate pair and deep nesting."""
     try:
         return from_json(data)
     except ValueError:

@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from importlib.util import find_spec
-from inspect import signature
 from pathlib import Path
 from typing import Any
 from urllib.parse import SplitResult
@@ -98,7 +97,14 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
     )
     @wraps(command)
     def wrapper(*arguments: Any, **values: Any) -> int:
-        decoding = _parse_decoding(**{name: values.pop(name) for name in signature(_parse_decoding).parameters})
+        decoding = _parse_decoding(
+            decode=values.pop("decode"),
+            schema_registry=values.pop("schema_registry"),
+            schemas_topic=values.pop("schemas_topic"),
+            key_schema=values.pop("key_schema"),
+            value_schema=values.pop("value_schema"),
+            connect_types=values.pop("connect_types"),
+        )
         selection = values.get("selection") or Selection()
         if decoding is None:
             selection.check_where(is_decoded=False)

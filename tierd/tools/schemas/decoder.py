@@ -235,7 +235,7 @@ def _add_window(key: Reading, window: dict[str, int]) -> Reading:
 
 
 def _to_decoded(reading: Reading, schema_id: int | str | None) -> Decoded:
-    return Decoded(reading.json, schema_id, reading.type, reading.branches, reading.opaque_bodies > 0)
+    return Decoded(reading.json, schema_id, reading.type, reading.branches, reading.has_opaque_body)
 
 
 def _refuse_excess(schema_id: int | str | None) -> Undecodable:

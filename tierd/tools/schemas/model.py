@@ -78,13 +78,12 @@ class FormatOptions(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """The result of decoding data with one schema. The first fields are like those of `Decoded`."""
+    """The result of decoding data with one schema. The fields are like those of `Decoded`."""
 
     json: bytes
     type: str | None
     branches: Mapping[str, str] | None = None
-    opaque_bodies: int = 0
-    """The number of Protobuf `Any` bodies that were left as base64."""
+    has_opaque_body: bool = False
 
 
 class Format(Protocol):

@@ -23,7 +23,7 @@ def print_message(message: Any, types: MessageTypes, bodies: BodyParser, options
     text = to_json(printer.convert(message))
     if "\"b'" in text or '"b\\"' in text:  # the library writes an invalid proto2 string as Python's repr
         _StringChecker(types, bodies).convert(message)
-    return Reading(text.encode(), message.DESCRIPTOR.full_name, None, printer.opaque_bodies)
+    return Reading(text.encode(), message.DESCRIPTOR.full_name, None, printer.has_opaque_body)
 
 
 class _Printer(_LibraryPrinter):  # type: ignore[misc]
@@ -36,7 +36,7 @@ class _Printer(_LibraryPrinter):  # type: ignore[misc]
         self._types = types
         self._bodies = bodies
         self._body_bytes = 0
-        self.opaque_bodies = 0
+        self.has_opaque_body = False
 
     def convert(self, message: Any) -> Any:
         return self._MessageToJsonObject(message)
@@ -69,7 +69,7 @@ class _Printer(_LibraryPrinter):  # type: ignore[misc]
         return document
 
     def _keep_opaque(self, message: Any) -> dict[str, str]:
-        self.opaque_bodies += 1
+        self.has_opaque_body = True
         return {"@type": message.type_url, "base64": b64encode(message.value).decode()}
 
     def _use_types(self, types: MessageTypes) -> None:

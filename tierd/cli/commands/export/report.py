@@ -73,8 +73,8 @@ def _report_omissions(results: Collection[TopicResult]) -> Exit:
 
 def _print_earlier_omissions(summary: Mapping[str, Any]) -> None:
     found = [
-        f"{verb} {counted(count, singular, plural)}"
-        for kind, (verb, singular, plural) in _EARLIER_OMISSIONS.items()
+        f"{outcome} {counted(count, singular, plural)}"
+        for kind, (outcome, singular, plural) in _EARLIER_OMISSIONS.items()
         if (count := summary["total"][kind] - summary[kind]) > 0
     ]
     if found:

@@ -157,9 +157,9 @@ class Report:
             return "ready" if self.request.dry_run else "complete"
         if result.error:
             return "failed"
-        return (
-            "records missing" if result.unaccepted else "not all decoded" if result.undecodable else "offsets not set"
-        )
+        if result.unaccepted:
+            return "records missing"
+        return "not all decoded" if result.undecodable else "offsets not set"
 
     def _summarize_groups(self) -> Iterator[str]:
         """Yield a line for each group and outcome. Of many groups, only those that need attention have their own."""

@@ -7,6 +7,7 @@ come from a proxy, or that concerns the whole container, therefore becomes Remot
 import re
 
 from tierd.base.errors import TierdError
+from tierd.base.text import printable
 from tierd.remote.errors import (
     AccessRefused,
     BucketMissing,
@@ -20,7 +21,6 @@ from tierd.remote.errors import (
     TransferCorrupted,
 )
 from tierd.remote.features.glacier import advise_on_frozen
-from tierd.remote.status.failures import printable
 
 _SECRET = re.compile(r"(?i)(sig(?:=|%3D))[\w%+/=-]+|(?<!\S)\S+(?=@)")
 """The signature of a SAS token, or the credentials in the URL of a proxy."""

@@ -9,9 +9,9 @@ import botocore.exceptions as boto
 from botocore.credentials import Credentials, RefreshableCredentials
 
 from tierd.base.clock import Clock
+from tierd.base.text import printable
 from tierd.remote.http.retry import CredentialsUnavailable
 from tierd.remote.s3.credential_sources import CredentialChain
-from tierd.remote.status.failures import printable
 
 log = logging.getLogger(__name__)
 

@@ -8,6 +8,7 @@ import botocore.exceptions as boto
 import urllib3.exceptions
 
 from tierd.base.errors import TierdError
+from tierd.base.text import printable
 from tierd.remote.errors import (
     AccessRefused,
     BucketFull,
@@ -23,7 +24,6 @@ from tierd.remote.errors import (
 )
 from tierd.remote.features.glacier import advise_on_frozen
 from tierd.remote.key_length_limit import LIMIT_EXPLANATION, is_limit_error
-from tierd.remote.status.failures import printable
 
 BODY_READ_ERRORS = (boto.BotoCoreError, boto.ClientError, urllib3.exceptions.HTTPError, OSError)
 """The exceptions that reading a response body can raise."""

@@ -7,14 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.remote import crc
 from tierd.remote.errors import RemoteUnavailable
 from tierd.remote.features.bucket_config import LifecycleRule
 from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.key_length_limit import is_limit_error
 from tierd.remote.s3.error_mapping import NOT_FOUND, is_transient
-from tierd.remote.status.failures import printable
 from tierd.remote.store import ObjectInfo
 
 DeleteTarget = tuple[str, str | None]

@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.offset_ranges import Span
-from tierd.base.text import printable as _printable
+from tierd.base.text import printable  # programs of release 0.2.0 also import it from here
 from tierd.remote.errors import (
     AccessRefused,
     BucketFull,
@@ -26,7 +26,6 @@ BUCKET_ERRORS = (RemoteUnavailable, RequestRefused, NotFound, PreconditionFailed
 """Everything that a request to the bucket, or parsing its response, can raise."""
 
 _NEEDS_OPERATOR = (AccessRefused, BucketFull, BucketMissing, KeyMissing)
-_MAX_ERROR_CHARS = 1_000
 _FREE_SPACE = (
     "to free space, lower retention.ms or retention.bytes and tierd.delete.delay.ms of a topic;"
     " do not delete the archive's objects by hand"
@@ -146,11 +145,6 @@ def is_permanent(error: BaseException) -> bool:
 def error_text(error: BaseException) -> str:
     """The message of *error*, followed by the remedy if the bucket is full."""
     return f"{error}; {_FREE_SPACE}" if isinstance(error, BucketFull) else str(error)
-
-
-def printable(text: str, max_chars: int = _MAX_ERROR_CHARS) -> str:
-    """Escape control characters in text from a server and limit its length."""
-    return _printable(text, max_chars)
 
 
 def summarize(failures: Iterable[Failure], limit: int = 5) -> list[str]:

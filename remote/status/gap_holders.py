@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from tierd.base.clock import format_utc
 from tierd.base.offset_ranges import uncovered
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 
 
 class HoldState(StrEnum):

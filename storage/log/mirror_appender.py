@@ -24,9 +24,9 @@ from tierd.storage.format.batch_walk import walk_headers
 from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.format.records import iter_records
 from tierd.storage.log.log import Log
-from tierd.storage.log.missing_markers import FetchedBatch, Marker, MarkerPlan, settle_outcomes
+from tierd.storage.log.missing_markers import FetchedBatch, MarkerPlan, SubstituteMarker, settle_outcomes
 from tierd.storage.segment.plain_run import prepare_plain_run
-from tierd.storage.state.fetched_outcomes import Outcome, Transaction, is_mirrored
+from tierd.storage.state.fetched_outcomes import FetchedOutcome, Transaction, is_mirrored
 
 log = logging.getLogger(__name__)
 
@@ -54,13 +54,13 @@ class MirrorAppender:
 
     def list_unknown(self) -> dict[Transaction, int]:
         """Return the open transactions without a stored outcome, with their last offsets. Raises DiskFull, OSError."""
-        return self._list_last_offsets(Outcome.UNKNOWN)
+        return self._list_last_offsets(FetchedOutcome.UNKNOWN)
 
     def list_committed(self) -> dict[Transaction, int]:
         """Like `list_unknown`, for those that the source has committed."""
-        return self._list_last_offsets(Outcome.COMMITTED)
+        return self._list_last_offsets(FetchedOutcome.COMMITTED)
 
-    def _list_last_offsets(self, wanted: Outcome) -> dict[Transaction, int]:
+    def _list_last_offsets(self, wanted: FetchedOutcome) -> dict[Transaction, int]:
         if self._log.first_open is None:
             return {}
         last_offsets = {producer.producer_id: producer.last_offset or 0 for producer in self._log.producers}
@@ -137,7 +137,7 @@ class MirrorAppender:
         target = self._log
         for (producer_id, _), outcome in self._list_open().items() if target.first_open is not None else ():
             target._check_appendable(HEADER_BYTES, internal=True)
-            self._write_marker(Marker(target.log_end, producer_id, outcome))
+            self._write_marker(SubstituteMarker(target.log_end, producer_id, outcome))
 
     def _append_if_plain(self, records: memoryview) -> bool:
         """The fast path: append all batches if they are plain and fit the active segment, or else return False."""
@@ -169,7 +169,7 @@ class MirrorAppender:
 
     def _refuse_early_commit(self, headers: Sequence[BatchHeader], continuing: Collection[int]) -> None:
         """Raise MarkerInDoubt if an offset between the batches is free for a COMMIT marker that nothing confirms."""
-        committed = {key[0] for key, outcome in self._list_open().items() if outcome is Outcome.COMMITTED}
+        committed = {key[0] for key, outcome in self._list_open().items() if outcome is FetchedOutcome.COMMITTED}
         doubtful = committed.difference(continuing)
         if not doubtful:
             return
@@ -182,7 +182,7 @@ class MirrorAppender:
     def _note_in_source(self, start: int) -> None:
         """Update `in_source` after the batches from offset *start* on were appended."""
         still_open = self._list_open()
-        begun = (key for key, outcome in still_open.items() if key[1] >= start and outcome is Outcome.COMMITTED)
+        begun = (key for key, outcome in still_open.items() if key[1] >= start and outcome is FetchedOutcome.COMMITTED)
         self.in_source = {*begun, *(key for key in self.in_source if key in still_open)}
 
     def _append(
@@ -200,7 +200,7 @@ class MirrorAppender:
                 f"records, which end at offset {target.log_end - 1}; run `tierd refetch {target.name.topic}`"
             )
         positions = [0, *accumulate(header.size_bytes for header in headers)]
-        markers, aborted = list[Marker](), dict[Transaction, Outcome]()
+        markers, aborted = list[SubstituteMarker](), dict[Transaction, FetchedOutcome]()
         if target.first_open is not None or any(header.attributes & TRANSACTIONAL for header in headers):
             markers, aborted = self._plan(_classify(records, headers, positions, listed)[skipped:], listed, continuing)
         self._store_outcomes(aborted)
@@ -215,7 +215,7 @@ class MirrorAppender:
 
     def _plan(
         self, batches: Sequence[FetchedBatch], listed: Sequence[Transaction], continuing: Collection[int]
-    ) -> tuple[list[Marker], dict[Transaction, Outcome]]:
+    ) -> tuple[list[SubstituteMarker], dict[Transaction, FetchedOutcome]]:
         """Return the markers to write, and the outcomes to store before that."""
         stored, log_end, topic = self._list_open(), self._log.log_end, self._log.name.topic
         settled = settle_outcomes(stored, batches, listed, log_end, self.in_source)
@@ -228,16 +228,16 @@ class MirrorAppender:
         self._lacks_offsets = plan.lacks_offsets
         return plan.markers, dict(settled.items() - stored.items()) | plan.aborted
 
-    def _log_outcome(self, transaction: Transaction, outcome: Outcome) -> None:
+    def _log_outcome(self, transaction: Transaction, outcome: FetchedOutcome) -> None:
         fields = {"partition": str(self._log.name), "producer": transaction[0], "first": transaction[1]}
         log.warning("a transaction whose outcome was lost is taken as %s", outcome.name.lower(), extra=fields)
 
-    def _list_open(self) -> dict[Transaction, Outcome]:
+    def _list_open(self) -> dict[Transaction, FetchedOutcome]:
         """Return the open transactions, oldest first, with their stored outcomes."""
         entries = self._log._load_outcomes().entries
-        return {key: entries.get(key, Outcome.COMMITTED) for key in self._log._producers._open.items()}
+        return {key: entries.get(key, FetchedOutcome.COMMITTED) for key in self._log._producers._open.items()}
 
-    def _store_outcomes(self, new: dict[Transaction, Outcome]) -> None:
+    def _store_outcomes(self, new: dict[Transaction, FetchedOutcome]) -> None:
         """Durably add *new*. A long file first loses the transactions that no power failure can open again."""
         target, outcomes = self._log, self._log._load_outcomes()
         if len(outcomes.entries) >= self._prune_at and (needed := self._list_revocable()) is not None:
@@ -268,7 +268,7 @@ class MirrorAppender:
         self._store_outcomes({})
         target._gaps._lose((start, offset))
         for at, ((producer_id, _), outcome) in zip(range(start, offset), still_open, strict=False):
-            self._write_marker(Marker(at, producer_id, outcome))
+            self._write_marker(SubstituteMarker(at, producer_id, outcome))
         self._lacks_offsets = target.first_open is not None
         target._segments.active.handle.writer().fsync()  # recovery cannot tell that a marker in a gap is lost
         if target.log_end < offset:
@@ -279,20 +279,20 @@ class MirrorAppender:
         level = logging.INFO if is_repartition_topic(target.name.topic) else logging.ERROR
         log.log(level, "the source deleted offsets before they were fetched", extra=fields)
 
-    def _write_marker(self, marker: Marker) -> None:
+    def _write_marker(self, marker: SubstituteMarker) -> None:
         target = self._log
         producer = target._producers._producers[marker.producer_id]
         raw = encode_control_batch(
             marker.offset,
-            ControlType.COMMIT if marker.outcome is Outcome.COMMITTED else ControlType.ABORT,
+            ControlType.COMMIT if marker.outcome is FetchedOutcome.COMMITTED else ControlType.ABORT,
             producer_id=marker.producer_id,
             producer_epoch=producer.epoch,
             # A consistent restore takes a marker's time for a broker's, so it must not follow a client into the future.
             timestamp_ms=min(producer.timestamp_ms, target._context.clock.now_ms()),
             coordinator_epoch=producer.coordinator_epoch or 0,
         )
-        if marker.outcome is Outcome.UNKNOWN:
-            self._log_outcome((marker.producer_id, producer.txn_first_offset or 0), Outcome.ABORTED)
+        if marker.outcome is FetchedOutcome.UNKNOWN:
+            self._log_outcome((marker.producer_id, producer.txn_first_offset or 0), FetchedOutcome.ABORTED)
         self._write(memoryview(bytearray(raw)), [parse_header(raw)], [0, len(raw)], 0, 1)
 
     def _write(self, records: memoryview, headers: list[BatchHeader], positions: list[int], at: int, stop: int) -> None:
@@ -352,17 +352,17 @@ def _classify(
             while waiting and waiting[-1][1] <= header.last_offset:
                 aborting.add(waiting.pop()[0])
             if not header.control:
-                outcome = Outcome.ABORTED if header.producer_id in aborting else Outcome.COMMITTED
+                outcome = FetchedOutcome.ABORTED if header.producer_id in aborting else FetchedOutcome.COMMITTED
             elif (outcome := _read_marker(header, records[position : position + header.size_bytes])) is not None:
                 aborting.discard(header.producer_id)
         batches.append((header, outcome))
     return batches
 
 
-def _read_marker(header: BatchHeader, batch: memoryview) -> Outcome | None:
+def _read_marker(header: BatchHeader, batch: memoryview) -> FetchedOutcome | None:
     """Return None for a control batch of another type."""
     try:
         kind, _ = parse_control(next(iter_records(batch, header)))
     except (CorruptFile, StopIteration):
-        return Outcome.UNKNOWN
-    return Outcome(kind) if kind in (ControlType.ABORT, ControlType.COMMIT) else None
+        return FetchedOutcome.UNKNOWN
+    return FetchedOutcome(kind) if kind in (ControlType.ABORT, ControlType.COMMIT) else None

@@ -8,27 +8,27 @@ from typing import NamedTuple
 
 from tierd.storage.errors import UnsupportedBatch
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.state.fetched_outcomes import Outcome, Transaction
+from tierd.storage.state.fetched_outcomes import FetchedOutcome, Transaction
 
-FetchedBatch = tuple[BatchHeader, Outcome | None]
+FetchedBatch = tuple[BatchHeader, FetchedOutcome | None]
 """A batch with the outcome of its transaction, or None outside of one. An emptied marker has UNKNOWN."""
 
 
-class Marker(NamedTuple):
+class SubstituteMarker(NamedTuple):
     """It replaces the fetched batch that has its offset, if there is one."""
 
     offset: int
     producer_id: int
-    outcome: Outcome
+    outcome: FetchedOutcome
 
 
 def settle_outcomes(
-    stored: Mapping[Transaction, Outcome],
+    stored: Mapping[Transaction, FetchedOutcome],
     batches: Sequence[FetchedBatch],
     listed: Sequence[Transaction],
     log_end: int,
     in_source: Collection[Transaction],
-) -> dict[Transaction, Outcome]:
+) -> dict[Transaction, FetchedOutcome]:
     """Return the outcomes of the open transactions: those *stored*, completed from a response and its aborted list.
 
     The source still has a batch of those *in_source*, so it lists them if they are aborted.
@@ -36,27 +36,29 @@ def settle_outcomes(
     first_listed, settled = dict(sorted(listed, reverse=True)), dict(stored)
     for key, outcome in stored.items():
         producer_id, first = key
-        if first_listed.get(producer_id, log_end) < (log_end if outcome is Outcome.UNKNOWN else first + 1):
-            settled[key] = Outcome.ABORTED
-        elif outcome is Outcome.UNKNOWN:
-            settled[key] = Outcome.COMMITTED if key in in_source else _follow(producer_id, batches, log_end)
+        if first_listed.get(producer_id, log_end) < (log_end if outcome is FetchedOutcome.UNKNOWN else first + 1):
+            settled[key] = FetchedOutcome.ABORTED
+        elif outcome is FetchedOutcome.UNKNOWN:
+            settled[key] = FetchedOutcome.COMMITTED if key in in_source else _follow(producer_id, batches, log_end)
     return settled
 
 
-def _follow(producer_id: int, batches: Sequence[FetchedBatch], log_end: int) -> Outcome:
+def _follow(producer_id: int, batches: Sequence[FetchedBatch], log_end: int) -> FetchedOutcome:
     """Return the outcome of the producer's next batch, or ABORTED if a marker before it may have been removed."""
     for header, outcome in batches:
         is_next = outcome is not None and header.producer_id == producer_id
         if header.base_offset > log_end or is_next:
             return (
-                Outcome.COMMITTED if (header.base_offset, outcome) == (log_end, Outcome.COMMITTED) else Outcome.ABORTED
+                FetchedOutcome.COMMITTED
+                if (header.base_offset, outcome) == (log_end, FetchedOutcome.COMMITTED)
+                else FetchedOutcome.ABORTED
             )
         log_end = header.next_offset
-    return Outcome.UNKNOWN
+    return FetchedOutcome.UNKNOWN
 
 
 def _find_doubtful(
-    outcomes: Mapping[int, Outcome],
+    outcomes: Mapping[int, FetchedOutcome],
     batches: Sequence[FetchedBatch],
     listed: Sequence[Transaction],
     log_end: int,
@@ -72,10 +74,10 @@ def _find_doubtful(
     for producer_id, outcome in outcomes.items():
         header, following_outcome = following.get(producer_id, (None, None))
         if header is None:
-            has_marker = producer_id in (still_listed if outcome is Outcome.ABORTED else continuing)
+            has_marker = producer_id in (still_listed if outcome is FetchedOutcome.ABORTED else continuing)
             if not has_marker:
                 ranks[producer_id] = (2 + outcome, 0)
-        elif following_outcome not in (outcome, Outcome.UNKNOWN):
+        elif following_outcome not in (outcome, FetchedOutcome.UNKNOWN):
             ranks[producer_id] = (outcome, header.base_offset)
     return sorted(ranks, key=ranks.__getitem__)
 
@@ -89,7 +91,7 @@ class MarkerPlan:
 
     def __init__(
         self,
-        outcomes: Mapping[int, Outcome],
+        outcomes: Mapping[int, FetchedOutcome],
         batches: Sequence[FetchedBatch],
         listed: Sequence[Transaction],
         log_end: int,
@@ -99,8 +101,8 @@ class MarkerPlan:
         continuing: Collection[int] = (),
     ) -> None:
         self._topic = topic
-        self.markers: list[Marker] = []
-        self.aborted: dict[Transaction, Outcome] = {}
+        self.markers: list[SubstituteMarker] = []
+        self.aborted: dict[Transaction, FetchedOutcome] = {}
         """The aborted transactions that begin in the response."""
         self.lacks_offsets = lacks_offsets
         """Whether offsets were missing, but too few for all transactions whose marker may have been among them."""
@@ -118,11 +120,11 @@ class MarkerPlan:
         self.lacks_offsets &= bool(self._doubtful)
 
     def _end(self, producer_id: int, offset: int) -> None:
-        self.markers.append(Marker(offset, producer_id, self._open.pop(producer_id)))
+        self.markers.append(SubstituteMarker(offset, producer_id, self._open.pop(producer_id)))
         if producer_id in self._doubtful:
             self._doubtful.remove(producer_id)
 
-    def _add(self, header: BatchHeader, outcome: Outcome) -> None:
+    def _add(self, header: BatchHeader, outcome: FetchedOutcome) -> None:
         producer_id = header.producer_id
         known = self._open.get(producer_id)
         if known is None and header.control:
@@ -130,12 +132,12 @@ class MarkerPlan:
                 self._end(self._doubtful[0], header.last_offset)
         elif known is None:
             self._open[producer_id] = outcome
-            if outcome is Outcome.ABORTED:
+            if outcome is FetchedOutcome.ABORTED:
                 self.aborted[producer_id, header.base_offset] = outcome
-        elif known is outcome is not Outcome.UNKNOWN:
+        elif known is outcome is not FetchedOutcome.UNKNOWN:
             if header.control:
                 del self._open[producer_id]
-        elif header.control or outcome is Outcome.ABORTED or not header.count:
+        elif header.control or outcome is FetchedOutcome.ABORTED or not header.count:
             self._end(producer_id, header.last_offset)
         else:
             raise UnsupportedBatch(

@@ -18,7 +18,7 @@ Transaction = tuple[int, int]
 """The producer id and the first local offset."""
 
 
-class Outcome(IntEnum):
+class FetchedOutcome(IntEnum):
     """The values are stored. The first two are the types of the markers."""
 
     ABORTED = 0
@@ -47,9 +47,11 @@ class FetchedOutcomes:
         rows = list(_ENTRY.iter_unpack(raw[: len(raw) - len(raw) % _ENTRY.size]))
         valid = [row for row in rows if crc32c(_CHECKED.pack(*row[:3])) == row[3]]
         # The source may have truncated the offsets that this log has lost, and given them to other transactions.
-        self.entries = {(producer, first): Outcome(kind) for producer, first, kind, _ in valid if first < log_end}
+        self.entries = {
+            (producer, first): FetchedOutcome(kind) for producer, first, kind, _ in valid if first < log_end
+        }
         if not exists or valid != rows[: len(valid)]:  # the batches of a torn last write never reached the log
-            self.entries = dict.fromkeys(still_open, Outcome.UNKNOWN) | self.entries
+            self.entries = dict.fromkeys(still_open, FetchedOutcome.UNKNOWN) | self.entries
         self._size_bytes = len(raw)
         self._is_name_durable = False
         if _encode(self.entries) != raw:
@@ -57,7 +59,7 @@ class FetchedOutcomes:
         elif not exists:
             disk.write_new(path, b"")
 
-    def add(self, directory: Path, disk: Disk, entries: Mapping[Transaction, Outcome]) -> None:
+    def add(self, directory: Path, disk: Disk, entries: Mapping[Transaction, FetchedOutcome]) -> None:
         """Make the file durable with *entries*. Call it before every write to the log."""
         if entries:
             with closing(disk.open(directory / OUTCOMES_FILE)) as file:
@@ -73,10 +75,10 @@ class FetchedOutcomes:
             disk.fsync_dir(directory)
             self._is_name_durable = True
 
-    def replace(self, directory: Path, disk: Disk, entries: dict[Transaction, Outcome]) -> None:
+    def replace(self, directory: Path, disk: Disk, entries: dict[Transaction, FetchedOutcome]) -> None:
         write_atomically(disk, directory / OUTCOMES_FILE, _encode(entries))
         self.entries, self._size_bytes, self._is_name_durable = entries, len(entries) * _ENTRY.size, True
 
 
-def _encode(entries: Mapping[Transaction, Outcome]) -> bytes:
+def _encode(entries: Mapping[Transaction, FetchedOutcome]) -> bytes:
     return b"".join(_ENTRY.pack(*key, kind, crc32c(_CHECKED.pack(*key, kind))) for key, kind in entries.items())

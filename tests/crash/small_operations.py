@@ -19,7 +19,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket, open_store
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 Operation = Callable[[TiererHarness, PartitionView], Awaitable[None]]
 
@@ -31,7 +31,7 @@ ring_of = cache(load_key_ring)
 
 
 async def copy(harness: TiererHarness, view: PartitionView) -> None:
-    assert (await harness.copy()).outcome is Outcome.DONE
+    assert (await harness.copy()).outcome is CommandOutcome.DONE
 
 
 async def delete_oldest(harness: TiererHarness, view: PartitionView) -> None:
@@ -53,7 +53,7 @@ async def delete_topic(harness: TiererHarness, view: PartitionView) -> None:
 
 
 async def rotate(harness: TiererHarness, view: PartitionView) -> None:
-    assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+    assert (await harness.tierer.rotation.rotate(no_report)).outcome is CommandOutcome.DONE
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 from tierd.daemon.commands import copy
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tierer.waiting import WaitAborted
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 
 LOST = Failure(operation=Operation.ARCHIVE, error="lost", topic="t", partition=0)
 RESOLVED = Failure(operation=Operation.KAFKA_METADATA, error="resolved")
@@ -25,10 +25,12 @@ def run_copy(monkeypatch, result, current_failures):
 
 def test_failures_that_explain_the_outcome_are_listed_once(monkeypatch):
     for current in ((), (LOST,)):
-        response = run_copy(monkeypatch, CommandResult(outcome=Outcome.PINNED, failures=(LOST, RESOLVED)), current)
+        response = run_copy(
+            monkeypatch, CommandResult(outcome=CommandOutcome.PINNED, failures=(LOST, RESOLVED)), current
+        )
         assert [row["topic"] for row in response.result["failures"]] == ["t"]
 
 
 def test_copy_fails_if_the_tierer_does_not_report_its_failures(monkeypatch):
-    response = run_copy(monkeypatch, CommandResult(outcome=Outcome.DONE), WaitAborted("no response"))
-    assert response.result["outcome"] == Outcome.UNAVAILABLE
+    response = run_copy(monkeypatch, CommandResult(outcome=CommandOutcome.DONE), WaitAborted("no response"))
+    assert response.result["outcome"] == CommandOutcome.UNAVAILABLE

@@ -24,7 +24,7 @@ from tierd.status.source_expiry import SourceRetention
 from tierd.status.stored_problems import find_stored_problems
 from tierd.storage.fs.disk_reserve import WriteRefusal
 from tierd.tierer.mirror_reporter import describe_source
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.web.page.render import render_page
 from tierd.web.page.view import View
 
@@ -173,7 +173,7 @@ def test_recreated_topic_is_a_problem_while_its_old_history_is_not_uploaded(mirr
 
 def copy(mirror, unfinished=None):
     """Run `copy --wait` with uploads that succeed, and with --roll if the result of the catch-up is given."""
-    mirroring, done = Mirroring(mirror.broker.broker, AsyncMock(), Mock()), CommandResult(outcome=Outcome.DONE)
+    mirroring, done = Mirroring(mirror.broker.broker, AsyncMock(), Mock()), CommandResult(outcome=CommandOutcome.DONE)
     mirroring.fetcher = MagicMock(progress=mirror._read_progress, catch_up=AsyncMock(return_value=unfinished))
     mirroring._reporter = AsyncMock(complete_copy=AsyncMock(return_value=done))
     return mirror.broker.run(mirroring.copy(AsyncMock(return_value=done), unfinished is not None, None, print))
@@ -182,21 +182,23 @@ def copy(mirror, unfinished=None):
 @pytest.mark.parametrize("state", FetchState)
 def test_copy_without_roll_succeeds_only_while_all_partitions_are_fetched(mirror, state):
     mirror.set(state=state, reason="why")
-    assert copy(mirror).outcome is (Outcome.DONE if state is FetchState.FETCHING else Outcome.PINNED)
+    assert copy(mirror).outcome is (CommandOutcome.DONE if state is FetchState.FETCHING else CommandOutcome.PINNED)
 
 
 def test_copy_reports_each_partition_that_has_not_caught_up(mirror):
-    assert copy(mirror, {}).outcome is Outcome.DONE
+    assert copy(mirror, {}).outcome is CommandOutcome.DONE
     result = copy(mirror, {mirror.partition.id: "open transaction"})
-    assert (result.outcome, [row.error for row in result.failures]) == (Outcome.PINNED, ["open transaction"])
-    assert copy(mirror, {replace(mirror.partition.id, partition=1): "removed"}).outcome is Outcome.PINNED
+    assert (result.outcome, [row.error for row in result.failures]) == (CommandOutcome.PINNED, ["open transaction"])
+    assert copy(mirror, {replace(mirror.partition.id, partition=1): "removed"}).outcome is CommandOutcome.PINNED
 
 
 @pytest.mark.parametrize(("after", "expected"), [((7, 900), (5, 700)), ((1, 10), (0, 0)), (None, (0, 0))])
 def test_copy_counts_the_uploads_during_the_fetch(mirror, after, expected):
     tierer = AsyncMock(query=AsyncMock(side_effect=[(2, 200), after]))
     handler = CopyHandler(Mock(require_tierer=lambda: tierer), None)
-    result = mirror.broker.run(handler._count_uploads(AsyncMock(return_value=CommandResult(outcome=Outcome.DONE))))
+    result = mirror.broker.run(
+        handler._count_uploads(AsyncMock(return_value=CommandResult(outcome=CommandOutcome.DONE)))
+    )
     assert (result.segments, result.bytes) == expected
 
 

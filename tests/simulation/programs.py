@@ -27,7 +27,7 @@ from tierd.broker.network.acceptor import Acceptor
 from tierd.cli.main import run
 from tierd.kafka_client import admin
 from tierd.kafka_client.cluster_requests import ClusterRequests, GroupListing
-from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient
+from tierd.kafka_client.group_offset_client import GroupOffsetClient, OffsetFetchEntry
 from tierd.remote import store_factory
 
 _EXIT_FATAL = 70
@@ -70,7 +70,7 @@ def _fetch_group_offsets(client, groups):
         found = admin.AdminClient(client._properties).fetch_group_offsets(groups)
     except KafkaException as error:
         return dict.fromkeys(groups, error.args[0])
-    return {group: [GroupOffset(*row, "", None) for row in rows] for group, rows in found.items()}
+    return {group: [OffsetFetchEntry(*row, "", None) for row in rows] for group, rows in found.items()}
 
 
 def _once_per_process(create):

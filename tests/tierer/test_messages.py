@@ -53,7 +53,13 @@ from tierd.tierer import messages as m
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
-from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
+from tierd.tiering.model.command_results import (
+    CommandOutcome,
+    CommandProgress,
+    CommandResult,
+    KeyUsage,
+    UnfinishedPartition,
+)
 from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
@@ -117,7 +123,7 @@ FOLLOWED = FollowedPartition(
     leader_epoch=5,
 )
 GAP = GapRow(topic="t", partition=4, start=5, stop=6, accepted=True, why="w", who="ada@host")
-RESULT = CommandResult(outcome=Outcome.PINNED, left=(UnfinishedPartition(PART, "t", 4, WAITING),))
+RESULT = CommandResult(outcome=CommandOutcome.PINNED, left=(UnfinishedPartition(PART, "t", 4, WAITING),))
 PROGRESS = CommandProgress(1, 2, 3, 4)
 UNVERIFIED = UnverifiedRange(
     topic="t", topic_id="id", partition=0, notice_id="id", start=3, stop=None, reason="unknown end", noticed_ms=4
@@ -168,7 +174,7 @@ def samples() -> list[tuple[Any, ...]]:
     report = OpenReport(
         claim=CLAIM, remotes={PART: REMOTE}, topics=(TOPIC,), waiting=(PART,), archive_id=PART.topic_id, claimed_ms=5
     )
-    swept = SweepResult(outcome=Outcome.DONE, rows=(SweptRow("orphan", ("a", "b"), 4, "why", True),))
+    swept = SweepResult(outcome=CommandOutcome.DONE, rows=(SweptRow("orphan", ("a", "b"), 4, "why", True),))
     return [
         (m.Configure(TiererOptions(remote=remote, state_dir=Path("/s"))), None),
         (m.Reconfigure(TiererOptions(remote=remote, state_dir=Path("/s"), disk_drop_bytes=3)), None),
@@ -246,7 +252,10 @@ def samples() -> list[tuple[Any, ...]]:
         (m.FlushMetadata(), None),
         (m.GetSourcePolicies(), {PART.topic_id: SourcePolicy.COMPACT}),
         (m.ReportSource(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),
-        (m.ArchiveSourceMetadata(CommandResult(outcome=Outcome.DONE), 5, True), CommandResult(outcome=Outcome.PINNED)),
+        (
+            m.ArchiveSourceMetadata(CommandResult(outcome=CommandOutcome.DONE), 5, True),
+            CommandResult(outcome=CommandOutcome.PINNED),
+        ),
         (m.RecordUnverified((UnverifiedOffsets("t", PART, 3, None, UnverifiedReason.UNKNOWN_END),)), None),
         (m.RetireTopic(PART.topic_id), None),
         (m.TopicRemoved(PART.topic_id),),

@@ -26,7 +26,7 @@ from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.heartbeat import HeartbeatTimeouts
 from tierd.tierer.own_session import OwnSession
-from tierd.tiering.model.command_results import CommandProgress, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandProgress
 from tierd.tiering.model.options import OpenRequest, RunIdentity, TiererOptions
 
 pytestmark = pytest.mark.slow
@@ -112,7 +112,7 @@ def test_uploads_evicts_and_reads_back(tmp_path: Path) -> None:
 
         seen: list[CommandProgress] = []
         result = await daemon.client.run_command(m.Copy(), seen.append)
-        assert (result.outcome, result.left) == (Outcome.DONE, ())
+        assert (result.outcome, result.left) == (CommandOutcome.DONE, ())
         assert seen
         for view in views:
             remote = daemon.client.remote_partition(view.id)
@@ -121,7 +121,7 @@ def test_uploads_evicts_and_reads_back(tmp_path: Path) -> None:
             assert remote.size_bytes == len(logs[view.id])
 
         evicted = await daemon.client.call(m.Evict())
-        assert evicted.outcome is Outcome.DONE
+        assert evicted.outcome is CommandOutcome.DONE
         assert evicted.segments == sum(len(view.closed) for view in views)
         assert all(not daemon.local.views[view.id].closed for view in views)
 
@@ -152,7 +152,7 @@ def test_killed_tierer_is_restarted_and_resumes_uploads(tmp_path: Path) -> None:
         assert daemon.client.restarts == 1
         assert daemon.client.claim == report.claim
         result = await daemon.client.call(m.Copy())
-        assert result.outcome is Outcome.DONE
+        assert result.outcome is CommandOutcome.DONE
         remote = daemon.client.remote_partition(view.id)
         assert remote is not None
         assert remote.copied_to == view.closed[-1].next_base
@@ -178,7 +178,7 @@ def test_unresponsive_tierer_is_killed_and_restarted(tmp_path: Path) -> None:
         assert daemon.client.restarts == 1
         assert daemon.client.pid != hanging
         assert (daemon.client.claim, daemon.client.problem) == (report.claim, None)
-        assert (await daemon.client.call(m.Copy())).outcome is Outcome.DONE
+        assert (await daemon.client.call(m.Copy())).outcome is CommandOutcome.DONE
         remote = daemon.client.remote_partition(view.id)
         assert remote is not None
         assert remote.copied_to == view.closed[-1].next_base
@@ -229,7 +229,7 @@ def test_foreign_claim_refuses_startup_unless_recovering(tmp_path: Path) -> None
         assert report.remotes[view.id].copied_to == view.closed[-1].next_base
 
         result = await first.client.call(m.Evict())
-        assert result.outcome is Outcome.LOST
+        assert result.outcome is CommandOutcome.LOST
         assert first.local.claims[-1].state is ClaimState.LOST
         assert first.local.views[view.id].closed == view.closed
         await first.client.close()
@@ -250,7 +250,7 @@ def test_claim_is_pending_until_the_bucket_is_reachable(tmp_path: Path) -> None:
         report = await daemon.open(identity())
         assert (report.claim.state, report.claim.epoch) == (ClaimState.PENDING, 1_005)
         assert report.waiting == (view.id,)
-        assert (await daemon.client.call(m.Copy())).outcome is Outcome.UNAVAILABLE
+        assert (await daemon.client.call(m.Copy())).outcome is CommandOutcome.UNAVAILABLE
         rows = await daemon.client.status()
         assert [row.waiting.reason for row in rows.values() if row.waiting] == ["claim"] * len(rows)
         await asyncio.to_thread(server.start)
@@ -258,7 +258,7 @@ def test_claim_is_pending_until_the_bucket_is_reachable(tmp_path: Path) -> None:
         await daemon.local.until(lambda: daemon.client.claim.state is ClaimState.HELD)
         assert daemon.client.claim.epoch == 1_005
         assert daemon.local.claims[-1].state is ClaimState.HELD
-        assert (await daemon.client.call(m.Copy())).outcome is Outcome.DONE
+        assert (await daemon.client.call(m.Copy())).outcome is CommandOutcome.DONE
         assert daemon.local.remotes[view.id].copied_to == view.closed[-1].next_base
         await daemon.client.close()
         server.stop()

@@ -21,7 +21,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tierer import messages
 from tierd.tierer.watch_handlers import WatchModeHandlers
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.watch import broker_state
 from tierd.watch.model.rounds import Depth, Round
 
@@ -296,6 +296,6 @@ def test_copy_waits_for_the_segments_after_a_partial_one(tmp_path: Path) -> None
             watched.cluster.lead(FIRST, 10)
             handlers = WatchModeHandlers(Mock(), watched.tierer, Mock())
             result = await handlers._copy(messages.Copy(wait=True, timeout_ms=30_000), Mock())
-            assert (result.outcome, result.segments, watched.copied_to(FIRST)) == (Outcome.DONE, 3, 9)
+            assert (result.outcome, result.segments, watched.copied_to(FIRST)) == (CommandOutcome.DONE, 3, 9)
 
     asyncio.run(run())

@@ -16,7 +16,7 @@ def list_some(names: Sequence[str], limit: int = 5) -> str:
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if names[limit:] else "")
 
 
-def printable(text: str, max_chars: int) -> str:
+def printable(text: str, max_chars: int = 1_000) -> str:
     """Escape the control characters of *text* and limit its length."""
     escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:max_chars])
     return escaped if len(text) <= max_chars else f"{escaped}..."

@@ -10,6 +10,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.api.delete_records import DeleteRecords
 from tierd.broker.common.audit_log import AuditFileSink, AuditLogSink, Auditor, Denial
 from tierd.broker.common.counters import Counters
+from tierd.broker.common.periodic_backup import PeriodicBackup
 from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.fetch.handler import FetchHandler
 from tierd.broker.fetch.remote_reads import RemoteReadManager
@@ -203,7 +204,7 @@ class BrokerComponents:
             default_partitions=default_partitions,
         )
 
-    def _exports(self, registry: Registry, backup_tier: MetadataBackupTier) -> tuple[OffsetBackup | AccessBackup, ...]:
+    def _exports(self, registry: Registry, backup_tier: MetadataBackupTier) -> tuple[PeriodicBackup, ...]:
         every_ms, enforced = self.settings.remote.groups_interval_ms, self.settings.access.authorizer
         access = AccessBackup(registry, backup_tier, self._clock, every_ms, enforced=enforced)
         if mode_of(self.settings).mirrors_cluster:  # The bucket holds the source's groups.

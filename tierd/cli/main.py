@@ -197,7 +197,7 @@ def run(arguments: Sequence[str]) -> int:
 def _describe_os_error(error: OSError) -> str:
     if not isinstance(error, PermissionError) or not isinstance(error.filename, str | Path):
         return str(error)
-    from tierd.remote.status.failures import printable  # slow to import
+    from tierd.base.text import printable
 
     path = Path(error.filename)
     return printable(f"cannot access {path}: {error.strerror}; {advise_on_denied_access(path)}")

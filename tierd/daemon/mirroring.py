@@ -7,6 +7,7 @@ from dataclasses import replace
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.base.text import printable
 from tierd.broker.broker import Broker
 from tierd.broker.common.cut_listener import CutDemands, CutListener
 from tierd.broker.monitoring.problems import list_problems
@@ -19,7 +20,7 @@ from tierd.kafka_client.client_properties import load_source_properties
 from tierd.kafka_client.source_cluster import SourceCluster
 from tierd.mirror.early_roll import roll_early
 from tierd.mirror.service import Mirror
-from tierd.remote.status.failures import Failure, Operation, printable
+from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.unverified import UnverifiedOffsets
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState
@@ -27,7 +28,7 @@ from tierd.status.problems import ProblemKind
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.mirror_reporter import MirrorReporter
-from tierd.tiering.model.command_results import CommandResult, Outcome, UnfinishedPartition, with_failures
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult, UnfinishedPartition, with_failures
 from tierd.tiering.startup.owner_check import require_source_cluster
 from tierd.web.control_socket import Progress
 
@@ -135,17 +136,17 @@ class Mirroring:
             try:
                 unfinished = await self._catch_up(remaining_ms(), progress)
             except TimeoutError:
-                failure = CommandResult(outcome=Outcome.TIMEOUT, detail=self._describe_backlog())
+                failure = CommandResult(outcome=CommandOutcome.TIMEOUT, detail=self._describe_backlog())
             except TierdError as error:
-                failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(str(error)))
+                failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(str(error)))
         fetched_ms = self._clock.now_ms()
         await self._reporter.send()
         result = await upload(remaining_ms())
         if failure is None and (reason := self.fetcher.progress().error) is not None:
-            failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(reason))
+            failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(reason))
         if failure is None:
             result = await self._reporter.complete_copy(result, remaining_ms(), fetched_ms, required=roll)
-        elif result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
+        elif result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
         result = with_failures(result, [row for row in self._list_unfetched(unfinished) if row not in result.failures])
         result = self._with_retired_losses(result)
@@ -192,8 +193,8 @@ class Mirroring:
                 waiting = Waiting(WaitReason.LOST, f"{loss.why}; see `tierd gaps accept`")
                 lost.append(UnfinishedPartition(PartitionId(NO_ID, loss.partition), loss.topic, None, waiting))
         result = replace(result, left=(*result.left, *lost))
-        if lost and result.outcome is Outcome.DONE:
-            return replace(result, outcome=Outcome.PINNED, detail=lost[0].waiting.detail)
+        if lost and result.outcome is CommandOutcome.DONE:
+            return replace(result, outcome=CommandOutcome.PINNED, detail=lost[0].waiting.detail)
         return result
 
     def _describe_gaps(self) -> str:

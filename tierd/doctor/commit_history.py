@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import closing
 
+from tierd.base.text import printable
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.doctor.results import Result, not_checked, passed, warned
 from tierd.remote.metadata.commit_coverage import INEXACT_OFFSETS
 from tierd.remote.metadata.node_reports import NodeReport
-from tierd.remote.status.failures import printable
 from tierd.tiering.commit_history.fetched_source import FetchedOffsetsTopic
 from tierd.tiering.commit_history.source import OffsetsTopicDenied
 

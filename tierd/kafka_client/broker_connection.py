@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
 from tierd.base.errors import TierdError
+from tierd.base.text import printable
 from tierd.kafka_client.broker_socket import BrokerSocket
 from tierd.kafka_client.connection_pacer import ConnectionPacer
 from tierd.kafka_client.connection_settings import ConnectionSettings
@@ -31,7 +32,6 @@ from tierd.kafka_client.messages import (
 )
 from tierd.kafka_client.sasl import LoginRefused
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
-from tierd.remote.status.failures import printable
 
 T = TypeVar("T")
 

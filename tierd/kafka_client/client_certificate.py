@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from tierd.base.text import printable
 from tierd.kafka_client.der import read_names
 from tierd.kafka_client.pem import CERTIFICATE, Block, parse_pem
 from tierd.kafka_client.properties_file import explain_invalid, read_named_file
-from tierd.remote.status.failures import printable
 
 if TYPE_CHECKING:
     from tierd.kafka_client.key_stores import KeyEntry

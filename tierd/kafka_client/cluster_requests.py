@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
+from tierd.base.text import printable
 from tierd.kafka_client.connection_settings import UnsupportedProperty
-from tierd.kafka_client.group_offset_client import GroupOffset
+from tierd.kafka_client.group_offset_client import OffsetFetchEntry
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest, error_name
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.metadata.kafka_access import UserRow
 from tierd.remote.metadata.kafka_read_state import ReadState
-from tierd.remote.status.failures import printable
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -138,7 +138,7 @@ class ClusterRequests:
     def list_groups(self) -> GroupListing:
         return self._run(_list_groups)
 
-    def fetch_offsets(self, groups: Collection[str]) -> dict[str, list[GroupOffset] | RequestFailed]:
+    def fetch_offsets(self, groups: Collection[str]) -> dict[str, list[OffsetFetchEntry] | RequestFailed]:
         """Return each group's committed offsets."""
         return self._run(lambda client: _fetch_offsets(client, groups))
 
@@ -255,8 +255,10 @@ async def _find_coordinator(client: "KioClient", group: str) -> int:
     return int(_check(await client.send(_FIND_COORDINATOR, key=group, key_type=_GROUP_KEY)).node_id)
 
 
-async def _fetch_offsets(client: "KioClient", groups: Collection[str]) -> dict[str, list[GroupOffset] | RequestFailed]:
-    results: dict[str, list[GroupOffset] | RequestFailed] = {}
+async def _fetch_offsets(
+    client: "KioClient", groups: Collection[str]
+) -> dict[str, list[OffsetFetchEntry] | RequestFailed]:
+    results: dict[str, list[OffsetFetchEntry] | RequestFailed] = {}
     for group in groups:
         try:
             coordinator = await _find_coordinator(client, group)
@@ -269,7 +271,7 @@ async def _fetch_offsets(client: "KioClient", groups: Collection[str]) -> dict[s
     return results
 
 
-def _to_group_offsets(response: Any) -> list[GroupOffset]:
+def _to_group_offsets(response: Any) -> list[OffsetFetchEntry]:
     offsets = []
     for topic in _check(response).topics:
         for row in topic.partitions:
@@ -277,7 +279,7 @@ def _to_group_offsets(response: Any) -> list[GroupOffset]:
             epoch = getattr(row, "committed_leader_epoch", _NO_EPOCH)
             epoch = None if epoch == _NO_EPOCH else epoch
             offsets.append(
-                GroupOffset(topic.name, row.partition_index, row.committed_offset, epoch, row.metadata, None)
+                OffsetFetchEntry(topic.name, row.partition_index, row.committed_offset, epoch, row.metadata, None)
             )
     return offsets
 

@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tierd.base.errors import UsageError
+from tierd.base.text import printable
 from tierd.kafka_client.client_properties import normalize_properties, redact
 from tierd.kafka_client.java_login import JAAS, require_client_credentials
 from tierd.kafka_client.sasl import Login, PasswordLogin, TokenLogin
 from tierd.kafka_client.tls import TlsReloader, is_tls_property, load_broker_tls
 from tierd.kafka_client.token_login import create_token_cache, is_oidc_property
-from tierd.remote.status.failures import printable
 
 _PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 _MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")

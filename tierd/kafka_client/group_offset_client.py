@@ -36,7 +36,7 @@ Partitions = Sequence[tuple[str, int]] | None
 """Topic names and partition numbers, or None for all partitions with a committed offset."""
 
 
-class GroupOffset(NamedTuple):
+class OffsetFetchEntry(NamedTuple):
     topic: str
     partition: int
     offset: int
@@ -46,7 +46,7 @@ class GroupOffset(NamedTuple):
     error: KafkaError | None
 
 
-GroupResult = list[GroupOffset] | KafkaError
+GroupResult = list[OffsetFetchEntry] | KafkaError
 
 
 class GroupOffsetClient:
@@ -138,7 +138,7 @@ def _encode_line(message: object) -> bytes:
 def _decode(result: Mapping[str, Any]) -> GroupResult:
     if "error" in result:
         return KafkaError(*result["error"])
-    return [GroupOffset._make([*fields, error and KafkaError(*error)]) for *fields, error in result["offsets"]]
+    return [OffsetFetchEntry._make([*fields, error and KafkaError(*error)]) for *fields, error in result["offsets"]]
 
 
 def _read_offsets(admin: KafkaAdmin, groups: list[str], partitions: Partitions) -> dict[str, Any]:
@@ -165,12 +165,12 @@ def _read_offsets(admin: KafkaAdmin, groups: list[str], partitions: Partitions) 
     return found
 
 
-def _to_group_offset(entry: Any) -> GroupOffset:
+def _to_group_offset(entry: Any) -> OffsetFetchEntry:
     try:
         metadata = entry.metadata
     except UnicodeDecodeError as error:
         metadata = error.object[: error.start].decode()
-    return GroupOffset(entry.topic, entry.partition, entry.offset, entry.leader_epoch, metadata, entry.error)
+    return OffsetFetchEntry(entry.topic, entry.partition, entry.offset, entry.leader_epoch, metadata, entry.error)
 
 
 def _serve() -> None:

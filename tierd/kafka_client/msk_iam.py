@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from tierd.base.errors import TierdError
+from tierd.base.text import printable
 from tierd.kafka_client.java_login import JAAS, parse_options
 from tierd.kafka_client.token_cache import Token, TokenUnavailable
-from tierd.remote.status.failures import printable
 
 _BROKER_REGION = re.compile(r"\.kafka(?:-[a-z]+)?\.([a-z]+(?:-[a-z]+)+-\d+)\.")
 _SIGNED_FOR_S = 900

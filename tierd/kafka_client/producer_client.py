@@ -17,7 +17,7 @@ _FIND_COORDINATOR: Final = ApiKey.FIND_COORDINATOR, range(1, 4)
 _TRANSACTION_KEY: Final = 1
 
 
-class Outage(NamedTuple):
+class ClusterOutage(NamedTuple):
     """A time in which no broker has responded to a request for metadata, or accepted one with batches."""
 
     start_s: float
@@ -34,7 +34,7 @@ class ProducerClient(ClusterConnections):
         super().__init__(properties)
         self.topics: set[str] = set()
         """The topics whose leaders `refresh` queries."""
-        self.outage: Outage | None = None
+        self.outage: ClusterOutage | None = None
         self._refresh: asyncio.Task[None] | None = None
         self._next_refresh_s = 0.0
 
@@ -53,7 +53,7 @@ class ProducerClient(ClusterConnections):
         try:
             await self.fetch_metadata(sorted(self.topics))
         except RequestFailed as failure:
-            self.outage = Outage(start_s, loop.time() - start_s, failure)
+            self.outage = ClusterOutage(start_s, loop.time() - start_s, failure)
             raise
         self.outage = None
 

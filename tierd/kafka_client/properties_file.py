@@ -13,8 +13,8 @@ from typing import Final
 
 from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties
+from tierd.base.text import printable
 from tierd.config.input_files import MAX_PROPERTIES_BYTES, decode_text, read_input_file
-from tierd.remote.status.failures import printable
 
 log = logging.getLogger(__name__)
 

@@ -8,10 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from tierd.base.errors import UsageError
+from tierd.base.text import printable
 from tierd.kafka_client.der import read_names
 from tierd.kafka_client.pem import CERTIFICATE, Block, parse_pem
 from tierd.kafka_client.properties_file import explain_invalid, read_named_file
-from tierd.remote.status.failures import printable
 
 _SYSTEM_BUNDLES = (
     "/etc/pki/tls/certs/ca-bundle.crt",

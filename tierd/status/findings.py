@@ -9,7 +9,7 @@ _VARIABLE = re.compile(r"[\d/]")
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class StatusFinding:
     """A problem or a blocked upload."""
 
     where: str | None
@@ -26,10 +26,10 @@ class Finding:
 class Cause:
     """Findings whose messages differ only in numbers, paths and object keys."""
 
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[StatusFinding] = field(default_factory=list)
     partitions: set[str | None] = field(default_factory=set)
 
-    def add(self, finding: Finding) -> None:
+    def add(self, finding: StatusFinding) -> None:
         self.findings.append(finding)
         if finding.is_partition:
             self.partitions.add(finding.where)
@@ -45,14 +45,14 @@ class Cause:
         return str(self.findings[0]) if self.count is None else f"{self.count}, such as {self.findings[0]}"
 
 
-def group_findings(findings: Iterable[Finding]) -> list[Cause]:
+def group_findings(findings: Iterable[StatusFinding]) -> list[Cause]:
     causes: dict[object, Cause] = {}
     for finding in findings:
         add_finding(causes, "", finding)
     return list(causes.values())
 
 
-def add_finding(causes: dict[object, Cause], kind: str, finding: Finding) -> None:
+def add_finding(causes: dict[object, Cause], kind: str, finding: StatusFinding) -> None:
     words = _ATTEMPTS.sub("", finding.detail).split()
     key = (kind, *(word for word in words if not _VARIABLE.search(word)))
     if key not in causes:

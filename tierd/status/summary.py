@@ -16,7 +16,7 @@ from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.document import PartitionRow, ProblemRow, Row, StatusDocument
-from tierd.status.findings import Cause, Finding, add_finding
+from tierd.status.findings import Cause, StatusFinding, add_finding
 from tierd.status.offset_ranges import Location, find_offset_ranges
 from tierd.status.older_documents import load_document
 from tierd.status.recovery_point import RecoveryText, describe_recovery
@@ -192,7 +192,7 @@ class Summary:
         """Compute the summary. Yield after every few rows, so that the caller can serve other work in between."""
         document = self.document
         for condition in self._list_conditions():
-            self.problems[condition] = Cause([Finding(None, condition)])
+            self.problems[condition] = Cause([StatusFinding(None, condition)])
         self.notes += (note for note in _list_notes(document) if not self._is_announced(note))
         yield from _add_in_steps(self._add_partition, document["partitions"])
         yield from _add_in_steps(self._add_problem, document["problems"])
@@ -202,7 +202,7 @@ class Summary:
         health = document["health"]
         if not self.problems and health is not None:  # a failure can end between the health check and its query
             for reason in health["reasons"]:
-                self.problems[reason] = Cause([Finding(None, reason)])
+                self.problems[reason] = Cause([StatusFinding(None, reason)])
 
     def _list_conditions(self) -> Iterator[str]:
         document = self.document
@@ -258,7 +258,7 @@ class Summary:
         if topic is not None and partition is not None:
             self.states[f"{topic}-{partition}"] = TopicState.PROBLEM
         if not self._is_announced(detail):
-            add_finding(self.problems, kind, Finding(where, detail, topic, is_partition=partition is not None))
+            add_finding(self.problems, kind, StatusFinding(where, detail, topic, is_partition=partition is not None))
 
     def _add_blocked_upload(self, row: PartitionRow) -> None:
         waiting, name = row["waiting"], f"{row['topic']}-{row['partition']}"
@@ -274,7 +274,7 @@ class Summary:
             return
         is_cause_shown = waiting["reason"] == WaitReason.CLAIM and self._is_claim_pending
         detail = format_wait(waiting["reason"], _PENDING_CLAIM if is_cause_shown else waiting["detail"])
-        add_finding(self.blocked, waiting["reason"], Finding(name, detail, topic.name, is_partition=True))
+        add_finding(self.blocked, waiting["reason"], StatusFinding(name, detail, topic.name, is_partition=True))
 
 
 def _add_in_steps(add: Callable[[Item], None], rows: Iterable[Item]) -> Iterator[None]:

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from tierd.base.text import printable
 from tierd.config.prices import Prices
-from tierd.remote.status.failures import printable
 from tierd.remote.status.views import WaitReason
 
 _MAX_MESSAGE_CHARS = 4_000

@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import NO_ID, Uuid
+from tierd.base.text import printable
 from tierd.config.topic_names import is_repartition_topic
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
-from tierd.remote.status.failures import printable
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.tiering.model.mirror_options import SourceState, SourceTopic, SourceWait
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,9 @@ class MirrorReporter:
         """Try to archive the groups. Under traffic, a consistent restore ends at the last snapshot before the roll."""
         wait_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 4 + 1, _SNAPSHOT_WAIT_MS)
         await self.send()
-        await self.tierer.call(m.ArchiveSourceMetadata(CommandResult(outcome=Outcome.DONE), wait_ms, required=False))
+        await self.tierer.call(
+            m.ArchiveSourceMetadata(CommandResult(outcome=CommandOutcome.DONE), wait_ms, required=False)
+        )
 
     async def complete_copy(
         self, result: CommandResult, timeout_ms: int | None, fetched_ms: int, *, required: bool
@@ -77,7 +79,7 @@ class MirrorReporter:
         settled_ms = fetched_ms + MAX_CLOCK_SKEW_MS
         await self.send()
         result = await self.tierer.call(m.ArchiveSourceMetadata(result, timeout_ms, required))
-        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+        if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             await self._await_responses(max(self.clock.now_ms(), settled_ms if required else 0))
             with suppress(TierdError):  # the recovery points then stay at the last refresh
                 await self.refresh_metadata()

@@ -14,7 +14,7 @@ from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.tiering.repair.purge_check import PurgeCheck
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.watch.cluster.offsets_topic import WatchedOffsetsTopic
@@ -125,7 +125,7 @@ class WatchModeHandlers:
         result = await WatchCopy(self._tierer).run(
             wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
         )
-        if result.outcome is Outcome.DONE:
+        if result.outcome is CommandOutcome.DONE:
             await self._rescan_if_rearranged()
         return result
 

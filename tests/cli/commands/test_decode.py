@@ -12,7 +12,7 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import upload
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
-from tierd.tools.export.file_encoders import FileContents
+from tierd.tools.export.file_contents import FileContents
 from tierd.tools.export.parquet_columns import create_schema
 from tierd.tools.schemas import schema_files
 from tierd.tools.schemas.protobuf_compiler import compile_files

@@ -23,7 +23,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.model.watch_options import WatchOptions
 from tierd.watch.cluster.broker_access import open_broker_access
@@ -86,7 +86,7 @@ class WatchTiererHarness:
         await tierer.pipeline.run_once()
         await tierer.leadership.wait_for_slices()
         copied = await tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
-        assert copied.outcome in (Outcome.DONE, Outcome.PINNED), copied
+        assert copied.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED), copied
         await asyncio.to_thread(self.inventory.scan, incremental=True)
         await tierer.pipeline.gap_filler.run_once()
         await tierer.pipeline.run_once()

@@ -15,7 +15,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.metadata.topic_files import read_topic
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 def test_copy_reports_segments_blocked_by_an_open_transaction(tmp_path: Path) -> None:
@@ -24,7 +24,7 @@ def test_copy_reports_segments_blocked_by_an_open_transaction(tmp_path: Path) ->
         harness.local.views[view.id] = replace(view, last_stable=160, pinned_by="producer 7's transaction since T")
         await harness.open(run_identity())
         result = await harness.copy()
-        assert result.outcome is Outcome.PINNED
+        assert result.outcome is CommandOutcome.PINNED
         assert "producer 7" in result.detail
         assert [row.copied_to for row in result.left] == [150]
 
@@ -43,7 +43,7 @@ def test_copy_writes_heads_and_topic_files_or_reports_the_failure(tmp_path: Path
 
         harness.store.before = no_heads
         result = await harness.copy()
-        assert (result.outcome, result.segments) == (Outcome.UNAVAILABLE, len(view.closed))
+        assert (result.outcome, result.segments) == (CommandOutcome.UNAVAILABLE, len(view.closed))
         assert "S3 503" in result.detail
         harness.store.before = lambda operation, key: None
         assert (await harness.copy()).detail == ""
@@ -61,7 +61,7 @@ def test_copy_dry_run_lists_the_eligible_segments(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
         harness.local.views[view.id] = replace(view, last_stable=160)
-        assert (await harness.tierer.copy_command.plan_copy()).outcome is Outcome.UNAVAILABLE
+        assert (await harness.tierer.copy_command.plan_copy()).outcome is CommandOutcome.UNAVAILABLE
         await harness.open(run_identity())
         plan = await harness.tierer.copy_command.plan_copy()  # the event loop has not run yet, so no upload has started
         (row,) = plan.planned
@@ -100,7 +100,7 @@ def test_copy_reports_an_unavailable_bucket(tmp_path: Path, caplog) -> None:
 
         harness.store.before = fail_request
         result = await harness.copy()
-        assert result.outcome is Outcome.UNAVAILABLE
+        assert result.outcome is CommandOutcome.UNAVAILABLE
         assert "503" in result.detail
         waiting = (await harness.tierer.status())[0].waiting
         assert waiting is not None
@@ -108,7 +108,7 @@ def test_copy_reports_an_unavailable_bucket(tmp_path: Path, caplog) -> None:
         assert caplog.text.count("copy failed") < harness.tierer.context.failures.failed_uploads
         assert len(harness.tierer.scheduler.list_waiting_partitions()) == 1
         harness.store.before = lambda operation, key: None
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work)
 
@@ -122,7 +122,7 @@ def test_copy_dry_run_with_roll_includes_the_active_segment_even_during_an_outag
         assert (row.start, row.stop, row.bytes) == (view.active_base, view.log_end, view.active_bytes)
         harness.store.before = _fail_request
         plan = await harness.tierer.copy_command.plan_copy(roll=True)
-        assert (plan.outcome, plan.planned) == (Outcome.UNAVAILABLE, (row,))
+        assert (plan.outcome, plan.planned) == (CommandOutcome.UNAVAILABLE, (row,))
         harness.store.before = lambda operation, key: None
 
     run_with_tierer(tmp_path, work)
@@ -136,10 +136,10 @@ def test_repeated_copy_reports_an_unavailable_bucket_each_time(tmp_path: Path) -
         harness.store.before = _fail_request
         for _ in range(2):
             result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
-            assert result.outcome is Outcome.UNAVAILABLE
+            assert result.outcome is CommandOutcome.UNAVAILABLE
             assert "503" in result.detail
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=None, report=no_report)
-        assert result.outcome is Outcome.UNAVAILABLE, (
+        assert result.outcome is CommandOutcome.UNAVAILABLE, (
             "the third consecutive failure ends the command, even if earlier commands saw the others"
         )
         harness.store.before = lambda operation, key: None
@@ -158,11 +158,11 @@ def test_segment_deleted_by_retention_during_its_upload_does_not_block_copy(tmp_
         gone, *left = view.closed
         (view.directory / f"{gone.base:020d}.log").unlink()
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
-        assert result.outcome is Outcome.TIMEOUT, "a broken disk is not tried again at once"
+        assert result.outcome is CommandOutcome.TIMEOUT, "a broken disk is not tried again at once"
         harness.local.set(view.id, closed=tuple(left), log_start=left[0].base, local_start=left[0].base)
         assert not harness.tierer.scheduler.error(view.id)
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=60_000, report=no_report)
-        assert result.outcome is Outcome.DONE
+        assert result.outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work)
 
@@ -181,7 +181,7 @@ def test_uploads_continue_if_the_deletion_of_a_segment_is_reported_before_its_up
         harness.tierer.scheduler.runner.stage = send_after_deletion
         await harness.open(run_identity())
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=20_000, report=no_report)
-        assert result.outcome is Outcome.DONE
+        assert result.outcome is CommandOutcome.DONE
         committed = harness.catalog.committed(view.id, 0, view.active_base)
         assert [row.remote.base for row in committed] == [segment.base for segment in left]
 
@@ -193,10 +193,10 @@ def test_evict_during_an_upload_succeeds_and_lists_the_remaining_segments(tmp_pa
         harness.adopt("codec-none-0")
         await harness.open(run_identity())
         during_upload = await harness.tierer.evict_command.evict(no_report)
-        assert during_upload.outcome is Outcome.DONE
+        assert during_upload.outcome is CommandOutcome.DONE
         assert [row.waiting.reason for row in during_upload.left] == ["copying"]
         await harness.copy()
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work)
 
@@ -238,10 +238,10 @@ def test_copy_times_out_and_a_later_copy_completes(tmp_path: Path) -> None:
         harness.local.views[view.id] = replace(view, recovery_point=80)
         await harness.open(run_identity())
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
-        assert (result.outcome, result.segments) == (Outcome.TIMEOUT, 1)
+        assert (result.outcome, result.segments) == (CommandOutcome.TIMEOUT, 1)
         assert [row.waiting.reason for row in result.left] == ["unflushed"]
         harness.local.set(view.id, recovery_point=view.active_base)
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work)
 
@@ -309,7 +309,7 @@ def test_copy_does_not_wait_for_segments_closed_after_it_started(tmp_path: Path)
         harness.store.before = close_more
         await harness.open(run_identity())
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=10_000, report=no_report)
-        assert result.outcome is Outcome.DONE
+        assert result.outcome is CommandOutcome.DONE
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "unflushed")]
 
     run_with_tierer(tmp_path, work)
@@ -321,7 +321,7 @@ def test_copy_reports_segments_that_wait_for_compaction(tmp_path: Path) -> None:
         harness.local.views[view.id] = replace(view, cleaned_to=view.closed[0].next_base)
         await harness.open(run_identity())
         result = await harness.copy()
-        assert result.outcome is Outcome.PINNED
+        assert result.outcome is CommandOutcome.PINNED
         first = view.closed[0]
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(first.next_base, "uncleaned")]
         assert result.detail.endswith("for at most 1h after its last append")
@@ -348,7 +348,7 @@ def test_copy_with_roll_ends_the_wait_for_compaction_of_the_segments_closed_so_f
 
         harness.store.before = close_more
         result = await commands.copy(wait=True, roll=True, timeout_ms=10_000, report=no_report)
-        assert result.outcome is Outcome.DONE
+        assert result.outcome is CommandOutcome.DONE
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "uncleaned")]
 
     run_with_tierer(tmp_path, work)
@@ -360,9 +360,9 @@ def test_copy_waits_while_a_partition_is_being_compacted(tmp_path: Path) -> None
         harness.local.views[view.id] = replace(view, cleaning=True)
         await harness.open(run_identity())
         result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
-        assert result.outcome is Outcome.TIMEOUT
+        assert result.outcome is CommandOutcome.TIMEOUT
         harness.local.set(view.id, cleaning=False)
         result = await harness.copy()
-        assert (result.outcome, result.left) == (Outcome.DONE, ())
+        assert (result.outcome, result.left) == (CommandOutcome.DONE, ())
 
     run_with_tierer(tmp_path, work)

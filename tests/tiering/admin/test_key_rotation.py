@@ -28,7 +28,7 @@ from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.storage.view import PartitionView
 from tierd.tiering.admin.key_rotation import KeyRotation
-from tierd.tiering.model.command_results import CommandProgress, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandProgress
 
 
 @cache
@@ -103,7 +103,7 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
     async def work(harness: TiererHarness, view: PartitionView) -> None:
         rotation = harness.tierer.rotation
         planned = await rotation.plan()
-        assert (planned.outcome, planned.segments) == (Outcome.DONE, len(view.closed))
+        assert (planned.outcome, planned.segments) == (CommandOutcome.DONE, len(view.closed))
         assert [(row.start, row.stop) for row in planned.planned] == [(0, view.active_base)]
         assert installation.objects(".rsm-manifest") == {
             key: raw for key, raw in before.items() if "rsm-manifest" in key
@@ -114,13 +114,13 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
         ]
         metadata = {name: installation.store.head(name).metadata for name in installation.objects(".rsm-manifest")}
         result = await rotation.rotate(progress.append)
-        assert (result.outcome, result.segments) == (Outcome.DONE, len(view.closed))
+        assert (result.outcome, result.segments) == (CommandOutcome.DONE, len(view.closed))
         assert {name: installation.store.head(name).metadata for name in metadata} == metadata
         rows = harness.catalog.segments(view.id)
         assert find_faults(rows, list_objects(installation.store, KEYS, rows)) == {}
         assert set(harness.catalog.key_uses()) == {"new"}
         again = await rotation.rotate(no_report)
-        assert (again.outcome, again.segments) == (Outcome.DONE, 0)
+        assert (again.outcome, again.segments) == (CommandOutcome.DONE, 0)
         await harness.tierer.publisher.tick()
         head = read_head(installation.store, KEYS, view.name.topic, view.id.topic_id, 0)
         assert head is not None
@@ -148,7 +148,7 @@ def test_old_key_can_be_removed_only_after_rotation(installation: Installation) 
         """Only the startup is tested."""
 
     async def rotate(harness: TiererHarness, view: PartitionView) -> None:
-        assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.rotation.rotate(no_report)).outcome is CommandOutcome.DONE
 
     count = len(installation.objects(".log"))
     for keys in (ring("new", active="new"), ring()):
@@ -181,12 +181,12 @@ def test_rotation_resumes_after_a_bucket_outage(installation: Installation, lose
             )
             result = await harness.tierer.rotation.rotate(no_report)
             done += result.segments
-            if result.outcome is Outcome.DONE:
+            if result.outcome is CommandOutcome.DONE:
                 break
-            assert result.outcome is Outcome.UNAVAILABLE
+            assert result.outcome is CommandOutcome.UNAVAILABLE
             assert lose_answer or key_ids(installation) == set(BOTH)
         installation.store.before = installation.store.after = lambda *_: None
-        assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.rotation.rotate(no_report)).outcome is CommandOutcome.DONE
         assert set(harness.catalog.key_uses()) == {"new"}
 
     installation.run(ring(*BOTH, active="new"), work)
@@ -219,7 +219,7 @@ def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, 
         installation.store.before = installation.store.after = lambda *_: None
 
     async def finished(harness: TiererHarness, view: PartitionView) -> None:
-        assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.rotation.rotate(no_report)).outcome is CommandOutcome.DONE
         rows = harness.catalog.segments(view.id)
         assert find_faults(rows, list_objects(installation.store, KEYS, rows)) == {}
 
@@ -245,7 +245,7 @@ def test_already_rotated_manifests_only_update_the_catalog(installation: Install
             harness.catalog.record_rewrap(row, "old", row.manifest_bytes)
         before = installation.objects(".rsm-manifest")
         result = await harness.tierer.rotation.rotate(no_report)
-        assert (result.outcome, result.segments) == (Outcome.DONE, len(rows))
+        assert (result.outcome, result.segments) == (CommandOutcome.DONE, len(rows))
         assert installation.objects(".rsm-manifest") == before
 
     installation.run(ring(*BOTH, active="new"), work)
@@ -259,7 +259,7 @@ def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(
         raw = installation.store.get(broken).replace(b'"dataKey":"old:', b'"dataKey":"old:AAAA')
         installation.store.put(broken, raw, crc32c=crc32c(raw))
         result = await harness.tierer.rotation.rotate(no_report)
-        assert result.outcome is Outcome.FAILED
+        assert result.outcome is CommandOutcome.FAILED
         assert result.detail.startswith("the old key remains on 2 segments: ")
         assert result.segments == len(rows) - 2
         assert installation.store.get(broken) == raw
@@ -278,12 +278,12 @@ def test_missing_manifest_fails_rotation_until_it_is_restored(installation: Inst
         backup = installation.store.get(missing)
         installation.store.delete([missing])
         for result in (await rotation.plan(), await rotation.rotate(no_report)):
-            assert result.outcome is Outcome.FAILED
+            assert result.outcome is CommandOutcome.FAILED
             assert missing in result.detail
             assert "the manifest is missing; keep key 'old'" in result.detail
         assert {use.key_id: use.segments for use in rotation.list_keys()}["old"] == 1
         installation.store.put(missing, backup, crc32c=crc32c(backup))
-        assert (await rotation.rotate(no_report)).outcome is Outcome.DONE
+        assert (await rotation.rotate(no_report)).outcome is CommandOutcome.DONE
         assert key_ids(installation) == {"new"}
 
     installation.run(ring(*BOTH, active="new"), work)
@@ -294,13 +294,13 @@ def test_without_an_active_key_or_the_claim_nothing_is_written(installation: Ins
 
     async def idle(harness: TiererHarness, view: PartitionView) -> None:
         for result in (await harness.tierer.rotation.plan(), await harness.tierer.rotation.rotate(no_report)):
-            assert result.outcome is Outcome.FAILED
+            assert result.outcome is CommandOutcome.FAILED
             assert "remote.encryption.key.active" in result.detail
 
     async def lost(harness: TiererHarness, view: PartitionView) -> None:
         harness.tierer.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
         rotation: KeyRotation = harness.tierer.rotation
-        assert (await rotation.rotate(no_report)).outcome is Outcome.LOST
+        assert (await rotation.rotate(no_report)).outcome is CommandOutcome.LOST
 
     installation.run(ring(*BOTH), idle)
     installation.run(ring(*BOTH, active="new"), lost)

@@ -11,7 +11,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.tiering.core.upload_pause import Pause
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def test_small_partitions_share_one_listing_and_one_ownership_check(tmp_path: Pa
             ("list", KEYS.topic_folder("codec-none", damaged.part.topic_id)),
             ("list", KEYS.partition_folder("codec-none", damaged.part.topic_id, 10)),  # confirms the loss
         ]
-        assert (result.outcome, result.segments) == (Outcome.PINNED, planned.segments)
+        assert (result.outcome, result.segments) == (CommandOutcome.PINNED, planned.segments)
         assert with_local_segments(harness) == [10]
 
     run_with_tierer(tmp_path, work)
@@ -50,7 +50,7 @@ def test_large_partitions_are_listed_once_each_in_parallel(tmp_path: Path) -> No
     async def work(harness: TiererHarness) -> None:
         await upload_partitions(harness, 4)
         requests = record_requests(harness, require_overlap(4, lambda _, key: "codec-none-" in key))
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
         assert len(segment_listings(requests)) == 4
         assert with_local_segments(harness) == []
 
@@ -74,7 +74,7 @@ def test_truncated_shared_listing_proves_no_loss(tmp_path: Path, monkeypatch: py
         for number in range(50):
             key = f"{KEYS.partition_folder('codec-none', views[0].id.topic_id, 0)}foreign-{number}"
             harness.store.put(key, b"", crc32c=crc32c(b""))
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
         assert with_local_segments(harness) == []
 
     run_with_tierer(tmp_path, work)
@@ -92,7 +92,7 @@ def test_failing_partition_does_not_stop_the_others(tmp_path: Path, monkeypatch:
 
         harness.store.before = fail
         result = await harness.tierer.evict_command.evict(no_report)
-        assert (result.outcome, result.segments) == (Outcome.UNAVAILABLE, 3 * len(views[0].closed))
+        assert (result.outcome, result.segments) == (CommandOutcome.UNAVAILABLE, 3 * len(views[0].closed))
         assert with_local_segments(harness) == [0]
 
     run_with_tierer(tmp_path, work)
@@ -110,7 +110,7 @@ def test_outage_ends_the_command_after_one_probe(tmp_path: Path, monkeypatch: py
 
         requests = record_requests(harness, fail)
         result = await harness.tierer.evict_command.evict(no_report)
-        assert (result.outcome, result.detail) == (Outcome.UNAVAILABLE, "timed out")
+        assert (result.outcome, result.detail) == (CommandOutcome.UNAVAILABLE, "timed out")
         assert len(requests) == 3  # the ownership check, one partition and the probe
         assert with_local_segments(harness) == [0, 1, 2, 3]
 
@@ -130,7 +130,7 @@ def test_takeover_during_the_listing_prevents_the_eviction(tmp_path: Path) -> No
 
         harness.tierer.retention.evict_now = take_over_first  # type: ignore[method-assign, assignment]
         try:
-            assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.LOST
+            assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.LOST
             assert with_local_segments(harness) == [0]
         finally:
             await other.close()

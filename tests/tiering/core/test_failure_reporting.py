@@ -15,7 +15,7 @@ from tierd.remote.status.failures import Failure, Operation, summarize
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.core.failure_tracker import FailureTracker
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 REFUSAL = RequestRefused("key", "XServerCode", "the server's reason")
 
@@ -55,9 +55,9 @@ async def opened(harness):
 @pytest.mark.parametrize(
     ("error", "outcome"),
     [
-        (REFUSAL, Outcome.FAILED),
-        (AccessRefused("AccessDenied"), Outcome.UNAVAILABLE),
-        (RemoteUnavailable("InternalError"), Outcome.UNAVAILABLE),
+        (REFUSAL, CommandOutcome.FAILED),
+        (AccessRefused("AccessDenied"), CommandOutcome.UNAVAILABLE),
+        (RemoteUnavailable("InternalError"), CommandOutcome.UNAVAILABLE),
     ],
 )
 def test_copy_fails_and_reports_a_failing_write(tmp_path, fragment, operation, where, error, outcome):
@@ -71,7 +71,7 @@ def test_copy_fails_and_reports_a_failing_write(tmp_path, fragment, operation, w
         assert (harness.tierer.context.failures.failed_uploads > 0) == (operation is Operation.UPLOAD)
         recover(harness)
         harness.clock.advance(DAY_MS)  # an upload with an unknown result is resolved only after a delay
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)
@@ -85,7 +85,7 @@ def test_failing_delete_is_reported_but_does_not_fail_copy(tmp_path):
         fail(harness, "delete", "")
         await harness.tierer.retention.deleter.tick()
         assert reported(harness) == [(Operation.DELETE, "codec-none-0", str(REFUSAL))]
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         recover(harness)
         await harness.tierer.retention.deleter.tick()
         assert reported(harness) == []
@@ -101,7 +101,7 @@ def test_locked_object_is_reported_but_does_not_fail_copy(tmp_path):
         harness.store.delete = lambda keys: tuple(DeleteOutcome(key, "WORM protected") for key in keys)
         await harness.tierer.retention.deleter.tick()
         assert reported(harness) == [(Operation.REFUSED_DELETE, "codec-none-0", "1 segment: WORM protected")]
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work)
 

@@ -26,7 +26,7 @@ from tierd.remote.metadata.claims import read_newest_claim
 from tierd.remote.segment.keyring import NO_KEYS
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.options import COMMIT_WITHIN_MS
 
 _CHANGES = ("put", "put_part", "complete", "delete")
@@ -94,7 +94,7 @@ async def race(root: Path, rng: Random, bucket: Bucket | None = None) -> None:
     await takeover
     clock.advance(COMMIT_WITHIN_MS)
     await old.tierer.context.ownership.verify()
-    assert (await new.copy()).outcome is Outcome.DONE
+    assert (await new.copy()).outcome is CommandOutcome.DONE
     await new.tierer.publisher.tick()
     await assert_fenced(old, new)
     assert_one_history(new, view.id, view.closed[-1].next_base)

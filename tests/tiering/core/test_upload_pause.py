@@ -15,7 +15,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.core.upload_pause import Pause, read_pause, save_pause
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 PAUSE = Pause(since_ms=1_700_000_000_000, why="the line is needed")
 
@@ -34,7 +34,7 @@ def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path, caplog) -> N
         await harness.close()
         await again.open(run_identity("d", bytes(16)))
         result = await again.copy()
-        assert (result.outcome, result.segments) == (Outcome.PINNED, 0)
+        assert (result.outcome, result.segments) == (CommandOutcome.PINNED, 0)
         (left,) = result.left
         assert left.waiting.reason == "paused"
         assert (
@@ -43,7 +43,7 @@ def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path, caplog) -> N
         )
         assert again.objects() == set()
         assert (await again.tierer.pause(None, dry=False)).after is None
-        assert (await again.copy()).outcome is Outcome.DONE
+        assert (await again.copy()).outcome is CommandOutcome.DONE
         assert again.catalog.remote_partition(view.id).copied_to == view.active_base
         await again.close()
         assert not (tmp_path / "state" / PAUSED).exists()
@@ -100,10 +100,10 @@ def test_pause_cancels_an_upload_and_resume_restarts_it(tmp_path: Path) -> None:
         store.harness = harness
         await harness.open(run_identity())
         result = await harness.copy()
-        assert (result.outcome, result.segments) == (Outcome.PINNED, 0)
+        assert (result.outcome, result.segments) == (CommandOutcome.PINNED, 0)
         assert not any(key.endswith(".rsm-manifest") for key in harness.objects())
         await harness.tierer.pause(None, dry=False)
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         assert harness.catalog.remote_partition(view.id).copied_to == view.active_base
         manifests = [key for key in harness.objects() if key.endswith(".rsm-manifest")]
         assert len(manifests) == len(view.closed)

@@ -15,7 +15,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
-from tierd.kafka_client.group_offset_client import GroupOffset
+from tierd.kafka_client.group_offset_client import OffsetFetchEntry
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.coverage_report import CoverageReport
 from tierd.remote.metadata.heads import ALL_OFFSETS, read_head
@@ -244,7 +244,7 @@ def test_metadata_of_another_cluster_is_not_archived(run):
 
 def test_leader_epochs_of_the_source_are_dropped():
     name, client = TopicPartition("t", 0), MetadataClient({"bootstrap.servers": "127.0.0.1:1"}, keeps_epochs=False)
-    client._offsets = Mock(fetch=lambda _: {"g": [GroupOffset("t", 0, 5, 7, "note", None)]})
+    client._offsets = Mock(fetch=lambda _: {"g": [OffsetFetchEntry("t", 0, 5, 7, "note", None)]})
     client._requests = Mock(fetch_offsets=client._offsets.fetch)
     client._admin = Mock(list_offsets=lambda _: {name: Mock(offset=9, leader_epoch=7)})
     assert client.fetch_offsets(["g"]) == {"g": {name: (5, None, "note")}}

@@ -56,7 +56,7 @@ from tierd.tiering.kafka_metadata.metadata_merge import (
 from tierd.tiering.kafka_metadata.metadata_reader import BATCH, DESCRIBE_ALL_EVERY, MetadataReader
 from tierd.tiering.kafka_metadata.metadata_schedule import IDLE_INTERVALS, MAX_SKIPPED_INTERVALS, ConfigRotation
 from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.cut.consistent.end_offset_history import read_end_offsets
@@ -100,7 +100,7 @@ class Fleet:
         return [asyncio.run(self.nodes[node].step()) for node in nodes or (1,)]
 
     def copy(self, node=1, *, required=True):
-        done = CommandResult(outcome=Outcome.DONE)
+        done = CommandResult(outcome=CommandOutcome.DONE)
         return asyncio.run(self.nodes[node].complete_copy(done, None, required=required))
 
     def by_id(self, group="g"):
@@ -132,7 +132,7 @@ def test_only_changes_are_written(fleet):
     assert len(fleet.archived.offsets("large")) == 300
     for node in fleet.nodes:
         fleet.clocks[node].advance(1000)
-        assert fleet.copy(node) == CommandResult(outcome=Outcome.DONE)
+        assert fleet.copy(node) == CommandResult(outcome=CommandOutcome.DONE)
     assert fleet.archived.files() == files
     fleet.kafka.groups["g"]["t"] = 2
     fleet.step()
@@ -170,7 +170,7 @@ def test_copy_polls_again_after_losing_a_race(fleet):
         fleet.kafka.groups["g"]["t"] = 7
 
     fleet.kafka.after_fetch = overtake
-    assert fleet.copy().outcome is Outcome.DONE
+    assert fleet.copy().outcome is CommandOutcome.DONE
     assert fleet.archived.offsets("g") == {"t": 7}
 
 
@@ -197,7 +197,7 @@ def test_idle_cluster_is_polled_mostly_by_the_lowest_broker(fleet):
 
 
 @pytest.mark.parametrize(
-    ("reason", "outcome"), [(Unreadable.FAILED, Outcome.PINNED), (Unreadable.DENIED, Outcome.DONE)]
+    ("reason", "outcome"), [(Unreadable.FAILED, CommandOutcome.PINNED), (Unreadable.DENIED, CommandOutcome.DONE)]
 )
 @pytest.mark.parametrize("subject", ["g", "t"])
 def test_what_cannot_be_read_keeps_its_offsets(fleet, subject, reason, outcome):
@@ -308,7 +308,7 @@ def test_unreachable_or_replaced_cluster_changes_nothing(fleet, cluster_id):
     fleet.step()
     files = fleet.archived.files()
     fleet.kafka.cluster_id, fleet.kafka.topics, fleet.kafka.groups = cluster_id, {}, {}
-    assert (fleet.step(), fleet.copy().outcome, fleet.archived.files()) == ([False], Outcome.PINNED, files)
+    assert (fleet.step(), fleet.copy().outcome, fleet.archived.files()) == ([False], CommandOutcome.PINNED, files)
 
 
 @pytest.mark.parametrize("problem", ["cluster", "group", "hang"])
@@ -323,14 +323,14 @@ def test_kafka_that_cannot_be_read_is_only_a_warning_unless_required(fleet, prob
         result = fleet.copy(required=False)
     finally:
         released.set()
-    assert (result.outcome, "offsets" in result.detail) == (Outcome.DONE, True)
+    assert (result.outcome, "offsets" in result.detail) == (CommandOutcome.DONE, True)
 
 
 def test_unexpected_error_is_reported_and_does_not_stop_the_tierer(fleet, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(fleet.kafka, "describe_configs", lambda names: ConfigSource(99))
-        assert (fleet.step(), fleet.copy().outcome) == ([False], Outcome.FAILED)
-        assert fleet.copy(required=False).outcome is Outcome.DONE
+        assert (fleet.step(), fleet.copy().outcome) == ([False], CommandOutcome.FAILED)
+        assert fleet.copy(required=False).outcome is CommandOutcome.DONE
     assert [failure.operation for failure in fleet.failures.current()] == ["kafka_metadata"]
     fleet.step()
     assert (fleet.archived.offsets("g"), fleet.failures.current()) == ({"t": 5}, [])
@@ -374,7 +374,7 @@ def test_failed_write_is_reported_and_repeated(fleet, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(fleet.bucket.store, "put", refuse)
-        assert (fleet.step(), fleet.copy().outcome) == ([False], Outcome.UNAVAILABLE)
+        assert (fleet.step(), fleet.copy().outcome) == ([False], CommandOutcome.UNAVAILABLE)
     assert [failure.operation for failure in fleet.failures.current()] == ["kafka_metadata"]
     fleet.step()
     assert (fleet.archived.offsets("g"), fleet.failures.current()) == ({"t": 5}, [])
@@ -493,7 +493,7 @@ def test_groups_that_cannot_be_archived_are_recorded_and_fail_no_copy(fleet):
     assert "group novel" in fleet.copy().detail
     assert read_archived_groups(fleet.bucket, None).inventory.unarchived == {"novel": ReadState.UNSUPPORTED}
     fleet.kafka.group_types, fleet.kafka.listing_failures = {}, [UnsupportedLogin("Kerberos")]
-    assert fleet.copy().outcome is Outcome.DONE
+    assert fleet.copy().outcome is CommandOutcome.DONE
     inventory = read_archived_groups(fleet.bucket, None).inventory
     assert (inventory.listing, inventory.streams_groups) == (ReadState.UNSUPPORTED_LOGIN, {"g"})
 
@@ -509,7 +509,7 @@ def test_unreadable_acls_are_kept_as_stale(fleet):
     for failure, state in ((timeout, ReadState.FAILED), (denial, ReadState.DENIED), (timeout, ReadState.DENIED)):
         fleet.clocks[1].advance(1000)
         fleet.kafka.access["acls"] = failure
-        assert fleet.copy().outcome is Outcome.DONE
+        assert fleet.copy().outcome is CommandOutcome.DONE
         assert read_archived_access(fleet.bucket).file.acls == AccessTable(state, (ACL,), read_ms)
         assert "ACLs are not archived" in fleet.nodes[1].notes()[0]
 

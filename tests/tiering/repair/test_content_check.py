@@ -12,7 +12,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 def _flip(harness: TiererHarness, key: str) -> bytes:
@@ -59,7 +59,7 @@ def test_corrupt_object_is_uploaded_again_from_local_disk(
         old = harness.catalog.segment(view.id, row.remote.base, row.remote.segment_id)
         assert old is not None
         assert old.state is CopyState.DELETE_STARTED
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
 
     with_copy(tmp_path, work)
 
@@ -132,6 +132,6 @@ def test_corruption_reported_by_a_reader_is_checked_immediately(tmp_path):
         _flip(harness, row.remote.log_key)
         harness.tierer.recheck_object(view.id, row.remote.log_key)
         await harness.local.until(lambda: harness.local.remotes[view.id].lost)
-        assert (await harness.copy()).outcome is Outcome.PINNED
+        assert (await harness.copy()).outcome is CommandOutcome.PINNED
 
     with_copy(tmp_path, work, evict=True)

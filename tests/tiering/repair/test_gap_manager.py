@@ -24,7 +24,7 @@ from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import Gap, read_head
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import LogSlice, PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.gap_rows import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
 from tierd.tiering.remote_reads import RemoteReader
 from tierd.tiering.remote_reads.range_fetcher import SegmentGone
@@ -71,7 +71,7 @@ def with_lost(tmp_path: Path, work: Callable[[TiererHarness, PartitionView, Remo
         await harness.tierer.evict_command.evict(no_report)
         lost = harness.catalog.segments(view.id)[2].remote
         harness.store.delete([lost.log_key])
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.PINNED
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.PINNED
         await work(harness, harness.local.views[view.id], lost)
 
     run_with_tierer(tmp_path, run)
@@ -111,7 +111,7 @@ def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path
         (row,) = await gaps.list_gaps()
         assert (row.accepted, row.who, row.why, row.accepted_ms) == (True, "ada@h", "burnt", harness.clock.now_ms())
         assert harness.local.remotes[view.id].lost == ()
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
         assert harness.catalog.covering(view.id, lost.base) is None
         assert harness.store.head(lost.indexes_key).size, "the remaining objects are kept"
         warned = [(Verdict.WARNING, lost.base, lost.next_base)]
@@ -223,7 +223,7 @@ def crash_after(folder: Path, writes: int) -> bool:
             accepted.append(row.accepted)
             if not row.accepted:
                 await again.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
-            assert (await again.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+            assert (await again.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
             assert again.catalog.is_known_gap(view.id, lost.base, lost.next_base)
             assert again.tierer.context.losses.of(view.id) == []
             again.clock.advance(2 * DAY_MS)

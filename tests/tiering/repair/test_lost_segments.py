@@ -15,7 +15,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 async def _copied(harness: TiererHarness) -> tuple[PartitionView, RemoteSegment]:
@@ -42,14 +42,14 @@ def test_lost_segment_is_reported_and_uploaded_again(
         key = lost.stem + kind
         _truncate(harness, key) if how == "truncated" else harness.store.delete([key])
         result = await harness.tierer.evict_command.evict(no_report)
-        assert result.outcome is Outcome.PINNED
+        assert result.outcome is CommandOutcome.PINNED
         assert key in result.detail
         assert [row.waiting.reason for row in result.left] == ["lost"]
         assert harness.local.views[view.id].local_start == lost.base
         assert key in caplog.text
         assert harness.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
         await harness.local.until(lambda: not harness.local.remotes[view.id].lost)
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
         assert harness.local.views[view.id].local_start == view.active_base
         (again,) = [
             row.remote
@@ -99,7 +99,7 @@ def test_truncated_local_segment_does_not_replace_a_lost_copy(tmp_path: Path) ->
         harness.local.views[view.id] = torn
         harness.tierer.partition_changed(torn)
         result = await harness.tierer.evict_command.evict(no_report)
-        assert result.outcome is Outcome.PINNED
+        assert result.outcome is CommandOutcome.PINNED
         await harness.copy()
         await harness.tierer.retention.deleter.tick()
         assert len(harness.store.get(lost.stem + ".log")) == lost.size_bytes
@@ -120,7 +120,7 @@ def test_unrepairable_loss_is_reported_until_it_expires(tmp_path: Path) -> None:
         assert waiting.reason == "lost"
         assert lost.log_key in waiting.detail
         assert "cannot be read" in waiting.detail
-        assert (await harness.copy()).outcome is Outcome.PINNED
+        assert (await harness.copy()).outcome is CommandOutcome.PINNED
         assert LostSegments(harness.catalog).ranges(view.id) == ((lost.base, lost.next_base),), (
             "the loss survives a restart"
         )

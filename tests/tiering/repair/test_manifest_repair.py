@@ -16,7 +16,7 @@ from tierd.remote.metadata.claims import CLAIM, OwnerClaim
 from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.status.views import ClaimState
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.repair.checker import lacks_only_manifest
 
 MISSING_MANIFEST = Fault(FaultKind.MISSING_MANIFEST, "any text")
@@ -144,7 +144,7 @@ def test_truncated_local_segment_is_evicted_after_the_rewrite(tmp_path: Path) ->
             replace(segment, size_bytes=1) if segment.base == row.remote.base else segment for segment in view.closed
         ]
         harness.local.set(view.id, closed=tuple(torn))
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
         assert harness.local.views[view.id].local_start == view.active_base
 
     run_with_tierer(tmp_path, work)

@@ -14,7 +14,7 @@ from tierd.base.ids import TopicPartition
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.status.views import ClaimState
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 def delete(store, prefix):
@@ -31,7 +31,7 @@ def put_back(store, objects):
 async def upload(harness, settings=SETTINGS):
     views = [harness.adopt(name, settings) for name in ("codec-none-0", "codec-gzip-0")]
     await harness.open(run_identity())
-    assert (await harness.copy()).outcome is Outcome.DONE
+    assert (await harness.copy()).outcome is CommandOutcome.DONE
     return views
 
 
@@ -44,7 +44,7 @@ def test_nothing_is_evicted_while_the_claim_is_missing(tmp_path):
         await harness.tierer.retention.tick()
         assert harness.local.views[view.id].local_start == view.local_start
         assert harness.local.claims[-1].state is ClaimState.PENDING
-        assert (await harness.copy()).outcome is Outcome.UNAVAILABLE
+        assert (await harness.copy()).outcome is CommandOutcome.UNAVAILABLE
 
         put_back(harness.store, objects)
         await harness.tierer.presence.check_bucket()
@@ -81,10 +81,10 @@ def test_deleted_topic_folder_is_reported_until_it_is_back(tmp_path, monkeypatch
         objects = delete(harness.store, KEYS.topic_folder(view.name.topic, view.id.topic_id))
         await tierer.presence.check_topics()
         assert [failure.topic for failure in tierer.context.failures.current()] == [view.name.topic]
-        assert (await harness.copy()).outcome is Outcome.PINNED
+        assert (await harness.copy()).outcome is CommandOutcome.PINNED
 
         put_back(harness.store, objects)
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work)
 
@@ -101,7 +101,7 @@ def test_overwritten_topic_is_reported(tmp_path, added_bytes):
 
         put_back(harness.store, objects)
         await harness.tierer.retention.tick()
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work)
 
@@ -119,7 +119,7 @@ def test_repairing_one_topic_does_not_hide_the_other_damage(tmp_path):
         assert {failure.topic for failure in failures.current()} - {local.name.topic} == {None, evicted.name.topic}
 
         put_back(store, objects)
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         assert not failures.current()
 
     run_with_tierer(tmp_path, work)
@@ -152,7 +152,7 @@ def test_watch_mode_keeps_its_pins_in_an_emptied_bucket(tmp_path):
             (part,) = pins.parts
             objects = delete(store, KEYS.prefix)
             result = await tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
-            assert result.outcome is Outcome.UNAVAILABLE
+            assert result.outcome is CommandOutcome.UNAVAILABLE
             await tierer.pipeline.run_once()
             assert len(pins.segments(part).closed) == 2
 

@@ -10,7 +10,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 def test_evicts_only_segments_that_a_listing_confirms(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ def test_nothing_is_deleted_by_time_after_a_clock_jump(tmp_path: Path) -> None:
         harness.clock.step_wall(30 * DAY_MS)
         await harness.tierer.retention.tick()
         assert harness.local.views[view.id].closed == view.closed
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
         assert harness.local.views[view.id].closed == ()
 
     run_with_tierer(tmp_path, work)

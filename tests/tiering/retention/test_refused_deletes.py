@@ -15,7 +15,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import DeleteOutcome
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 UNTIL_MS = 1_800_000_000_000
 
@@ -99,7 +99,7 @@ def test_sweep_reports_refusals_and_retries_them_on_request(tmp_path: Path) -> N
         store.put("p/tierd/probe-2", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(1)
         swept = await harness.tierer.sweeper.run(dry=False)
-        assert swept.outcome is Outcome.FAILED
+        assert swept.outcome is CommandOutcome.FAILED
         assert [(row.keys, row.refused, row.until_ms) for row in swept.rows if row.refused] == [
             (("p/tierd/probe-1",), "AccessDenied: locked", UNTIL_MS)
         ]
@@ -107,13 +107,13 @@ def test_sweep_reports_refusals_and_retries_them_on_request(tmp_path: Path) -> N
         store.locked = (".log",)
         again = await harness.tierer.sweeper.run(dry=False, retry=True)
         assert (again.outcome, again.gone, [row.where for row in again.refused]) == (
-            Outcome.FAILED,
+            CommandOutcome.FAILED,
             1,
             ["codec-none-0"],
         )
         store.locked = ()
         latest = await harness.tierer.sweeper.run(dry=False, retry=True)
-        assert (latest.outcome, latest.refused, harness.objects()) == (Outcome.DONE, (), set())
+        assert (latest.outcome, latest.refused, harness.objects()) == (CommandOutcome.DONE, (), set())
         await harness.close()
 
     asyncio.run(work())

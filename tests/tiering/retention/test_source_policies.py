@@ -15,7 +15,7 @@ from tierd.config.summary import explain
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.remote.memory_store import MemoryStore
 from tierd.tiering.kafka_metadata.metadata_client import Unreadable
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.mirror_options import MirrorOptions
 
 NAME = "codec-none"
@@ -37,7 +37,7 @@ class Mirror(TiererHarness):
         """Return the log start offset and the number of uploaded segments."""
         self.tierer.context.paused = None
         await self.tierer.retention.tick()
-        assert (await self.copy()).outcome is Outcome.DONE
+        assert (await self.copy()).outcome is CommandOutcome.DONE
         return self.local.views[self.view.id].log_start, len(self.catalog.views(self.view.id))
 
 

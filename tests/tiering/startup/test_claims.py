@@ -31,7 +31,7 @@ from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.engine.own_tierer import OwnTierer
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.options import COMMIT_WITHIN_MS, OpenRequest, TiererOptions
 
 
@@ -140,7 +140,7 @@ def test_pending_claim_is_lost_if_another_run_claims_first(tmp_path: Path) -> No
         await first.local.until(lambda: bool(first.local.claims))
         assert first.local.claims[-1].state is ClaimState.LOST
         assert "host-a" in first.local.claims[-1].detail
-        assert (await first.copy()).outcome is Outcome.LOST
+        assert (await first.copy()).outcome is CommandOutcome.LOST
         await first.close()
         await other.close()
 

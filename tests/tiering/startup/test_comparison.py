@@ -16,13 +16,13 @@ from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, LogBounds
 from tierd.tiering.startup.comparison import NEVER, compare, correct_head
 from tierd.tiering.startup.witnesses import (
-    AccessBackup,
     BucketWitness,
     DataWitness,
-    GroupBackup,
     LocalLog,
     StartKind,
     StateWitness,
+    StoredAccessBackup,
+    StoredGroupBackup,
     StoredTopic,
 )
 
@@ -68,7 +68,7 @@ def case(*expected, data=(), state=(), bucket=(), start=()):
     """Each of *expected* is the name of a kind of repair, with its offsets if it has any."""
     all_data = DataWitness(**{**logs(), **dict(data)})
     agreed = {"topics": (T,), "epoch": 3, "access": AccessBaseline(epoch=3, revision=2), **cached(T), **archived()}
-    backups = {"groups": GroupBackup(3, {G: 8, P: 25}), "access": AccessBackup(3, 2)}
+    backups = {"groups": StoredGroupBackup(3, {G: 8, P: 25}), "access": StoredAccessBackup(3, 2)}
     in_bucket = {**stored(T), "claims": (claim(3, 10),), **backups, **dict(bucket or ())}
     kind = StartKind(**{"defaults": TopicDefaults(tiering=True), "holder": HOLDER, **dict(start)})
     witnesses = (
@@ -88,9 +88,9 @@ CASES = {
         state={"topics": (), "cached_topics": {}, "archived": {}, "epoch": None, "access": AccessBaseline(epoch=None)},
         bucket={**stored(), "claims": (), "groups": None, "access": None},
     ),
-    "an upgrade": case(bucket={"groups": GroupBackup(3, {}), "access": AccessBackup(3, 0)}),
+    "an upgrade": case(bucket={"groups": StoredGroupBackup(3, {}), "access": StoredAccessBackup(3, 0)}),
     "the backups are older than the host": case(
-        bucket={"groups": GroupBackup(2, {G: 5}), "access": AccessBackup(2, 1)}
+        bucket={"groups": StoredGroupBackup(2, {G: 5}), "access": StoredAccessBackup(2, 1)}
     ),
     # logs
     "a removed directory": case("ADVANCE_LOG 0 20", "SKIP_OFFSETS 20 30", data=logs(0), state=RECORDED),
@@ -162,7 +162,7 @@ CASES = {
     "a missing topic file": case("REWRITE_TOPIC_FILE", bucket=stored(without_file=[T])),
     # groups, ACLs and quotas
     "a later group file of the same run": case("RESTORE_GROUPS 5 0", data=logs(groups=5)),
-    "a group file of a later run": case("RESTORE_GROUPS 8 0", bucket={"groups": GroupBackup(4, {G: 2})}),
+    "a group file of a later run": case("RESTORE_GROUPS 8 0", bucket={"groups": StoredGroupBackup(4, {G: 2})}),
     "commits since a start without the bucket": case(
         "RESTORE_GROUPS 5 0", data={**logs(groups=50), "groups": GroupBaseline(epoch=3, ends={0: 5})}
     ),
@@ -170,7 +170,7 @@ CASES = {
         "RESTORE_GROUPS 8 0", data={**logs(groups=9), "groups": GroupBaseline(epoch=3, ends={0: 9}, damaged=(0,))}
     ),
     "removed groups and an earlier release's file": case(
-        "RESTORE_GROUPS", data=logs(groups=0), bucket={"groups": GroupBackup(3, {})}
+        "RESTORE_GROUPS", data=logs(groups=0), bucket={"groups": StoredGroupBackup(3, {})}
     ),
     "no offsets topic": case("RESTORE_GROUPS", data={"logs": {}, "groups": GroupBaseline(epoch=3)}),
     "the backup has all commits": case("RESTORE_GROUPS", data=logs(groups=0), state={"recorded": {G: LogBounds(0, 8)}}),
@@ -178,8 +178,8 @@ CASES = {
     "commits without a backup": case(
         "REPORT_GROUPS_LOST 8 9", state={"recorded": {G: LogBounds(0, 9)}}, bucket=NO_GROUP_FILE
     ),
-    "later ACLs of the same run": case("RESTORE_ACCESS", bucket={"access": AccessBackup(3, 3)}),
-    "ACLs of a later run": case("RESTORE_ACCESS", bucket={"access": AccessBackup(4, 0)}),
+    "later ACLs of the same run": case("RESTORE_ACCESS", bucket={"access": StoredAccessBackup(3, 3)}),
+    "ACLs of a later run": case("RESTORE_ACCESS", bucket={"access": StoredAccessBackup(4, 0)}),
     "a new registry": case("RESTORE_ACCESS", state={"access": AccessBaseline(epoch=None)}),
 }
 

@@ -18,7 +18,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 Lose = Callable[[TiererHarness, RemoteSegment], None]
 
@@ -72,11 +72,11 @@ def _delete_all(harness: TiererHarness, lost: RemoteSegment) -> None:
 
 def test_lost_segment_is_uploaded_again_from_local_disk(tmp_path: Path) -> None:
     async def check(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         (again,) = [row for row in harness.catalog.segments(view.id, CopyState.COPY_FINISHED) if not row.remote.base]
         assert again.remote.segment_id != lost.segment_id
         assert harness.local.remotes[view.id].lost == ()
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
 
     for number, lose in enumerate((_delete, _truncate, _delete_all)):
         (folder := tmp_path / str(number)).mkdir()
@@ -91,10 +91,10 @@ def test_loss_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
         _delete(harness, lost)
 
     async def check(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
-        assert (await harness.copy()).outcome is Outcome.PINNED
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.PINNED
+        assert (await harness.copy()).outcome is CommandOutcome.PINNED
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.PINNED
         harness.store.put(lost.log_key, saved[0], crc32c=crc32c(saved[0]))
-        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is CommandOutcome.DONE
         assert harness.local.remotes[view.id].lost == ()
         await harness.tierer.retention.deleter.tick()
         assert lost.log_key in harness.objects()

@@ -14,7 +14,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.status.views import ClaimState
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 NO_DELAY = replace(SETTINGS, tierd_delete_delay_ms=0)
 
@@ -126,7 +126,7 @@ def test_retention_frees_a_full_bucket(tmp_path, restart):
 
             recover(harness.store)
             await until_claim(harness, lambda claim: claim.state is ClaimState.HELD)
-            assert (await harness.copy()).outcome is Outcome.DONE
+            assert (await harness.copy()).outcome is CommandOutcome.DONE
             head = read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0).head
             assert (head.log_start, [entry.base for entry in head.entries]) == (view.closed[2].base, bases(harness))
 

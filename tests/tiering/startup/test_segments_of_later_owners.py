@@ -9,7 +9,7 @@ from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.remote.memory_store import MemoryStore
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 async def upload_after_another_run(root, store, clock):
@@ -21,7 +21,7 @@ async def upload_after_another_run(root, store, clock):
     await other.open(run_identity("other"))
     await other.close()
     await owner.open(run_identity(), recover=True)
-    assert (await owner.copy()).outcome is Outcome.DONE
+    assert (await owner.copy()).outcome is CommandOutcome.DONE
     await owner.close()
     return view
 
@@ -60,7 +60,7 @@ def test_segments_survive_an_incremental_load(tmp_path, state):
         store = MemoryStore(clock := FakeClock())
         view = await upload_after_another_run(tmp_path, store, clock)
         first = await restart(tmp_path, store, clock, view, state)
-        assert (await first.copy()).outcome is Outcome.DONE
+        assert (await first.copy()).outcome is CommandOutcome.DONE
         first.catalog.mark_copy_started(replace(first.catalog.segments(view.id)[-1], state=CopyState.COPY_STARTED))
         await first.close()
         loaded = await restart(tmp_path, store, clock, view, state)

@@ -16,7 +16,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.status.views import ClaimState
 from tierd.storage.format.file_names import log_file
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.options import OpenRequest
 
 
@@ -119,7 +119,7 @@ def test_catalog_backup_from_the_latest_run_triggers_a_full_load(tmp_path: Path,
         lost = first.catalog.segments(view.id)[-1].remote
         store.delete([lost.log_key])
         await first.tierer.retention.tick()
-        assert (await first.copy()).outcome is Outcome.DONE
+        assert (await first.copy()).outcome is CommandOutcome.DONE
         again = first.catalog.segments(view.id, CopyState.COPY_FINISHED)[-1].remote
         assert (again.base, again.segment_id == lost.segment_id) == (lost.base, False)
         await first.tierer.publish_head(first.local.set(view.id, log_start=80).id)
@@ -155,7 +155,7 @@ def test_empty_range_survives_the_loss_of_the_catalog(tmp_path: Path, all_copied
             view, closed=closed, log_end=end, last_stable=end, recovery_point=end, active_base=end, active_bytes=0
         )
         await first.open(run_identity())
-        assert (await first.copy()).outcome is Outcome.DONE
+        assert (await first.copy()).outcome is CommandOutcome.DONE
         if not all_copied:
             await first.tierer.retention.evict_now(view.id)
         store.before = fail_requests

@@ -21,7 +21,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome, ObjectStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.sweep import sweeper
 from tierd.tiering.sweep.orphans import LeftoverKind
 from tierd.tiering.sweep.sweep_result import SweepResult
@@ -65,7 +65,7 @@ def test_deletes_only_orphans_and_abandoned_uploads(tmp_path: Path) -> None:
         harness.store.begin_upload(_stem(view, view.closed[2].base, "Q") + LOG)
         foreign = _put(harness.store, "p/readme.txt")
         young = await _sweep(harness)
-        assert (young.outcome, young.gone, young.found) == (Outcome.DONE, 0, 3)
+        assert (young.outcome, young.gone, young.found) == (CommandOutcome.DONE, 0, 3)
         assert [row.kind for row in young.rows] == [LeftoverKind.UNEXPLAINED, LeftoverKind.YOUNG, LeftoverKind.YOUNG]
         _advance_a_day(harness)
         dry = await _sweep(harness, dry=True)
@@ -141,16 +141,16 @@ def test_segment_with_a_lost_manifest_is_never_an_orphan(tmp_path: Path) -> None
 def test_sweep_requires_ownership_and_a_trusted_clock(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         harness.adopt("codec-none-0")
-        assert (await _sweep(harness)).outcome is Outcome.UNAVAILABLE, "nothing is claimed yet"
+        assert (await _sweep(harness)).outcome is CommandOutcome.UNAVAILABLE, "nothing is claimed yet"
         await harness.open(run_identity())
         harness.clock.step_wall(DAY_MS)
         result = await _sweep(harness)
-        assert (result.outcome, bool(result.detail)) == (Outcome.FAILED, True)
+        assert (result.outcome, bool(result.detail)) == (CommandOutcome.FAILED, True)
         harness.clock.step_wall(-DAY_MS)
-        assert (await _sweep(harness)).outcome is Outcome.DONE
+        assert (await _sweep(harness)).outcome is CommandOutcome.DONE
         raw = harness.store.get(KEYS.owner(harness.tierer.context.claim.epoch))
         harness.store.put(KEYS.owner(harness.tierer.context.claim.epoch + 1), raw, crc32c=crc.crc32c(raw))
-        assert (await _sweep(harness)).outcome is Outcome.LOST
+        assert (await _sweep(harness)).outcome is CommandOutcome.LOST
 
     run_with_tierer(tmp_path, work)
 
@@ -167,12 +167,12 @@ def test_reports_an_unreachable_bucket_and_refused_deletes(tmp_path: Path, caplo
 
         harness.store.before = unavailable
         result = await _sweep(harness)
-        assert (result.outcome, result.gone) == (Outcome.UNAVAILABLE, 0)
+        assert (result.outcome, result.gone) == (CommandOutcome.UNAVAILABLE, 0)
         harness.store.before = lambda operation, key: None
         plain = harness.store.delete
         harness.store.delete = lambda keys: tuple(DeleteOutcome(key, "AccessDenied: locked") for key in keys)  # type: ignore[method-assign]
         result = await _sweep(harness)
-        assert (result.outcome, result.gone) == (Outcome.FAILED, 0)
+        assert (result.outcome, result.gone) == (CommandOutcome.FAILED, 0)
         assert [row.refused for row in result.rows] == ["AccessDenied: locked"]
         assert key in caplog.text or "refused a delete" in caplog.text
         harness.store.delete = plain  # type: ignore[method-assign]
@@ -259,7 +259,7 @@ def test_sweeps_a_real_store(tmp_path: Path, where: str, request: pytest.Fixture
             assert (await _sweep(harness)).gone == 0
             harness.tierer.context.options = replace(harness.options, age_guard_ms=0)
             result = await _sweep(harness)
-            assert (result.outcome, result.gone) == (Outcome.DONE, 2), result
+            assert (result.outcome, result.gone) == (CommandOutcome.DONE, 2), result
             assert {info.key for info in store.list(keys.prefix)} == before
             assert list(store.list_uploads(keys.prefix)) == []
         finally:

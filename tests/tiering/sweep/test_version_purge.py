@@ -18,7 +18,7 @@ from tierd.remote.metadata import head_pages, purge_record
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.store_factory import open_store
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.sweep.orphans import AgeGuard
 
 pytestmark = pytest.mark.s3
@@ -85,7 +85,7 @@ def test_undamaged_bucket_is_purged_to_its_current_objects(tmp_path, request, se
             assert dry.version_bytes == plain.version_bytes > 0
             assert list(bucket.store.iter_versions("tier/")) == listed
             done = await tierer.sweeper.run(dry=False, purge=True)
-            assert (done.outcome, done.gone, done.damage) == (Outcome.DONE, dry.gone, ())
+            assert (done.outcome, done.gone, done.damage) == (CommandOutcome.DONE, dry.gone, ())
             assert all(version.current and not version.marker for version in bucket.store.iter_versions("tier/"))
             assert read_all(bucket.store) == current
 
@@ -108,7 +108,7 @@ def test_archive_before_the_damage_survives_repair_and_purges(tmp_path, minio_se
             assert read_head(store, keys, "codec-none", part.topic_id, 0).head.pages
             repaired = read_all(store)
             first = await tierer.sweeper.run(dry=False, purge=True)
-            assert first.outcome is (Outcome.FAILED if locked else Outcome.DONE)
+            assert first.outcome is (CommandOutcome.FAILED if locked else CommandOutcome.DONE)
             assert bool(first.bytes) is not locked
             again = await tierer.sweeper.run(dry=False, purge=True)
             (damage,) = again.damage
@@ -141,7 +141,7 @@ def test_purge_names_the_permission_that_it_lacks(tmp_path, minio_server):
         async with partly_expired(tmp_path, reopen(RemoteSettings(url=target.remote.url, s3=s3))) as (tierer, _, _):
             listed = list(target.bucket.store.iter_versions("tier/"))
             result = await tierer.sweeper.run(dry=False, purge=True)
-            assert result.outcome is Outcome.FAILED
+            assert result.outcome is CommandOutcome.FAILED
             assert "s3:GetObjectVersion" in result.detail
             assert list(target.bucket.store.iter_versions("tier/")) == listed
 

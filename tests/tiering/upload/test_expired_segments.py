@@ -8,7 +8,7 @@ import pytest
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity, run_with_tierer
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.upload.scheduler import may_have_expired
 
 
@@ -22,7 +22,7 @@ def test_segments_beyond_retention_bytes_are_not_uploaded(tmp_path: Path) -> Non
         view = harness.adopt("codec-none-0")
         harness.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_after(view, 1)))
         await harness.open(run_identity())
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         retained = [segment.base for segment in view.closed[2:]]
         assert harness.local.views[view.id].log_start == retained[0]
         assert [row.remote.base for row in harness.catalog.segments(view.id)] == retained
@@ -38,7 +38,7 @@ def test_segments_beyond_retention_ms_are_not_uploaded(tmp_path: Path) -> None:
         harness.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_ms=max(0, age_ms) + DAY_MS))
         harness.clock.advance(2 * DAY_MS + abs(age_ms))
         await harness.open(run_identity())
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         assert harness.objects() == set()
         assert harness.local.views[view.id].log_start == view.active_base
 
@@ -51,7 +51,7 @@ def test_everything_is_uploaded_while_the_clock_is_untrusted(tmp_path: Path) -> 
         harness.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_ms=10 * 365 * 86_400_000))
         harness.clock.step_wall(20 * 365 * 86_400_000)
         await harness.open(run_identity())
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
         assert harness.local.remotes[view.id].copied_to == view.active_base
         assert harness.local.views[view.id].log_start == 0
 

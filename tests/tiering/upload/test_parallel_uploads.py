@@ -22,7 +22,7 @@ from tierd.storage.format import file_names
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.upload import scheduler
 from tierd.tiering.upload.multipart import even_part_bytes
 from tierd.tiering.upload.upload_window import SLOW_REQUEST_MS, UploadWindow
@@ -103,7 +103,7 @@ def test_parts_of_one_segment_are_in_flight_together(tmp_path: Path, compression
         add_partitions(harness, 1, value_bytes=(1_100 if compression == "zstd" else 700) * KIB)  # six parts
         meet(harness, 6, lambda operation, _: operation == "put_part")
         await harness.open(run_identity())
-        assert (await harness.copy()).outcome is Outcome.DONE
+        assert (await harness.copy()).outcome is CommandOutcome.DONE
 
     run_with_tierer(tmp_path, work, settings(part_bytes=128 * KIB, chunk_bytes=64 * KIB, compression=compression))
 
@@ -123,7 +123,7 @@ def test_encoded_parts_stay_within_the_memory_budget_and_return_it(tmp_path: Pat
 
         harness.store.before = observe
         await harness.open(run_identity())
-        assert (await harness.copy()).outcome is (Outcome.UNAVAILABLE if fails else Outcome.DONE)
+        assert (await harness.copy()).outcome is (CommandOutcome.UNAVAILABLE if fails else CommandOutcome.DONE)
         await harness.close()
         assert 0 < min(used) <= max(used) <= MIB
         assert memory.used_bytes == 0

@@ -20,7 +20,8 @@ from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.export import export_bucket
 from tierd.tools.export.export_bucket import ExportBucket
 from tierd.tools.export.exporter import Exporter
-from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
+from tierd.tools.export.file_contents import FileContents
+from tierd.tools.export.file_encoders import FileFormat, load_encoder
 from tierd.tools.export.progress import ExportJob
 
 JOB = ExportJob(archive_id=None, topic="t", topic_id="id", options={}, since_ms=None, until_ms=None)

@@ -19,7 +19,8 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.export import dated_files, parquet_encoder
 from tierd.tools.export.export_directory import open_export_directory
 from tierd.tools.export.exporter import CHECKPOINT_INTERVAL_MS, Exporter, plan_remaining
-from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
+from tierd.tools.export.file_contents import FileContents
+from tierd.tools.export.file_encoders import FileFormat, load_encoder
 from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import ExportJob
 

@@ -27,7 +27,7 @@ from tierd.tools.source_check.inputs import (
 )
 from tierd.tools.source_check.offset_comparison import Suspicion, TopicComparison, list_common_ranges
 from tierd.tools.source_check.record_comparison import ArchiveOnlyRecords, RecordComparison
-from tierd.tools.source_check.results import Finding, State
+from tierd.tools.source_check.results import SourceFinding, State
 from tierd.tools.source_check.topic_matching import PENDING, explain_absence, find_archived_id, find_exclusion
 
 ID, OTHER_ID = Uuid(b"a" * 16), Uuid(b"b" * 16)
@@ -38,7 +38,7 @@ MIRROR = ArchiveSummary(origin=Origin.MIRROR, selections=[ALL])
 OLD_MIRROR = ArchiveSummary(origin=Origin.MIRROR)
 OLD_WATCH = ArchiveSummary(origin=Origin.WATCH)
 IMPORT = ArchiveSummary(origin=Origin.IMPORT)
-NOT_SELECTED = Finding(State.NOT_SELECTED, Verdict.OK)
+NOT_SELECTED = SourceFinding(State.NOT_SELECTED, Verdict.OK)
 SLOW = ReadFailure("no records")
 
 

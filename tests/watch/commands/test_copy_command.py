@@ -8,7 +8,7 @@ import pytest
 from kit.harnesses.watched_replica import MAX_AGE_MS, with_watched_replica
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.views import WaitReason
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.watch.commands.copy_command import _SKEW_WAIT_MS, WatchCopy
 from tierd.watch.leader.due_uploads import UploadViewBuilder
 from tierd.watch.leader.leadership import LeadershipManager
@@ -29,7 +29,7 @@ async def test_copy_with_roll_uploads_the_active_segment(watched):
     planned = await watched.tierer.copy_command.plan_copy(roll=True)
     assert [(row.start, row.stop, row.bytes) for row in planned.planned] == [(0, 5, len(watched.replica.log))]
     result = await watched.copy(roll=True)
-    assert (result.outcome, result.segments, result.bytes) == (Outcome.DONE, 1, len(watched.replica.log))
+    assert (result.outcome, result.segments, result.bytes) == (CommandOutcome.DONE, 1, len(watched.replica.log))
     assert watched.spans == [(0, 5)]
     assert (await watched.copy(roll=True)).segments == 0
 
@@ -40,7 +40,7 @@ async def test_copy_with_roll_reports_what_it_could_not_upload(watched):
     watched.replica.append(producer=1)
     watched.report_ends()
     result = await watched.copy(roll=True)
-    assert (result.outcome, watched.spans) == (Outcome.PINNED, [(0, 2)])
+    assert (result.outcome, watched.spans) == (CommandOutcome.PINNED, [(0, 2)])
     assert "orders-0: offsets 2 to 2 wait for an open transaction" in result.detail
     watched.replica.end_transaction(1)
     await watched.commit()
@@ -48,7 +48,7 @@ async def test_copy_with_roll_reports_what_it_could_not_upload(watched):
     watched.replica.append(1)
     watched.cluster.end_offsets.clear()
     result = await watched.copy(roll=True)
-    assert (result.outcome, "has not reported" in result.detail) == (Outcome.PINNED, True)
+    assert (result.outcome, "has not reported" in result.detail) == (CommandOutcome.PINNED, True)
 
 
 @with_watched_replica()
@@ -79,7 +79,7 @@ async def test_copy_waits_for_a_slice_that_replaces_one_in_progress(watched, mon
     replica.roll()
     watched.report_ends()
     result = await watched.copy(roll=False)
-    assert (result.outcome, watched.spans[-1][1]) == (Outcome.DONE, 7)
+    assert (result.outcome, watched.spans[-1][1]) == (CommandOutcome.DONE, 7)
 
 
 @with_watched_replica()
@@ -106,7 +106,7 @@ async def test_copy_roll_does_not_succeed_for_an_unacquired_partition(watched):
     spans = watched.spans
     gate.set()
     assert spans == []
-    assert result.outcome is not Outcome.DONE
+    assert result.outcome is not CommandOutcome.DONE
 
 
 @with_watched_replica(max_age_ms=-1)
@@ -137,7 +137,7 @@ async def test_topic_that_the_cluster_hides_is_a_failure(watched, revoked):
     await watched.cycle()
     watched.replica.append(5)
     result = await watched.copy(roll=True)
-    assert result.outcome is not Outcome.DONE
+    assert result.outcome is not CommandOutcome.DONE
     assert ["check the Describe permission" in failure for failure in watched.failures] == [True]
 
 
@@ -151,4 +151,4 @@ async def test_open_transaction_is_the_reason_in_status_and_in_the_dry_run(watch
     waiting = (await watched.status()).waiting
     assert (watched.spans, waiting.reason) == ([(0, 2)], WaitReason.OPEN_TRANSACTION)
     assert [row.waiting for row in (await WatchCopy(watched.tierer).plan(roll=True)).left] == [waiting]
-    assert (await watched.copy(roll=False)).outcome is Outcome.DONE
+    assert (await watched.copy(roll=False)).outcome is CommandOutcome.DONE

@@ -23,7 +23,7 @@ from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, fail_uploads
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.metadata.heads import HEAD
 from tierd.storage.format import file_names
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.erasure import EraseTarget
 from tierd.watch.leader.unarchived_partitions import GRACE_MS
 
@@ -79,7 +79,7 @@ async def test_active_segment_is_uploaded_by_age_or_on_request(watched):
     assert read_topics(watched) == ([], [values(0, 2, 1)])
     watched.replica.append(3)
     watched.report_ends()
-    assert (await watched.copy(roll=True)).outcome is Outcome.DONE
+    assert (await watched.copy(roll=True)).outcome is CommandOutcome.DONE
     assert read_topics(watched) == ([], [values(0, 5, 1)])
 
 
@@ -93,7 +93,7 @@ async def test_recovery_point_waits_for_new_records_at_erased_offsets(watched):
     await watched.commit()
     await watched.cycle(5_000)
     assert await watched.recovery_point_ms() - empty_ms == 0
-    assert (await watched.copy(roll=True)).outcome is Outcome.DONE
+    assert (await watched.copy(roll=True)).outcome is CommandOutcome.DONE
     assert await watched.recovery_point_ms() == watched.clock.now_ms()
 
 
@@ -104,7 +104,7 @@ async def test_copy_fails_while_new_records_at_erased_offsets_are_not_stable(wat
     watched.replica.append(2)
     watched.cluster.end_offsets[watched.replica.name] = replace(watched.replica.ends(), last_stable=0)
     result = await watched.copy(roll=True)
-    assert (result.outcome, "offsets 0 to 1 wait for an open" in result.detail) == (Outcome.PINNED, True)
+    assert (result.outcome, "offsets 0 to 1 wait for an open" in result.detail) == (CommandOutcome.PINNED, True)
 
 
 @with_watched_replica()

@@ -10,7 +10,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.watch.commands.copy_command import WatchCopy
 
 NAME = TopicPartition("orders", 0)
@@ -69,9 +69,9 @@ def test_leader_fills_the_rest_of_a_superseded_segment_from_its_pins(run_race):
 
 def test_copy_waits_until_the_head_lists_every_offset(run_race):
     async def scenario(race):
-        assert (await race.copy()).outcome is Outcome.DONE
+        assert (await race.copy()).outcome is CommandOutcome.DONE
         assert race.spans_in_head() == COMPLETE
-        assert (await race.copy()).outcome is Outcome.DONE
+        assert (await race.copy()).outcome is CommandOutcome.DONE
         assert race.spans_in_head() == COMPLETE
 
     run_race(scenario)
@@ -95,7 +95,7 @@ def test_copy_fails_if_the_leader_cannot_write_the_head(run_race, monkeypatch, i
 
         monkeypatch.setattr(publisher, "flush", flush_after_another_writer)
         result = await race.copy()
-        assert result.outcome is Outcome.PINNED
+        assert result.outcome is CommandOutcome.PINNED
         assert result.detail == "orders-0: another instance has written the partition's head; try again"
 
     run_race(scenario)

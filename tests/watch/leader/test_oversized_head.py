@@ -11,7 +11,7 @@ from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote import object_limits
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.watch import pipeline
 from tierd.watch.commands.copy_command import WatchCopy
 
@@ -38,7 +38,7 @@ def test_other_topics_are_archived_and_the_object_is_kept(tmp_path, monkeypatch)
             await asyncio.to_thread(harness.inventory.scan)
             await tierer.pipeline.run_once()
             result = await WatchCopy(tierer).run(wait=True, roll=False, timeout_ms=None, report=lambda _: None)
-            assert result.outcome is Outcome.PINNED
+            assert result.outcome is CommandOutcome.PINNED
             assert [(failure.topic, "larger than the limit" in failure.error) for failure in result.failures] == [
                 ("bad", True)
             ]

@@ -9,7 +9,7 @@ from kit.harnesses.truncation import archive, read_topics, restart_with_empty_lo
 from kit.harnesses.watched_replica import with_watched_replica
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.segment.keyring import KeyRing
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 
 
 @cache
@@ -50,9 +50,9 @@ async def test_displaced_records_are_readable_without_the_old_key(watched, faili
     assert ((await watched.tierer.rotation.plan()).segments, count_uses(watched)) == (3, {"new": 0, "old": 3})
     if failing_key is not None:
         working, watched.store.before = watched.store.before, fail
-        assert (await rotate(watched)).outcome is Outcome.UNAVAILABLE
+        assert (await rotate(watched)).outcome is CommandOutcome.UNAVAILABLE
         watched.store.before = working
-    assert (await rotate(watched)).outcome is Outcome.DONE
+    assert (await rotate(watched)).outcome is CommandOutcome.DONE
     await watched.cycle()
     assert ((await watched.tierer.rotation.plan()).segments, count_uses(watched)) == (0, {"new": 3, "old": 0})
     await use_keys(watched, "new")
@@ -64,5 +64,5 @@ async def test_missing_manifest_of_a_displaced_segment_fails_the_rotation(watche
     await displace(watched)
     watched.store.delete([next(i.key for i in watched.store.list("p/orders.disp") if i.key.endswith(".rsm-manifest"))])
     result = await rotate(watched)
-    assert (result.outcome, result.segments) == (Outcome.FAILED, 2)
+    assert (result.outcome, result.segments) == (CommandOutcome.FAILED, 2)
     assert "the old key remains on 1 segment" in result.detail

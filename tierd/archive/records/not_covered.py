@@ -18,10 +18,9 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.clock import format_timestamp
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 
 _MAX_LISTED_ENDS = 2

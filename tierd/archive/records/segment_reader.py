@@ -18,7 +18,7 @@ from tierd.archive.records.segment_indexes import Seek, load_sparse_indexes
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.transactions import SegmentOutcomes, TransactionOutcomes
 from tierd.archive.segments.append_time import latest_plausible_ms
-from tierd.archive.segments.transaction_history import Outcome, outcome_of
+from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.config.topic_settings import MIB
@@ -166,16 +166,16 @@ class SegmentReader:
             self._decoder.expect_uncompressed(self._segment.size_bytes)
         self.is_compacted |= header.count <= header.last_offset_delta
         end = min(header.next_offset, self._read.stop)
-        outcome = self._outcome(header) if self._may_match(header) else Outcome.ABORTED
+        outcome = self._outcome(header) if self._may_match(header) else TransactionOutcome.ABORTED
         if self._run.entries and self._run.data is not data:
             yield self._take_run()
         if header.control and self._log.lost and not uncovered(self._log.lost, self._offset, end):
             yield from self._report(end, MissingCause.GAP, _LOST)  # the marker was written in place of a lost record
-        elif outcome is Outcome.UNKNOWN and self._outcomes.error is not None:
+        elif outcome is TransactionOutcome.UNKNOWN and self._outcomes.error is not None:
             yield from self._report_error(end, self._outcomes.error)
-        elif outcome is Outcome.UNKNOWN:
+        elif outcome is TransactionOutcome.UNKNOWN:
             yield from self._report(end, MissingCause.TRANSACTION_UNKNOWN, _UNKNOWN)
-        elif outcome is Outcome.COMMITTED:
+        elif outcome is TransactionOutcome.COMMITTED:
             self._run.add(header, at)
         self._offset = end
         self._run.data, self._run.data_position = data, batches.position - at
@@ -208,9 +208,9 @@ class SegmentReader:
         is_recent = since_ms is None or header.max_timestamp_ms >= since_ms or header.lacks_max_timestamp
         return is_recent and header.count != 0 and not header.control
 
-    def _outcome(self, header: BatchHeader) -> Outcome:
+    def _outcome(self, header: BatchHeader) -> TransactionOutcome:
         if not (header.transactional and self._selection.read_committed):
-            return Outcome.COMMITTED
+            return TransactionOutcome.COMMITTED
         self._decided = self._decided or _tabulate(self._outcomes)
         return self._outcomes.of(header.producer_id, header.base_offset)
 
@@ -261,7 +261,7 @@ class SegmentReader:
 def _tabulate(outcomes: SegmentOutcomes) -> tuple[int, bytes]:
     """Return the offset below which every outcome is known, and the aborted transactions as `Abort` in reader.c."""
     entries = list(chain(*outcomes.aborted.values()))
-    unknown = [entry.first_offset for entry in entries if outcome_of(entry) is Outcome.UNKNOWN]
+    unknown = [entry.first_offset for entry in entries if outcome_of(entry) is TransactionOutcome.UNKNOWN]
     decided_below = 0 if outcomes.error else min([int64.MAX, *unknown, *outcomes.unknown_from.values()])
     aborts = sorted((entry.producer_id, entry.marker_offset, entry.first_offset) for entry in entries)
     return decided_below, array("q", chain(*aborts)).tobytes()

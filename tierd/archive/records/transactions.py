@@ -20,7 +20,7 @@ from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.segments.open_transactions import read_aborted
 from tierd.archive.segments.producer_state import read_seed
-from tierd.archive.segments.transaction_history import Outcome, outcome_of
+from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of
 from tierd.base.errors import TierdError
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -43,14 +43,18 @@ class SegmentOutcomes:
     error: TierdError | None = None
     """Set if the segment's own indexes cannot be read, which makes every outcome unknown."""
 
-    def of(self, producer_id: int, offset: int) -> Outcome:
+    def of(self, producer_id: int, offset: int) -> TransactionOutcome:
         if self.error is not None:
-            return Outcome.UNKNOWN
+            return TransactionOutcome.UNKNOWN
         entries = self.aborted.get(producer_id, ())
         at = bisect_left(entries, offset, key=lambda entry: entry.marker_offset)
         if at < len(entries) and entries[at].first_offset <= offset:
             return outcome_of(entries[at])
-        return Outcome.UNKNOWN if offset >= self.unknown_from.get(producer_id, offset + 1) else Outcome.COMMITTED
+        return (
+            TransactionOutcome.UNKNOWN
+            if offset >= self.unknown_from.get(producer_id, offset + 1)
+            else TransactionOutcome.COMMITTED
+        )
 
     def add(self, entries: Iterable[AbortedEntry], stop: int) -> bool:
         """Add the next segment's aborts that began below *stop*. Return True if no later one can have."""

@@ -12,8 +12,8 @@ from tierd.archive.segments.remote_batches import remote_batches
 from tierd.archive.segments.segment_objects import IndexKind, SegmentObjects
 from tierd.archive.segments.transaction_history import (
     OpenTransaction,
-    Outcome,
     RangeTransactions,
+    TransactionOutcome,
     list_open,
     outcome_of,
 )
@@ -27,7 +27,7 @@ SegmentLookup = Callable[[int], RemoteSegment | None]
 
 
 class Decision(NamedTuple):
-    outcome: Outcome
+    outcome: TransactionOutcome
     is_indexed: bool
     """Whether readers already arrive at this outcome."""
 
@@ -95,11 +95,13 @@ def follow_transactions(
         for transaction in pending:
             if transaction.producer_id not in continuing:
                 marker = found.first_markers.get(transaction.producer_id)
-                is_trusted = trusts_commits and marker is not None and marker.outcome is Outcome.COMMITTED
-                outcome = found.decide(transaction, is_marker_kept=is_kept or is_trusted) or Outcome.UNKNOWN
-                decisions[transaction] = Decision(outcome, outcome is Outcome.COMMITTED)
+                is_trusted = trusts_commits and marker is not None and marker.outcome is TransactionOutcome.COMMITTED
+                outcome = found.decide(transaction, is_marker_kept=is_kept or is_trusted) or TransactionOutcome.UNKNOWN
+                decisions[transaction] = Decision(outcome, outcome is TransactionOutcome.COMMITTED)
     pending = [transaction for transaction in transactions if transaction not in decisions]
-    return decisions | dict.fromkeys(_find_forgotten(bucket, scanned, pending), Decision(Outcome.UNKNOWN, False))
+    return decisions | dict.fromkeys(
+        _find_forgotten(bucket, scanned, pending), Decision(TransactionOutcome.UNKNOWN, False)
+    )
 
 
 def _find_forgotten(

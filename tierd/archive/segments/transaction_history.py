@@ -26,13 +26,13 @@ from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.state.producer_state import ProducerStateManager
 
 
-class Outcome(Enum):
+class TransactionOutcome(Enum):
     COMMITTED = auto()
     ABORTED = auto()
     UNKNOWN = auto()
 
 
-_MARKERLESS = {Outcome.UNKNOWN: -1, Outcome.ABORTED: -2}
+_MARKERLESS = {TransactionOutcome.UNKNOWN: -1, TransactionOutcome.ABORTED: -2}
 """The `last_stable` of an index entry that ends at the transaction's last record instead of its marker."""
 
 
@@ -43,7 +43,7 @@ class OpenTransaction(NamedTuple):
     first_offset: int
     last_offset: int
 
-    def markerless_entry(self, outcome: Outcome) -> AbortedEntry:
+    def markerless_entry(self, outcome: TransactionOutcome) -> AbortedEntry:
         """Return the index entry that hides exactly these batches. The *outcome* is ABORTED or UNKNOWN."""
         return AbortedEntry(*self, _MARKERLESS[outcome])
 
@@ -57,8 +57,12 @@ def is_markerless(entry: AbortedEntry) -> bool:
     return entry.last_stable < 0
 
 
-def outcome_of(entry: AbortedEntry) -> Outcome:
-    return Outcome.UNKNOWN if entry.last_stable == _MARKERLESS[Outcome.UNKNOWN] else Outcome.ABORTED
+def outcome_of(entry: AbortedEntry) -> TransactionOutcome:
+    return (
+        TransactionOutcome.UNKNOWN
+        if entry.last_stable == _MARKERLESS[TransactionOutcome.UNKNOWN]
+        else TransactionOutcome.ABORTED
+    )
 
 
 def list_open(producers: Iterable[ProducerEntry]) -> list[OpenTransaction]:
@@ -70,21 +74,24 @@ def list_open(producers: Iterable[ProducerEntry]) -> list[OpenTransaction]:
     ]
 
 
-class Marker(NamedTuple):
+class ArchivedMarker(NamedTuple):
     offset: int
-    outcome: Outcome
+    outcome: TransactionOutcome
     """UNKNOWN if compaction has emptied it."""
 
 
-def read_marker(header: BatchHeader, batch: bytes | memoryview) -> Marker:
+def read_marker(header: BatchHeader, batch: bytes | memoryview) -> ArchivedMarker:
     if not header.transactional:  # the key of such a batch of Redpanda can look like any type
-        return Marker(header.base_offset, Outcome.UNKNOWN)
+        return ArchivedMarker(header.base_offset, TransactionOutcome.UNKNOWN)
     try:
         kind, _ = parse_control(next(iter_records(batch, header)))
     except (CorruptFile, StopIteration):
-        return Marker(header.base_offset, Outcome.UNKNOWN)
-    outcomes: dict[int, Outcome] = {ControlType.ABORT: Outcome.ABORTED, ControlType.COMMIT: Outcome.COMMITTED}
-    return Marker(header.base_offset, outcomes.get(kind, Outcome.UNKNOWN))
+        return ArchivedMarker(header.base_offset, TransactionOutcome.UNKNOWN)
+    outcomes: dict[int, TransactionOutcome] = {
+        ControlType.ABORT: TransactionOutcome.ABORTED,
+        ControlType.COMMIT: TransactionOutcome.COMMITTED,
+    }
+    return ArchivedMarker(header.base_offset, outcomes.get(kind, TransactionOutcome.UNKNOWN))
 
 
 @dataclass(slots=True)
@@ -96,7 +103,7 @@ class RangeTransactions:
     """The first offset that no batch covers."""
     first_batches: dict[int, int] = field(default_factory=dict)
     """By producer id, the offset of its first transactional batch or marker."""
-    first_markers: dict[int, Marker] = field(default_factory=dict)
+    first_markers: dict[int, ArchivedMarker] = field(default_factory=dict)
     open: dict[int, OpenTransaction] = field(default_factory=dict)
     """By producer id, its records since its last marker."""
     last_headers: dict[int, BatchHeader] = field(default_factory=dict)
@@ -125,7 +132,7 @@ class RangeTransactions:
         if header.control:
             marker, ended = read_marker(header, batch), self.open.pop(producer_id, None)
             self.first_markers.setdefault(producer_id, marker)
-            if ended is not None and marker.outcome is Outcome.ABORTED:
+            if ended is not None and marker.outcome is TransactionOutcome.ABORTED:
                 self.aborted.append(AbortedEntry(producer_id, ended.first_offset, marker.offset, header.next_offset))
         elif header.count:
             first = self.open[producer_id].first_offset if producer_id in self.open else header.base_offset
@@ -147,11 +154,11 @@ class RangeTransactions:
         at_least_ms = self.delete_horizon_ms - copied_ms if retention_ms is None else retention_ms
         return abs(copied_ms - since_ms) < at_least_ms
 
-    def decide(self, transaction: OpenTransaction, *, is_marker_kept: bool) -> Outcome | None:
+    def decide(self, transaction: OpenTransaction, *, is_marker_kept: bool) -> TransactionOutcome | None:
         """Return the outcome of a *transaction* that was open before the range, or None if it is still open."""
         first_batch = self.first_batches.get(transaction.producer_id, self.next_offset)
         if not is_marker_kept and self.first_hole is not None and self.first_hole < first_batch:
-            return Outcome.UNKNOWN
+            return TransactionOutcome.UNKNOWN
         marker = self.first_markers.get(transaction.producer_id)
         return None if marker is None else marker.outcome
 
@@ -179,10 +186,10 @@ def continue_history(
             after[producer_id] = OpenTransaction(producer_id, first, after.get(producer_id, transaction).last_offset)
         elif entry is not None:
             entries[entry.marker_offset] = replace(entry, first_offset=min(first, entry.first_offset))
-        elif outcome is Outcome.ABORTED and marker is not None:
+        elif outcome is TransactionOutcome.ABORTED and marker is not None:
             entries[marker.offset] = AbortedEntry(producer_id, first, marker.offset, marker.offset + 1)
-        elif outcome is not Outcome.COMMITTED:
-            entries[last] = transaction.markerless_entry(Outcome.UNKNOWN)
+        elif outcome is not TransactionOutcome.COMMITTED:
+            entries[last] = transaction.markerless_entry(TransactionOutcome.UNKNOWN)
     return merge_entries(entries.values(), after.values()), after
 
 

@@ -15,8 +15,8 @@ from tierd.archive.segments.open_transactions import (
 from tierd.archive.segments.remote_batches import remote_batches
 from tierd.archive.segments.transaction_history import (
     OpenTransaction,
-    Outcome,
     RangeTransactions,
+    TransactionOutcome,
     list_open,
     outcome_of,
 )
@@ -64,7 +64,7 @@ def find_uncommitted(
 
 
 def _is_faulty(decision: Decision) -> bool:
-    return decision.outcome is Outcome.UNKNOWN or not decision.is_indexed
+    return decision.outcome is TransactionOutcome.UNKNOWN or not decision.is_indexed
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ class TransactionCheck:
 
     def _find_loss_of_marker(self, decision: Decision, last_offset: int) -> int | None:
         """Return the start of the recorded loss that explains why a transaction has no marker."""
-        if decision.is_indexed or decision.outcome is not Outcome.UNKNOWN:
+        if decision.is_indexed or decision.outcome is not TransactionOutcome.UNKNOWN:
             return None
         return next((start for start, _ in self.lost if start > last_offset), None)
 
@@ -136,4 +136,5 @@ class TransactionCheck:
 def _describe(decision: Decision) -> str:
     if decision.is_indexed:
         return f"has an unknown outcome: {UNKNOWN}; `tierd gaps accept --offsets` accepts the loss"
-    return f"{'was aborted' if decision.outcome is Outcome.ABORTED else 'may have been aborted'}, but {_UNINDEXED}"
+    outcome = "was aborted" if decision.outcome is TransactionOutcome.ABORTED else "may have been aborted"
+    return f"{outcome}, but {_UNINDEXED}"

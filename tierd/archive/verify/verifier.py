@@ -38,8 +38,8 @@ from tierd.base.errors import (
     TopicNotArchived,
 )
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import printable
 from tierd.config.topic_names import find_unmatched, matches_any
-from tierd.remote.status.failures import printable
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.remote.transfer.priority import Priority, use_priority

@@ -6,7 +6,7 @@ have begun in the gap, get markerless index entries, so that a COMMIT marker can
 
 from dataclasses import replace
 
-from tierd.archive.segments.transaction_history import OpenTransaction, Outcome, merge_entries, read_marker
+from tierd.archive.segments.transaction_history import OpenTransaction, TransactionOutcome, merge_entries, read_marker
 from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format.batch_header import TRANSACTIONAL, BatchHeader
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs, parse_epochs
@@ -57,7 +57,7 @@ class LogHistory:
 
     def close_segment(self, stop: int) -> tuple[LogSeed, list[AbortedEntry]]:
         """Return the state at *stop*, and the transaction index of the batches since the last call."""
-        hidden = [transaction.markerless_entry(Outcome.UNKNOWN) for transaction in self._hidden.values()]
+        hidden = [transaction.markerless_entry(TransactionOutcome.UNKNOWN) for transaction in self._hidden.values()]
         aborted = self._aborted if self._expected is None else merge_entries([*self._aborted, *hidden])
         self.next_offset, self._aborted, self._hidden = stop, [], {}
         return LogSeed(encode_snapshot(self._producers.entries()), encode_epochs(self._epochs)), aborted
@@ -81,8 +81,8 @@ class LogHistory:
     def _end_hidden(self, marker: BatchHeader, batch: bytes | memoryview) -> AbortedEntry | None:
         if (transaction := self._hidden.pop(marker.producer_id, None)) is None:
             return None
-        if read_marker(marker, batch).outcome is not Outcome.ABORTED:
-            return transaction.markerless_entry(Outcome.UNKNOWN)
+        if read_marker(marker, batch).outcome is not TransactionOutcome.ABORTED:
+            return transaction.markerless_entry(TransactionOutcome.UNKNOWN)
         oldest = self._producers.first_open
         last_stable = marker.next_offset if oldest is None else oldest[0]
         return AbortedEntry(marker.producer_id, transaction.first_offset, marker.base_offset, last_stable)

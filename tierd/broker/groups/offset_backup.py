@@ -14,13 +14,13 @@ from typing import Protocol
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import NO_ID, PartitionId
+from tierd.broker.common.periodic_backup import ClaimedStore, PeriodicBackup
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.memory_limit import Commits
 from tierd.broker.groups.shard import Shard
 from tierd.broker.topics.internal_topic_loader import iter_checked_records
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.status.views import Claim, ClaimState
 from tierd.wire.offset_records import CommitKey, OffsetCommit, decode_key
 
 log = logging.getLogger(__name__)
@@ -30,17 +30,14 @@ MAX_BYTES = 32 * 1024 * 1024
 _RESTORE_BATCH_OFFSETS = 100
 
 
-class OffsetBackupStore(Protocol):
+class OffsetBackupStore(ClaimedStore, Protocol):
     """Stores a backup of the committed offsets in the bucket."""
-
-    @property
-    def claim(self) -> Claim: ...
 
     async def save_groups(self, raw: bytes) -> None: ...
 
 
-class OffsetBackup:
-    """Uploads the offsets every *every_ms* if they have changed. Event loop thread only; cancel `run` to stop it."""
+class OffsetBackup(PeriodicBackup):
+    """Uploads the offsets every *every_ms* if they have changed. It fails while they are too large."""
 
     def __init__(
         self,
@@ -56,6 +53,7 @@ class OffsetBackup:
 
         *sync_wal* writes a cut of the write-ahead log. A backup waits for it, so that it is not ahead of the records.
         """
+        super().__init__("committed offsets", tier, every_ms)
         self._sync_wal = sync_wal
         self._list_log_ends = list_log_ends
         self._list_log_starts = list_log_starts
@@ -63,30 +61,12 @@ class OffsetBackup:
         self._coordinator = coordinator
         self._offsets = offsets
         self._tier = tier
-        self._every_ms = every_ms
         self._exported_ends: tuple[int, ...] = ()
         """The log end offsets of `__consumer_offsets` at the last backup."""
-        self._exporting = asyncio.Lock()
-        self.failure: Failure | None = None
-        """Set while the offsets are too large to be exported."""
 
-    async def run(self) -> None:
-        while True:
-            await asyncio.sleep(self._every_ms / 1000)
-            await self.step()
-
-    async def step(self) -> TierdError | None:
-        """Upload the offsets if they have changed. Return the error if that fails; the next call retries."""
-        if self._tier.claim.state is not ClaimState.HELD:
-            return None
-        try:
-            async with self._exporting:
-                await self._export()
-        except TierdError as error:
-            log.warning("cannot back up committed offsets to the bucket, will retry: %s", error)
-            if isinstance(error, LimitExceeded):
-                self.failure = Failure(operation=Operation.GROUP_FILE, error=f"{error}; delete unused consumer groups")
-            return error
+    def _to_failure(self, error: TierdError) -> Failure | None:
+        if isinstance(error, LimitExceeded):
+            return Failure(operation=Operation.GROUP_FILE, error=f"{error}; delete unused consumer groups")
         return None
 
     async def _export(self) -> None:

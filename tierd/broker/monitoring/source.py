@@ -9,9 +9,9 @@ from dataclasses import dataclass, field, replace
 from tierd.base.clock import format_utc
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.text import printable
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.remote.status.failures import printable
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.status.problems import Problem, ProblemKind

@@ -1,69 +1,49 @@
 """Periodic backup of ACLs and quotas to the bucket, so that they survive the loss of the local disks."""
 
 import asyncio
-import logging
 from typing import Final, Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.broker.common.periodic_backup import ClaimedStore, PeriodicBackup
 from tierd.broker.partitions.registry import Registry
 from tierd.remote.metadata.acl_quota_files import AccessFile, encode_access
 from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.status.views import Claim, ClaimState
-
-log = logging.getLogger(__name__)
 
 RESTORE_PENDING_KEY: Final = "access.owed"
 """Registry key that is set while the bucket may hold ACLs that have not been loaded. It suspends the backup."""
 _NOT_LOADED = "the bucket was unavailable at startup, so its ACLs and quotas have not been loaded; restart tierd"
 
 
-class AccessBackupStore(Protocol):
+class AccessBackupStore(ClaimedStore, Protocol):
     """Stores and reads backups of ACLs and quotas in the bucket."""
-
-    @property
-    def claim(self) -> Claim: ...
 
     async def save_access(self, raw: bytes) -> None: ...
 
     async def newest_access(self) -> AccessFile | None: ...
 
 
-class AccessBackup:
-    """Uploads ACLs and quotas every *every_ms* if they changed. Event loop thread only; cancel `run` to stop it."""
+class AccessBackup(PeriodicBackup):
+    """Uploads ACLs and quotas every *every_ms* if they changed.
+
+    It fails while the bucket's current file is unreadable or has not been loaded.
+    """
 
     def __init__(
         self, registry: Registry, tier: AccessBackupStore, clock: Clock, every_ms: int, *, enforced: bool
     ) -> None:
         """*enforced* records whether the authorizer is enabled."""
+        super().__init__("ACLs and quotas", tier, every_ms)
         self._registry = registry
         self._tier = tier
         self._clock = clock
-        self._every_ms = every_ms
         self._enforced = enforced
         self._exported_changes: int | None = None
         """The registry's change counter at the last backup, or None if there was none in this run."""
-        self._exporting = asyncio.Lock()
-        self.failure: Failure | None = None
-        """Set while the bucket's current file is unreadable or has not been loaded, which prevents the export."""
 
-    async def run(self) -> None:
-        while True:
-            await asyncio.sleep(self._every_ms / 1000)
-            await self.step()
-
-    async def step(self) -> TierdError | None:
-        """Back up ACLs and quotas if they have changed. Return the error if that fails; the next call retries."""
-        if self._tier.claim.state is not ClaimState.HELD:
-            return None
-        try:
-            async with self._exporting:
-                await self._export()
-        except TierdError as error:
-            log.warning("cannot back up ACLs and quotas to the bucket, will retry: %s", error)
-            if isinstance(error, CorruptFile):
-                self.failure = Failure(operation=Operation.ACCESS_FILE, error=str(error))
-            return error
+    def _to_failure(self, error: TierdError) -> Failure | None:
+        if isinstance(error, CorruptFile):
+            return Failure(operation=Operation.ACCESS_FILE, error=str(error))
         return None
 
     async def _export(self) -> None:
@@ -76,7 +56,8 @@ class AccessBackup:
             return
         if self._exported_changes is not None or not file.is_empty or await self._tier.newest_access() is not None:
             await self._tier.save_access(await asyncio.to_thread(encode_access, file))
-        self._exported_changes, self.failure = changes, None
+        self._exported_changes = changes
+        self.failure = None
 
     def _snapshot(self) -> AccessFile:
         registry = self._registry

@@ -8,7 +8,7 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import dry_run_option, json_option, location_options, set_option, topic_option
@@ -23,7 +23,6 @@ from tierd.daemon.offline.state_reader import read_registry, require_directories
 from tierd.daemon.registry_state import stored_remote
 from tierd.daemon.remote_binding import is_bound, with_stored_remote
 from tierd.remote.open_bucket import open_bucket
-from tierd.remote.status.failures import printable
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk
 

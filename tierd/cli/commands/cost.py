@@ -11,7 +11,7 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import json_option, location_options
 from tierd.cli.common.output import money, plain_table, print_document, size
@@ -21,7 +21,6 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.modes import find_stored_mode, mode_of
 from tierd.config.state_files import CATALOG, USAGE
-from tierd.remote.status.failures import printable
 from tierd.status.text import describe_prices
 from tierd.storage.fs.database import DatabaseDamaged
 

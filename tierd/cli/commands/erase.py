@@ -10,13 +10,12 @@ import click
 from tierd.base.clock import format_utc
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import DaemonExited, RequestFailed, send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options, yes_option
 from tierd.cli.common.output import format_lock, print_json, progress_bar, size
 from tierd.cli.common.parameter_types import TimeType
 from tierd.config.load import CommandLineOptions, load
-from tierd.remote.status.failures import printable
 from tierd.tiering.model.erasure import RemainderKind, TopicLiveness
 
 _MAX_LINE_CHARS = 2_000

@@ -17,7 +17,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.cli.common.file_ownership import act_as_service_user, file_bucket
 from tierd.cli.common.options import (
     READABLE_PATH,
@@ -39,11 +39,10 @@ from tierd.daemon.offline.source_offsets import read_source_offsets
 from tierd.daemon.offline.state_reader import require_directories
 from tierd.remote.open_bucket import open_bucket
 from tierd.remote.segment.keyring import load_key_ring
-from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket, open_store, parse_location
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tiering.admin.cost_forecast import count_upload_requests
-from tierd.tiering.model.command_results import CommandProgress, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandProgress
 from tierd.tiering.model.options import TiererOptions
 from tierd.tools.importing.dry_run import plan_import
 from tierd.tools.importing.group_offsets import SourceOffsets, count_offsets
@@ -106,9 +105,9 @@ def import_logs(
         print_json(_document(settings, report, dry_run=False) | extra)
     else:
         _print_report(report, "imported", report.detail)
-    if report.outcome in (Outcome.UNAVAILABLE, Outcome.LOST):
+    if report.outcome in (CommandOutcome.UNAVAILABLE, CommandOutcome.LOST):
         return Exit.BUCKET_SILENT
-    if report.errors or report.outcome is Outcome.FAILED:
+    if report.errors or report.outcome is CommandOutcome.FAILED:
         return Exit.FAILED
     return Exit.PINNED if report.deferred else Exit.DONE
 

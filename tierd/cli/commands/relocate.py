@@ -10,7 +10,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import Uuid
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import dry_run_option, json_option, location_options, require_registry, set_option
@@ -22,7 +22,6 @@ from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, REGISTRY
 from tierd.daemon import remote_binding
 from tierd.daemon.registry_state import archive_id, stored_remote
 from tierd.remote.open_bucket import open_bucket
-from tierd.remote.status.failures import printable
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.admin.relocation_check import check_copy
 

@@ -16,14 +16,13 @@ from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.archive.inventory.wal_status import build_remote_row, list_tail_problems, read_current_tail
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import TierdError
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.cli.commands.status_text import format_commands, format_recovery
 from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.options import require_bucket_url
 from tierd.config.load import CommandLineOptions, load
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
-from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.status.deleted_records import summarize_deleted_records
 from tierd.status.document import WalRow

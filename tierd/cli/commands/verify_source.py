@@ -23,9 +23,9 @@ from tierd.remote.metadata.kafka_access import TABLE_NOUNS
 from tierd.tools.source_check.inputs import CheckRequest
 from tierd.tools.source_check.results import (
     AccessResult,
-    Finding,
     GroupResult,
     PartitionResult,
+    SourceFinding,
     SourceReport,
     State,
     TopicResult,
@@ -158,7 +158,9 @@ def _format_topic(topic: TopicResult) -> Iterator[str]:
         yield f"{topic.topic}: {State.EQUAL}: {partitions}, {counted(offsets, 'offset')}"
         return
     if topic.archived_as is None and len({(item.state, item.detail) for item in findings}) == 1:
-        whole = Finding(topic.state, topic.verdict, findings[0].detail, None, None, topic.behind_by, topic.since_ms)
+        whole = SourceFinding(
+            topic.state, topic.verdict, findings[0].detail, None, None, topic.behind_by, topic.since_ms
+        )
         yield f"{topic.topic}: {_format_finding(whole)}"
         return
     yield f"{topic.topic}: {_count_states(topic.partitions, 'partition')}"
@@ -167,7 +169,7 @@ def _format_topic(topic: TopicResult) -> Iterator[str]:
         yield from (f"  {topic.topic}-{partition.partition}: {_format_finding(item)}" for item in partition.findings)
 
 
-def _format_finding(finding: Finding) -> str:
+def _format_finding(finding: SourceFinding) -> str:
     state = str(finding.state)
     if finding.behind_by:
         state += f" by {counted(finding.behind_by, 'offset')}"

@@ -10,7 +10,7 @@ import click
 
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
-from tierd.status.findings import Finding, group_findings
+from tierd.status.findings import StatusFinding, group_findings
 from tierd.status.text import age as age
 from tierd.status.text import format_lock as format_lock
 from tierd.status.text import format_reason as format_reason
@@ -141,11 +141,11 @@ def _format_problems(result: Mapping[str, Any], left_label: str) -> Iterator[str
         label = labels.get(result["outcome"])
         yield format_reason(result["outcome"], rest) if label is None else f"{label}: {rest}"
     waiting = [
-        Finding(name, text if why in _UNPRINTED_REASONS else format_reason(why, text), is_partition=True)
+        StatusFinding(name, text if why in _UNPRINTED_REASONS else format_reason(why, text), is_partition=True)
         for name, why, text in left
     ]
     failing = [
-        Finding(row["where"], row["detail"], is_partition=row["partition"] is not None)
+        StatusFinding(row["where"], row["detail"], is_partition=row["partition"] is not None)
         for row in result.get("failures", ())
     ]
     is_grouped = False

@@ -8,7 +8,7 @@ import click
 
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
 from tierd.archive.records.unverified import summarize_unverified
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 from tierd.remote.status.unverified import UnverifiedRange
 
 if TYPE_CHECKING:

@@ -3,12 +3,12 @@
 from typing import Any
 
 from tierd.base.errors import TierdError
+from tierd.base.text import printable
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.topic_definitions import json_value
 from tierd.config.topic_precedence import EffectiveSetting
-from tierd.remote.status.failures import printable
 
 _MAX_NOTE_CHARS = 1_000
 

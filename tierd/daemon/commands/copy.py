@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from tierd.base.text import printable
 from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
 from tierd.broker.wal.cutter import WalCutter, WalPaused
 from tierd.daemon.commands.context import CommandContext
@@ -14,10 +15,10 @@ from tierd.daemon.commands.results import report_progress, respond, to_response
 from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.mirroring import Mirroring
 from tierd.daemon.status.archiving_failures import export_failures
-from tierd.remote.status.failures import Operation, printable
+from tierd.remote.status.failures import Operation
 from tierd.status.summary import TIERER_UNRESPONSIVE
 from tierd.tierer import messages as m
-from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of, with_failures
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult, outcome_of, with_failures
 from tierd.web.control_socket import Progress, Request, Response
 
 _GRACE_S = 2.0
@@ -56,7 +57,7 @@ class CopyHandler:
                 return await respond(tierer, work, lambda: tierer.heartbeat.unresponsive_reason)
         except TimeoutError:
             detail = TIERER_UNRESPONSIVE if self._mirroring is None else "repeat the command with a longer --timeout"
-            return await to_response(None, CommandResult(outcome=Outcome.TIMEOUT, detail=detail))
+            return await to_response(None, CommandResult(outcome=CommandOutcome.TIMEOUT, detail=detail))
 
     async def _count_uploads(self, copy: Callable[[], Awaitable[CommandResult]]) -> CommandResult:
         """Run *copy*, and also count the segments that are uploaded while it waits for a fetch or a cut."""
@@ -96,16 +97,16 @@ class CopyHandler:
                 await wal.sync()  # Segments with COMMIT markers wait for it. A failure shows again below.
         left_ms = None if deadline_s is None else max(1, round(1000 * (deadline_s - loop.time())))
         result = await tierer.run_command(m.Copy(True, left_ms, roll), report_progress(progress))
-        if result.outcome not in (Outcome.DONE, Outcome.PINNED):
+        if result.outcome not in (CommandOutcome.DONE, CommandOutcome.PINNED):
             return result
         try:
             async with asyncio.timeout_at(deadline_s):
                 error = await wal.catch_up()
         except TimeoutError:
-            return replace(result, outcome=Outcome.TIMEOUT, detail=_NOT_LOGGED)
+            return replace(result, outcome=CommandOutcome.TIMEOUT, detail=_NOT_LOGGED)
         if error is None:
             return result
-        outcome = Outcome.PINNED if isinstance(error, WalPaused) else outcome_of(error)
+        outcome = CommandOutcome.PINNED if isinstance(error, WalPaused) else outcome_of(error)
         return replace(result, outcome=outcome, detail=f"{_NOT_LOGGED}: {printable(str(error))}")
 
     async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
@@ -115,13 +116,13 @@ class CopyHandler:
         broker cannot pass to the tierer (offline, or without a topic id) as failures.
         """
         result = await copying
-        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+        if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             tierer = self._context.require_tierer()
             errors = [await export.step() for export in self._broker.components.exports]
             error = next(filter(None, (*errors, *export_failures(self._broker))), None)
             if error is not None:
                 detail = f"consumer group offsets or ACLs are not in the bucket: {printable(str(error))}"
-                outcome = outcome_of(error) if isinstance(error, Exception) else Outcome.FAILED
+                outcome = outcome_of(error) if isinstance(error, Exception) else CommandOutcome.FAILED
                 result = replace(result, outcome=outcome, detail=detail)
             if self._context.mode.accepts_writes:
                 await CoverageReporter(self._broker, tierer).write()

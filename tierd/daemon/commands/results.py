@@ -9,16 +9,16 @@ from tierd.daemon.status.archiving_failures import query_outage
 from tierd.status.outage import build_failure_row, describe_detail
 from tierd.tierer.client import TiererClient
 from tierd.tierer.waiting import WaitAborted, abort_on_error
-from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult, ProgressCallback
 from tierd.web.control_socket import Progress, Response
 
 EXIT_CODES = {
-    Outcome.DONE: Exit.DONE,
-    Outcome.PINNED: Exit.PINNED,
-    Outcome.UNAVAILABLE: Exit.BUCKET_SILENT,
-    Outcome.LOST: Exit.BUCKET_SILENT,
-    Outcome.TIMEOUT: Exit.FAILED,
-    Outcome.FAILED: Exit.FAILED,
+    CommandOutcome.DONE: Exit.DONE,
+    CommandOutcome.PINNED: Exit.PINNED,
+    CommandOutcome.UNAVAILABLE: Exit.BUCKET_SILENT,
+    CommandOutcome.LOST: Exit.BUCKET_SILENT,
+    CommandOutcome.TIMEOUT: Exit.FAILED,
+    CommandOutcome.FAILED: Exit.FAILED,
 }
 
 
@@ -29,7 +29,7 @@ async def respond(
     try:
         result = await abort_on_error(work, get_error)
     except WaitAborted as error:
-        result = CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        result = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=str(error))
         if tierer.heartbeat.unresponsive_reason is not None:
             return await to_response(None, result)  # its last report of an outage is out of date
     return await to_response(tierer, result)

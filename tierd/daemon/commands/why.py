@@ -4,13 +4,14 @@ from dataclasses import replace
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import RemoteUnavailable, UsageError
+from tierd.base.text import printable
 from tierd.broker.monitoring.status import find_archive_lag_ms, local_waiting, query_statuses, yields_to_source
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.state_machine import TransactionError
 from tierd.daemon.commands.context import CommandContext
 from tierd.daemon.status.archiving_failures import all_failures, query_outage
 from tierd.daemon.status.excluded_topics import list_excluded_topics
-from tierd.remote.status.failures import Operation, printable
+from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.outage import build_failure_row
 from tierd.tierer import messages as m

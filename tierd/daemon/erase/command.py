@@ -14,6 +14,7 @@ from tierd.base.backoff import Backoff
 from tierd.base.disk import Disk
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.text import printable
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.config.modes import mode_of
@@ -21,7 +22,6 @@ from tierd.config.state_files import ERASURES
 from tierd.config.topic_precedence import is_internal
 from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_local_bytes
 from tierd.daemon.erase_journal import EraseJournal
-from tierd.remote.status.failures import printable
 from tierd.storage.format.file_names import is_topic
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient

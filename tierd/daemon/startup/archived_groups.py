@@ -6,14 +6,13 @@ from dataclasses import replace
 
 from tierd.base.clock import format_utc
 from tierd.base.offset_ranges import subtract
-from tierd.base.text import list_some
+from tierd.base.text import list_some, printable
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_groups
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.mirror.saved_state import SavedState
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, parse_groups
-from tierd.remote.status.failures import printable
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.metadata.kafka_restore_policy import clamp_offset, merge_group_files

@@ -9,8 +9,8 @@ from tierd.remote.status.views import Waiting, WaitReason
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.model.command_results import (
+    CommandOutcome,
     CommandResult,
-    Outcome,
     PlannedRow,
     UnfinishedPartition,
 )
@@ -34,7 +34,7 @@ class BacklogReports:
         """
         outcome, detail = final_outcome(left)
         if not await self._verify_ownership():
-            outcome, detail = Outcome.UNAVAILABLE, self._context.claim_status.why_not_owned
+            outcome, detail = CommandOutcome.UNAVAILABLE, self._context.claim_status.why_not_owned
         return CommandResult(
             outcome=outcome,
             detail=detail,
@@ -92,13 +92,13 @@ class BacklogReports:
         return UnfinishedPartition(view.id, view.name.topic, row.copied_to if row else None, waiting)
 
 
-def final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[Outcome, str]:
+def final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[CommandOutcome, str]:
     """Return the outcome of a finished command, given the partitions with work *left*.
 
     It is not DONE if offsets are lost. A lost remote segment also prevents the eviction of local ones.
     """
     lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
-    return (Outcome.DONE, "") if lost is None else (Outcome.PINNED, lost)
+    return (CommandOutcome.DONE, "") if lost is None else (CommandOutcome.PINNED, lost)
 
 
 def planned_row(view: PartitionView, segments: Sequence[SegmentView]) -> PlannedRow:

@@ -5,8 +5,9 @@ from dataclasses import replace
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
+from tierd.base.text import printable
 from tierd.config.units import show_ms
-from tierd.remote.status.failures import is_permanent, printable
+from tierd.remote.status.failures import is_permanent
 from tierd.remote.status.views import WaitReason
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.status.text import age
@@ -15,9 +16,9 @@ from tierd.tiering.admin.copy_backlog import CopyBacklog
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.command_results import (
+    CommandOutcome,
     CommandProgress,
     CommandResult,
-    Outcome,
     ProgressCallback,
     UnfinishedPartition,
     outcome_of,
@@ -78,21 +79,21 @@ class CopyCommand:
         initial_totals = replace(self._scheduler.totals)
         self._scheduler.retry_now()
         if not wait:
-            return CommandResult(outcome=Outcome.DONE)
+            return CommandResult(outcome=CommandOutcome.DONE)
         backlog = CopyBacklog(self._context.views, self._scheduler)
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 await self._presence.check_all()
                 await self._context.purges.wait_for_decisions()
                 outcome, detail = await self._wait_for_uploads(backlog, initial_failures, initial_totals, report)
-                if outcome in (Outcome.DONE, Outcome.PINNED):
+                if outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
                     outcome, detail = await self.publish() or (outcome, detail)
         except TimeoutError:
             outcome, detail = self._timeout_outcome(backlog, f"timed out after {show_ms(timeout_ms or 0)}")
         finally:
             backlog.close()
         totals, left = self._scheduler.totals, self._reports.unfinished()
-        if outcome is Outcome.DONE:  # a loss may have been found while the heads were written
+        if outcome is CommandOutcome.DONE:  # a loss may have been found while the heads were written
             outcome, detail = final_outcome(left)
         result = CommandResult(
             outcome=outcome,
@@ -103,7 +104,7 @@ class CopyCommand:
         )
         return with_failures(result, self._context.failures.current())
 
-    async def publish(self) -> tuple[Outcome, str] | None:
+    async def publish(self) -> tuple[CommandOutcome, str] | None:
         """Write pending heads and topic files. Returns the outcome if that fails."""
         for _ in range(_MAX_ATTEMPTS):
             # Shielded: a timeout must not abandon a head that is being written.
@@ -123,7 +124,7 @@ class CopyCommand:
         initial_failures: dict[PartitionId, int],
         initial_totals: UploadTotals,
         report: ProgressCallback,
-    ) -> tuple[Outcome, str]:
+    ) -> tuple[CommandOutcome, str]:
         while True:
             refused = result_if_unclaimed(self._context.claim)
             if refused is not None:
@@ -134,7 +135,7 @@ class CopyCommand:
                 return self._failure_outcome(next(iter(busy)))
             if not busy:
                 stuck = [row for row in self._reports.unfinished() if _is_stuck(row, backlog)]
-                return (Outcome.PINNED, stuck[0].waiting.detail) if stuck else (Outcome.DONE, "")
+                return (CommandOutcome.PINNED, stuck[0].waiting.detail) if stuck else (CommandOutcome.DONE, "")
             await backlog.wait()
 
     def _keeps_failing(self, part: PartitionId, initial_failures: int) -> bool:
@@ -143,21 +144,21 @@ class CopyCommand:
         failures = self._scheduler.failures(part)
         return failures > initial_failures and (failures >= _MAX_ATTEMPTS or self._scheduler.needs_operator(part))
 
-    def _timeout_outcome(self, backlog: CopyBacklog, detail: str) -> tuple[Outcome, str]:
+    def _timeout_outcome(self, backlog: CopyBacklog, detail: str) -> tuple[CommandOutcome, str]:
         """Return UNAVAILABLE if an unreachable bucket explains the timeout for all remaining work, otherwise
         TIMEOUT."""
         busy = backlog.refresh()
         errors = [self._scheduler.error(part) for part in busy]
         unavailable = next((error for error in errors if isinstance(error, RemoteUnavailable)), None)
         if unavailable is not None and all(isinstance(error, RemoteUnavailable) for error in errors):
-            return Outcome.UNAVAILABLE, f"{detail}: {unavailable}"
+            return CommandOutcome.UNAVAILABLE, f"{detail}: {unavailable}"
         store = self._context.bucket.store
         if busy and isinstance(store, MonitoredStore) and store.calls.silent_ms >= 1000 * BUCKET_TIMEOUT_S:
             no_response = f"the bucket has not responded for {age(store.calls.silent_ms)}"
-            return Outcome.UNAVAILABLE, f"{detail}: {store.calls.refusal or no_response}"
-        return Outcome.TIMEOUT, detail
+            return CommandOutcome.UNAVAILABLE, f"{detail}: {store.calls.refusal or no_response}"
+        return CommandOutcome.TIMEOUT, detail
 
-    def _failure_outcome(self, part: PartitionId) -> tuple[Outcome, str]:
+    def _failure_outcome(self, part: PartitionId) -> tuple[CommandOutcome, str]:
         error = self._scheduler.error(part)
         return outcome_of(error), printable(str(error))
 

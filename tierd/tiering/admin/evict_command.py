@@ -5,15 +5,16 @@ from dataclasses import replace
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.remote.status.failures import BUCKET_ERRORS, printable
+from tierd.base.text import printable
+from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.admin.backlog_reports import BacklogReports, final_outcome, planned_row
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.fan_out import FanOut
 from tierd.tiering.model.command_results import (
+    CommandOutcome,
     CommandProgress,
     CommandResult,
-    Outcome,
     PlannedRow,
     ProgressCallback,
     UnfinishedPartition,
@@ -104,6 +105,8 @@ class EvictCommand:
         if refused is not None:
             return refused
         if not await self._context.ownership.verify():
-            unavailable = CommandResult(outcome=Outcome.UNAVAILABLE, detail=self._context.claim_status.why_not_owned)
+            unavailable = CommandResult(
+                outcome=CommandOutcome.UNAVAILABLE, detail=self._context.claim_status.why_not_owned
+            )
             return result_if_unclaimed(self._context.claim) or unavailable
         return None

@@ -24,10 +24,10 @@ from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.fan_out import FanOut, require_ownership
 from tierd.tiering.model.command_results import (
+    CommandOutcome,
     CommandProgress,
     CommandResult,
     KeyUsage,
-    Outcome,
     PlannedRow,
     ProgressCallback,
     result_if_unclaimed,
@@ -86,7 +86,7 @@ class KeyRotation:
             await self._begin(active)
             return await work(active)
         except RemoteUnavailable as error:
-            return CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+            return CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=str(error))
 
     async def _plan(self, active: str) -> CommandResult:
         planned: list[PlannedRow] = []
@@ -107,7 +107,7 @@ class KeyRotation:
             segments = counted(sum(number for number, _ in missing.values()), "segment")
             detail = f"the old key would remain on {segments}: {missing[min(missing)][1]}"
         return CommandResult(
-            outcome=Outcome.FAILED if missing else Outcome.DONE,
+            outcome=CommandOutcome.FAILED if missing else CommandOutcome.DONE,
             detail=detail,
             segments=sum(row.segments for row in planned),
             bytes=sum(row.bytes for row in planned),
@@ -140,12 +140,12 @@ class KeyRotation:
         rows = takewhile(lambda _: not errors, chain.from_iterable(self._pending(active)))
         await fan_out.for_each(rows, rewrap, lambda _, error: errors.append(error))
         report(CommandProgress(segments, max(segments, total_segments), size, max(size, total_bytes)))
-        result = self._failure(fan_out, errors) or CommandResult(outcome=Outcome.DONE)
-        if result.outcome is Outcome.DONE:
+        result = self._failure(fan_out, errors) or CommandResult(outcome=CommandOutcome.DONE)
+        if result.outcome is CommandOutcome.DONE:
             await self._finish(active)
-        if unusable and result.outcome is Outcome.DONE:
+        if unusable and result.outcome is CommandOutcome.DONE:
             detail = f"the old key remains on {counted(len(unusable), 'segment')}: {unusable[0]}"
-            result = CommandResult(outcome=Outcome.FAILED, detail=detail)
+            result = CommandResult(outcome=CommandOutcome.FAILED, detail=detail)
         log.info("rewrapped data keys", extra={"key": active, "segments": segments, "of": total_segments})
         return replace(result, segments=segments, bytes=size)
 
@@ -173,14 +173,16 @@ class KeyRotation:
             return None
         if not isinstance(error, RemoteUnavailable):
             raise error
-        return result_if_unclaimed(self._context.claim) or CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        return result_if_unclaimed(self._context.claim) or CommandResult(
+            outcome=CommandOutcome.UNAVAILABLE, detail=str(error)
+        )
 
     def _check_preconditions(self) -> tuple[str, CommandResult | None]:
         """Return the id of the active key, and the command's result if rotation is not possible now."""
         active = self._context.bucket.ring.active
         if active is None:
             detail = "cannot rotate keys: remote.encryption.key.active is not set"
-            return "", CommandResult(outcome=Outcome.FAILED, detail=detail)
+            return "", CommandResult(outcome=CommandOutcome.FAILED, detail=detail)
         return active, result_if_unclaimed(self._context.claim)
 
     # --- blocking ----------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from tierd.base.text import counted
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.tiering.admin.key_rotation import KeyRotation
-from tierd.tiering.model.command_results import CommandResult, KeyUsage, Outcome, ProgressCallback
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult, KeyUsage, ProgressCallback
 from tierd.tiering.wal.cleaner import WalCleaner
 
 
@@ -41,21 +41,23 @@ class WalKeyRotation(KeyRotation):
 
     async def _plan(self, active: str) -> CommandResult:
         result = await super()._plan(active)
-        if result.outcome is not Outcome.DONE or not (outdated := await self._list_outdated(active)):
+        if result.outcome is not CommandOutcome.DONE or not (outdated := await self._list_outdated(active)):
             return result
         return replace(result, detail=f"{counted(len(outdated), 'WAL object')} would be replaced")
 
     async def _rotate(self, active: str, report: ProgressCallback) -> CommandResult:
         result = await super()._rotate(active, report)
-        if result.outcome is not Outcome.DONE or not (outdated := await self._list_outdated(active)):
+        if result.outcome is not CommandOutcome.DONE or not (outdated := await self._list_outdated(active)):
             return result
         objects = counted(len(outdated), "WAL object")
         if (obstacle := await self._cleaner.releaser.release_now(max(outdated))) is not None:
-            return replace(result, outcome=Outcome.FAILED, detail=f"the old key remains on {objects}: {obstacle}")
+            return replace(
+                result, outcome=CommandOutcome.FAILED, detail=f"the old key remains on {objects}: {obstacle}"
+            )
         await self._cleaner.delete(outdated)
         if not self._objects.listed.keys().isdisjoint(outdated):
             detail = "the old key remains on WAL objects that the bucket refuses to delete; see `tierd status`"
-            return replace(result, outcome=Outcome.FAILED, detail=detail)
+            return replace(result, outcome=CommandOutcome.FAILED, detail=detail)
         return replace(result, detail=f"replaced {objects}")
 
     async def _list_outdated(self, active: str) -> list[WalPosition]:

@@ -12,11 +12,11 @@ from functools import partial
 
 from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.text import printable
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.kafka_client.admin import describe_names
 from tierd.remote.metadata.commit_coverage import INEXACT_OFFSETS, MAX_STEP_BACK_MS, CommitCoverage
 from tierd.remote.metadata.commit_files import CommitPoint
-from tierd.remote.status.failures import printable
 from tierd.tiering.commit_history.followed_partition import CommitFilter, FollowedPartition
 from tierd.tiering.commit_history.history_writer import HistoryWriter
 from tierd.tiering.commit_history.source import LogEnd, OffsetsTopicDenied, OffsetsTopicSource

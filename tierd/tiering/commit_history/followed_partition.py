@@ -14,7 +14,7 @@ from functools import lru_cache
 from crc32c import crc32c
 
 from tierd.archive.listing.commit_history import PartitionHistory
-from tierd.archive.segments.transaction_history import Outcome, read_marker
+from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.watch import is_archived_by_name
@@ -129,10 +129,12 @@ class FollowedPartition:
         self.position = self._position_after(header)
 
     def _decode_marker(self, header: BatchHeader, batch: memoryview) -> TransactionMarker | None:
-        if (outcome := read_marker(header, batch).outcome) is Outcome.UNKNOWN:
+        if (outcome := read_marker(header, batch).outcome) is TransactionOutcome.UNKNOWN:
             return None
         producer = header.producer_id, header.producer_epoch
-        return TransactionMarker(header.base_offset, header.max_timestamp_ms, *producer, outcome is Outcome.COMMITTED)
+        return TransactionMarker(
+            header.base_offset, header.max_timestamp_ms, *producer, outcome is TransactionOutcome.COMMITTED
+        )
 
     def _decode_commits(self, header: BatchHeader, batch: memoryview) -> CommitBatch | None:
         """Omit the offsets that an idle consumer commits again and again."""

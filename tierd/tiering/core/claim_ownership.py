@@ -5,10 +5,11 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import printable
 from tierd.remote.errors import ClaimLost, ClaimMissing
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import Head
-from tierd.remote.status.failures import Operation, printable
+from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.storage.view import PartitionView

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
+from tierd.base.text import printable
 from tierd.remote.errors import AccessRefused, RequestTimedOut
-from tierd.remote.status.failures import printable
 from tierd.status.outage import Outage
 from tierd.status.text import age, sanitize
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tierd.base.clock import format_utc
 from tierd.base.disk import Disk, write_atomically
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 
 log = logging.getLogger(__name__)
 

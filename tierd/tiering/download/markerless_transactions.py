@@ -9,7 +9,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.archive.segments.local_files import read_txn_index
-from tierd.archive.segments.transaction_history import OpenTransaction, Outcome, is_markerless, list_open, outcome_of
+from tierd.archive.segments.transaction_history import (
+    OpenTransaction,
+    TransactionOutcome,
+    is_markerless,
+    list_open,
+    outcome_of,
+)
 from tierd.base.disk import Disk, write_atomically
 from tierd.storage.format.file_names import Suffix, log_file, segment_file
 from tierd.storage.format.segment_scan import scan_segment
@@ -62,7 +68,11 @@ def strip_markerless(disk: Disk, index: Path) -> None:
 def read_unknown(folder: Path) -> list[tuple[int, int]]:
     """Return the offset ranges of the removed batches whose outcome is unknown."""
     entries = read_txn_index(folder / REMOVED_RECORDS)
-    return [(entry.first_offset, entry.marker_offset + 1) for entry in entries if outcome_of(entry) is Outcome.UNKNOWN]
+    return [
+        (entry.first_offset, entry.marker_offset + 1)
+        for entry in entries
+        if outcome_of(entry) is TransactionOutcome.UNKNOWN
+    ]
 
 
 def _find_batches(folder: Path, prefix: SegmentPrefix, entries: Sequence[AbortedEntry]) -> dict[int, AbortedEntry]:
@@ -75,7 +85,9 @@ def _find_batches(folder: Path, prefix: SegmentPrefix, entries: Sequence[Aborted
         for position, header in scan_segment(file.fileno(), prefix.size_bytes, prefix.base):
             batch = OpenTransaction(header.producer_id, header.base_offset, header.last_offset)
             if header.transactional and not header.control and (entry := batch.find_entry(nearby)) is not None:
-                found[position] = batch.markerless_entry(outcome_of(entry) if header.count else Outcome.ABORTED)
+                found[position] = batch.markerless_entry(
+                    outcome_of(entry) if header.count else TransactionOutcome.ABORTED
+                )
     return found
 
 

@@ -17,8 +17,9 @@ from tierd.base.clock_record import load_clock_record
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import printable
 from tierd.config.state_files import CLOCK, PAUSED, SET_ASIDE
-from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, printable
+from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation
 from tierd.remote.status.views import RemoteStatus
 from tierd.remote.store_factory import Bucket
 from tierd.status.clock import describe_clock_alarm

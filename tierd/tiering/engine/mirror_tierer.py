@@ -28,7 +28,7 @@ from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
 from tierd.tiering.kafka_metadata.metadata_merge import ArchiveIds
 from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
 from tierd.tiering.kafka_metadata.missed_topics import list_missed_ends
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.tiering.model.mirror_options import MirrorOptions, SourceState
 from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.reports.mirror_report import MirrorReportWriter
@@ -128,11 +128,11 @@ class MirrorTierer(OwnTierer):
 
     async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
         """Like `MetadataArchiver.complete_copy`. It also writes the topic files that this has changed."""
-        if self.cluster_id is None and result.outcome in (Outcome.DONE, Outcome.PINNED):
+        if self.cluster_id is None and result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             detail = result.detail or "the source's group offsets and topic settings are unknown: it has not responded"
-            return replace(result, outcome=Outcome.PINNED if required else result.outcome, detail=detail)
+            return replace(result, outcome=CommandOutcome.PINNED if required else result.outcome, detail=detail)
         result = await self.kafka_metadata.complete_copy(result, timeout_ms, required=required)
-        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+        if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             outcome, detail = await self.copy_command.publish() or (result.outcome, result.detail)
             return replace(result, outcome=outcome, detail=detail)
         return result

@@ -4,11 +4,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from urllib.parse import urlsplit
 
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.protection import as_protected_store
 from tierd.remote.features.versioning import ObjectVersion, VersionedStore, as_versioned_store
-from tierd.remote.status.failures import printable
 from tierd.remote.store import DeleteOutcome, UploadInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.model.erasure import Remainder, RemainderKind

@@ -7,7 +7,7 @@ from itertools import chain
 from tierd.archive.catalog.refused_deletes import BatchRefusal
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.backends import backend_of
 from tierd.remote.file.store import FileStore
@@ -15,7 +15,6 @@ from tierd.remote.metadata.displaced_topics import displaced_name, displaced_pre
 from tierd.remote.metadata.notices import list_notices
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.object_keys import HeadKey, IndexKey, NoticeKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
-from tierd.remote.status.failures import printable
 from tierd.remote.store import DeleteOutcome, UploadInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.erase.erasable_objects import ErasableObjects, select_all_versions

@@ -12,10 +12,10 @@ from functools import partial
 from tierd.archive.catalog.refused_deletes import BatchRefusal
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.status.failures import Failure, Operation, printable
+from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.core.fan_out import require_ownership
 from tierd.tiering.erase.wal_objects import ErasedRecords, RefusedVersions, WalObjects

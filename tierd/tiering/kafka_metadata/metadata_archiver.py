@@ -12,6 +12,7 @@ from typing import Protocol
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.text import printable
 from tierd.config.unmatched_patterns import describe_unmatched
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.errors import PreconditionFailed
@@ -27,7 +28,7 @@ from tierd.remote.metadata.kafka_topic_settings import (
 )
 from tierd.remote.metadata.topic_ids import TopicHistory, list_topic_ids, read_topic_ids
 from tierd.remote.object_keys import KafkaSeries
-from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
+from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.remote.wal.mirror_sections import SNAPSHOT_INTERVAL_MS
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.source_policies import index_policies, save_policies
@@ -45,7 +46,7 @@ from tierd.tiering.kafka_metadata.metadata_schedule import PollSchedule
 from tierd.tiering.kafka_metadata.mirrored_ids import align_with_fetcher, list_replaced
 from tierd.tiering.kafka_metadata.recent_snapshots import EncodedSnapshot, RecentSnapshots, choose_snapshot_interval_ms
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
-from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult, outcome_of
 
 log = logging.getLogger(__name__)
 
@@ -185,7 +186,7 @@ class MetadataArchiver:
         Only a bucket error changes the outcome, unless the state is *required*. A missing permission is always just a
         warning, because waiting does not resolve it.
         """
-        if result.outcome not in (Outcome.DONE, Outcome.PINNED):
+        if result.outcome not in (CommandOutcome.DONE, CommandOutcome.PINNED):
             return result
         if not required:
             timeout_ms = min(timeout_ms or _OPTIONAL_WAIT_MS, _OPTIONAL_WAIT_MS)
@@ -193,19 +194,19 @@ class MetadataArchiver:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 await self._archive_now()
         except TimeoutError:
-            outcome, problem = Outcome.TIMEOUT, f"{_SUBJECT} are not in the bucket yet"
+            outcome, problem = CommandOutcome.TIMEOUT, f"{_SUBJECT} are not in the bucket yet"
         except (ClusterUnavailable, PreconditionFailed) as error:
-            outcome, problem = Outcome.PINNED, f"{_SUBJECT} are not up to date: {printable(str(error))}"
+            outcome, problem = CommandOutcome.PINNED, f"{_SUBJECT} are not up to date: {printable(str(error))}"
         except BUCKET_ERRORS as error:
             self._record_failure(error)
             outcome, problem = outcome_of(error), f"{_SUBJECT} are not in the bucket: {printable(str(error))}"
             required = True
         except Exception as error:  # noqa: BLE001 - logged and reported
             self._record_failure(error)
-            outcome, problem = Outcome.FAILED, f"{_SUBJECT} are not up to date: {printable(repr(error))}"
+            outcome, problem = CommandOutcome.FAILED, f"{_SUBJECT} are not up to date: {printable(repr(error))}"
         else:
             self._context.failures.succeeded(Operation.KAFKA_METADATA)
-            outcome = Outcome.PINNED if self._failed else result.outcome
+            outcome = CommandOutcome.PINNED if self._failed else result.outcome
             problem = "; ".join([*self._list_warnings(), *self._unread_access])
         detail = "; ".join(filter(None, (result.detail, problem)))
         return replace(result, outcome=outcome if required else result.outcome, detail=detail)

@@ -23,7 +23,7 @@ from tierd.kafka_client.cluster_requests import (
     classify_failure,
     try_request,
 )
-from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient, GroupResult
+from tierd.kafka_client.group_offset_client import GroupOffsetClient, GroupResult, OffsetFetchEntry
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.remote.metadata.kafka_read_state import ReadState
 
@@ -231,7 +231,7 @@ def _has_metadata(result: GroupResult) -> bool:
     return not isinstance(result, KafkaError) and any(entry.metadata for entry in result)
 
 
-def _to_result(result: list[GroupOffset] | RequestFailed) -> GroupResult:
+def _to_result(result: list[OffsetFetchEntry] | RequestFailed) -> GroupResult:
     return KafkaError(KafkaError._FAIL, str(result)) if isinstance(result, RequestFailed) else result
 
 

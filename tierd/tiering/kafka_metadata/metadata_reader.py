@@ -11,6 +11,7 @@ from confluent_kafka import KafkaException
 
 from tierd.base.clock import Clock
 from tierd.base.errors import UsageError
+from tierd.base.text import printable
 from tierd.config.source_policy import SourcePolicy
 from tierd.kafka_client.admin import ClusterUnavailable, describe_names
 from tierd.kafka_client.cluster_requests import SHARE, STREAMS, AccessResponses, classify_failure
@@ -18,7 +19,6 @@ from tierd.remote.metadata.group_offset_files import GroupOffsets
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.remote.status.failures import printable
 from tierd.tiering.core.source_policies import DescribedPolicy
 from tierd.tiering.kafka_metadata.metadata_client import (
     ClusterListing,

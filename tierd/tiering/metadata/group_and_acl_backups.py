@@ -21,7 +21,7 @@ from tierd.remote.metadata.series_retention import KEEP_HOURS, KEEP_NEWEST
 from tierd.remote.object_keys import NumberedKey, Series
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.startup.witnesses import AccessBackup, GroupBackup
+from tierd.tiering.startup.witnesses import StoredAccessBackup, StoredGroupBackup
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ def is_promoted(bucket: Bucket) -> bool:
     return False
 
 
-def describe_groups_backup(bucket: Bucket) -> GroupBackup | None:
+def describe_groups_backup(bucket: Bucket) -> StoredGroupBackup | None:
     """Describe the newest readable backup of group offsets, without parsing all of it. Raises RemoteUnavailable."""
     for file in reversed(list_files(bucket, Series.GROUPS)):
         key = bucket.keys.numbered(Series.GROUPS, file.epoch, file.sequence)
@@ -133,7 +133,7 @@ def describe_groups_backup(bucket: Bucket) -> GroupBackup | None:
             return None
         except (NotFound, CorruptFile):
             continue
-        return GroupBackup(
+        return StoredGroupBackup(
             file.epoch,
             parsed.log_ends,
             has_offsets=bool(parsed.groups),
@@ -143,12 +143,12 @@ def describe_groups_backup(bucket: Bucket) -> GroupBackup | None:
     return None
 
 
-def describe_access_backup(bucket: Bucket) -> AccessBackup | None:
+def describe_access_backup(bucket: Bucket) -> StoredAccessBackup | None:
     """Describe the newest backup of ACLs and quotas, unless it is unreadable. Raises RemoteUnavailable."""
     for file in list_files(bucket, Series.ACCESS)[-1:]:
         key = bucket.keys.numbered(Series.ACCESS, file.epoch, file.sequence)
         try:
-            return AccessBackup(file.epoch, parse_access(bucket.store.get(key), key).revision)
+            return StoredAccessBackup(file.epoch, parse_access(bucket.store.get(key), key).revision)
         except (NotFound, CorruptFile, ObjectArchived) as error:
             log.error("cannot compare the ACLs and quotas with their newest backup: %s", error)
     return None

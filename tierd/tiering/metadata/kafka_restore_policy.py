@@ -4,12 +4,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.config.topic_definitions import BY_NAME, TopicConfigError, check_overrides
 from tierd.config.topic_names import MAX_CHARS
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.remote.status.failures import printable
 
 _MAX_LISTED = 20
 _POLICY = "cleanup.policy"

@@ -7,7 +7,7 @@ from itertools import chain
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import format_utc
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.text import list_some
+from tierd.base.text import list_some, printable
 from tierd.remote.metadata.group_offset_files import GroupFile, encode_groups
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
@@ -16,7 +16,6 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_
 from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, read_nodes
 from tierd.remote.metadata.wal_coverage import find_wal_points
 from tierd.remote.object_keys import KafkaSeries
-from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.metadata.group_and_acl_backups import is_promoted
 from tierd.tiering.metadata.resume_policy import OutputEvidence, SnapshotChoice, choose_snapshot, rewind_offsets

@@ -10,7 +10,7 @@ from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Claim, ClaimState, Waiting
 
 
-class Outcome(StrEnum):
+class CommandOutcome(StrEnum):
     DONE = "done"
     PINNED = "pinned"
     """Some segments cannot be uploaded for now, for example because of an open transaction or a pause."""
@@ -72,7 +72,7 @@ class KeyUsage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandResult:
-    outcome: Outcome
+    outcome: CommandOutcome
     detail: str = ""
     segments: int = 0
     """The segments processed while the command ran, including those processed in the background."""
@@ -86,24 +86,24 @@ class CommandResult:
     @property
     def awaits_bucket(self) -> bool:
         """Whether an outage of the bucket, if there is one, is the cause of `detail`."""
-        unarchived = _first_unarchived(self.failures) if self.outcome is Outcome.PINNED else None
-        return self.outcome is Outcome.UNAVAILABLE or (unarchived is not None and unarchived.awaits_bucket)
+        unarchived = _first_unarchived(self.failures) if self.outcome is CommandOutcome.PINNED else None
+        return self.outcome is CommandOutcome.UNAVAILABLE or (unarchived is not None and unarchived.awaits_bucket)
 
 
 ProgressCallback = Callable[[CommandProgress], None]
 
 
-def outcome_of(error: BaseException | None) -> Outcome:
-    return Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
+def outcome_of(error: BaseException | None) -> CommandOutcome:
+    return CommandOutcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else CommandOutcome.FAILED
 
 
 def with_failures(result: CommandResult, failures: Sequence[Failure]) -> CommandResult:
     """Add *failures* to the result of `copy --wait`, which is not DONE while any partition is unarchived."""
     result = replace(result, failures=(*result.failures, *failures))
     unarchived = _first_unarchived(failures)
-    if unarchived is None or result.outcome is not Outcome.DONE:
+    if unarchived is None or result.outcome is not CommandOutcome.DONE:
         return result
-    return replace(result, outcome=Outcome.PINNED, detail=str(unarchived))
+    return replace(result, outcome=CommandOutcome.PINNED, detail=str(unarchived))
 
 
 def _first_unarchived(failures: Sequence[Failure]) -> Failure | None:
@@ -114,5 +114,5 @@ def result_if_unclaimed(claim: Claim) -> CommandResult | None:
     """Return the result for a command that cannot run because the claim is not held, or None if it is held."""
     if claim.state is ClaimState.HELD:
         return None
-    outcome = Outcome.LOST if claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
+    outcome = CommandOutcome.LOST if claim.state is ClaimState.LOST else CommandOutcome.UNAVAILABLE
     return CommandResult(outcome=outcome, detail=claim.detail)

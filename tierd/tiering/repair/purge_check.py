@@ -23,7 +23,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.pending_purges import MAX_PENDING_MS
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.tiering.repair.gap_manager import GapManager
 from tierd.tiering.repair.purge_policy import Purged, PurgeEvidence, Unexplained, judge_purge
 
@@ -137,8 +137,10 @@ class PurgeCheck:
         await context.bucket.transfers.for_each(due, partial(self._decide, snapshots))
 
     async def _archive_snapshots(self) -> bool:
-        result = await self.writer.complete_copy(CommandResult(outcome=Outcome.DONE), _POLL_TIMEOUT_MS, required=True)
-        return result.outcome is Outcome.DONE
+        result = await self.writer.complete_copy(
+            CommandResult(outcome=CommandOutcome.DONE), _POLL_TIMEOUT_MS, required=True
+        )
+        return result.outcome is CommandOutcome.DONE
 
     def _is_overdue(self, inquiry: _Inquiry) -> bool:
         return self.context.clock.monotonic_ms() >= inquiry.deadline_ms

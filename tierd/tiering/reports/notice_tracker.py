@@ -16,9 +16,9 @@ from tierd.archive.inventory.open_notices import (
 from tierd.archive.listing.unverified_ranges import find_unverified_ranges
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import Uuid
+from tierd.base.text import printable
 from tierd.remote.metadata.notices import Acknowledgement, Notice, acknowledge_notice
 from tierd.remote.object_keys import NoticeKey
-from tierd.remote.status.failures import printable
 from tierd.remote.status.notices import OpenNotice
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.tiering.core.context import TiererContext

@@ -68,13 +68,13 @@ from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
 from tierd.tiering.startup.wal_check import WalFindings, check_wal
 from tierd.tiering.startup.witnesses import (
-    AccessBackup,
     BucketWitness,
     DataWitness,
-    GroupBackup,
     LocalLog,
     StartKind,
     StateWitness,
+    StoredAccessBackup,
+    StoredGroupBackup,
     StoredTopic,
 )
 
@@ -149,8 +149,8 @@ class BucketReconciler:
     is_read_only: bool = False
     """Whether no claim follows the load."""
     is_mirror: bool = False
-    read_group_backup: Callable[[], GroupBackup | None] = lambda: None
-    read_access_backup: Callable[[], AccessBackup | None] = lambda: None
+    read_group_backup: Callable[[], StoredGroupBackup | None] = lambda: None
+    read_access_backup: Callable[[], StoredAccessBackup | None] = lambda: None
     recovered: Reconciliation | None = None
     """The result from which this run has recovered the WAL. Objects that have arrived since then are void."""
     _correct_head: Callable[[Head], Head] = lambda head: head
@@ -263,15 +263,15 @@ class BucketReconciler:
         return tail
 
     def _describe_wal_groups(
-        self, tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupBackup | None
-    ) -> GroupBackup | None:
+        self, tail: WalTail, claims: Sequence[OwnerClaim], stored: StoredGroupBackup | None
+    ) -> StoredGroupBackup | None:
         """Describe the group offsets at the end of the WAL, if they are later than the *stored* file."""
         if (found := find_newest_section(self.bucket, tail, claims, _to_version(stored))) is None:
             return None
         epoch, section = found
         if stored is None or stored.epoch != epoch:
-            return GroupBackup(epoch, section.file.log_ends)
-        return GroupBackup(epoch, {**stored.log_ends, **section.file.log_ends}, log_starts=stored.log_starts)
+            return StoredGroupBackup(epoch, section.file.log_ends)
+        return StoredGroupBackup(epoch, {**stored.log_ends, **section.file.log_ends}, log_starts=stored.log_starts)
 
     def _add_wal_groups(self, request: OpenRequest, found: Reconciliation) -> Reconciliation:
         restores_groups = request.lost_host or select_repairs(found.repairs, RepairKind.RESTORE_GROUPS)
@@ -716,7 +716,7 @@ def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:
     return False
 
 
-def _to_version(file: GroupBackup | None) -> GroupVersion:
+def _to_version(file: StoredGroupBackup | None) -> GroupVersion:
     return NO_VERSION if file is None else GroupVersion.of_file(file.epoch, file.revision)
 
 

@@ -23,6 +23,7 @@ from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.base.backoff import Backoff
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.text import printable
 from tierd.remote.errors import (
     BucketFull,
     ClaimLost,
@@ -35,7 +36,7 @@ from tierd.remote.errors import (
 )
 from tierd.remote.metadata import claims
 from tierd.remote.object_keys import WAL_START
-from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavailability, printable
+from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavailability
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.record import WAL_RECORD, WalRecord

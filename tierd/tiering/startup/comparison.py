@@ -19,7 +19,14 @@ from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.topic_merge import merge_topic
-from tierd.tiering.startup.witnesses import BucketWitness, DataWitness, GroupBackup, LocalLog, StartKind, StateWitness
+from tierd.tiering.startup.witnesses import (
+    BucketWitness,
+    DataWitness,
+    LocalLog,
+    StartKind,
+    StateWitness,
+    StoredGroupBackup,
+)
 
 NEVER = 2**63 - 1
 """The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
@@ -214,7 +221,7 @@ class _Comparison:
         return found
 
     @cached_property
-    def _own_backup(self) -> GroupBackup | None:
+    def _own_backup(self) -> StoredGroupBackup | None:
         """The group file, if the last run wrote it in this data directory or a copy."""
         if self.bucket is None or (backup := self.bucket.groups) is None:
             return None

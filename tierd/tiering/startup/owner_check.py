@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import ArchiveNotFound, StartRefused
+from tierd.base.text import printable
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
-from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.model.options import OpenRequest
 

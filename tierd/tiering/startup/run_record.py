@@ -9,9 +9,10 @@ from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import printable
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim, TopicStart, is_foreign, next_epoch
-from tierd.remote.status.failures import error_text, printable
+from tierd.remote.status.failures import error_text
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.bucket_reconciler import Reconciliation, is_own_fence

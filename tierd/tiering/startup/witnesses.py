@@ -58,7 +58,7 @@ class StoredTopic:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupBackup:
+class StoredGroupBackup:
     """The newest group file, or the later offsets in the write-ahead log."""
 
     epoch: int
@@ -70,7 +70,7 @@ class GroupBackup:
 
 
 @dataclass(frozen=True, slots=True)
-class AccessBackup:
+class StoredAccessBackup:
     """The newest access file."""
 
     epoch: int
@@ -90,8 +90,8 @@ class BucketWitness:
     """The first offset at which each diverged log has other records than the bucket."""
     assigned: Mapping[PartitionId, int] = field(default_factory=dict)
     """The log end offsets according to the write-ahead log."""
-    groups: GroupBackup | None = None
-    access: AccessBackup | None = None
+    groups: StoredGroupBackup | None = None
+    access: StoredAccessBackup | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ from tierd.archive.catalog.refused_deletes import REFUSED_RETRY_MS, RefusedDelet
 from tierd.base.errors import TierdError
 from tierd.base.text import counted
 from tierd.remote.metadata.purge_record import Damage
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.sweep.orphans import LeftoverKind
 
 MAX_ROWS = 1000
@@ -31,7 +31,7 @@ class SweptRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SweepResult:
-    outcome: Outcome
+    outcome: CommandOutcome
     detail: str = ""
     rows: tuple[SweptRow, ...] = ()
     found: int = 0
@@ -93,7 +93,7 @@ class SweepTally:
         refusal = f"the bucket refused {counted(self._refused, 'delete')}: {self._first_refusal}"
         failure = self.purge_error or (refusal if self._refused else "")
         return SweepResult(
-            outcome=Outcome.FAILED if failure else Outcome.DONE,
+            outcome=CommandOutcome.FAILED if failure else CommandOutcome.DONE,
             detail=str(failure),
             rows=tuple(self._listed),
             found=self._found,

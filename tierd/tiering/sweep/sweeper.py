@@ -13,19 +13,19 @@ from tierd.archive.catalog.segment_memory import reserve_for_segments
 from tierd.base.clock import format_timestamp
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.remote.errors import AccessRefused, ClaimLost, RequestRefused
 from tierd.remote.features.versioning import VersionedStore, as_version_reader
 from tierd.remote.metadata.heads import load_head_as, read_head
 from tierd.remote.object_keys import HeadKey, IndexKey, ObjectKind, PageKey, SegmentName, SegmentObject, WalPosition
-from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
+from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome, ObjectInfo
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.expired_offsets import list_restorable
-from tierd.tiering.model.command_results import Outcome, outcome_of
+from tierd.tiering.model.command_results import CommandOutcome, outcome_of
 from tierd.tiering.sweep.old_versions import (
     OldVersions,
     count_old_versions,
@@ -87,7 +87,7 @@ class Sweeper:
         if not every_ms or (last is not None and 0 <= now_ms - int(last) < every_ms):
             return
         result = await self.run(dry=False, purge=context.options.remote.sweep_versions)
-        if result.outcome is not Outcome.DONE:
+        if result.outcome is not CommandOutcome.DONE:
             log.info("the scheduled sweep did not complete: %s", result.detail)
 
     async def run(self, *, dry: bool, purge: bool = False, retry: bool = False) -> SweepResult:
@@ -95,7 +95,7 @@ class Sweeper:
         if not await self._context.ownership.verify():
             return self._not_owned(SweepTally().result())
         if (reason := self._blocking_reason()) is not None:
-            return SweepResult(outcome=Outcome.FAILED, detail=reason)
+            return SweepResult(outcome=CommandOutcome.FAILED, detail=reason)
         async with self._lock:
             return await self._run(dry=dry, purge=purge, retry=retry and not dry)
 
@@ -114,8 +114,10 @@ class Sweeper:
         result = tally.result()
         if not dry:
             self._record_sweep(result, tally)
-        if refused and result.outcome is Outcome.DONE:
-            result = replace(result, outcome=Outcome.FAILED, detail=f"cannot delete {counted(refused, 'segment')}")
+        if refused and result.outcome is CommandOutcome.DONE:
+            result = replace(
+                result, outcome=CommandOutcome.FAILED, detail=f"cannot delete {counted(refused, 'segment')}"
+            )
         return replace(result, refused=tuple(context.refusals.current()))
 
     async def _sweep_leftovers(self, views: Views, tally: SweepTally, *, dry: bool) -> None:
@@ -195,7 +197,7 @@ class Sweeper:
             log.info("sweep completed", extra=fields)
 
     def _not_owned(self, result: SweepResult) -> SweepResult:
-        outcome = Outcome.LOST if self._context.claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
+        outcome = CommandOutcome.LOST if self._context.claim.state is ClaimState.LOST else CommandOutcome.UNAVAILABLE
         return replace(result, outcome=outcome, detail=self._context.claim_status.why_not_owned)
 
     # --- in a thread -------------------------------------------------------------------------------------------------

@@ -21,8 +21,8 @@ from tierd.archive.segments.open_transactions import (
 from tierd.archive.segments.remote_batches import iter_batches
 from tierd.archive.segments.transaction_history import (
     OpenTransaction,
-    Outcome,
     RangeTransactions,
+    TransactionOutcome,
     continue_history,
     list_open,
     merge_entries,
@@ -162,8 +162,12 @@ class ArchiveHistory:
         source, written_ms = self._source, written_by_ms(previous.view)
         if found.keeps_markers(written_ms, self.clock.now_ms(), source.find_retention_ms(written_ms)):
             return before
-        doubtful = (item for item in before if found.decide(item, is_marker_kept=False) is Outcome.UNKNOWN)
-        return [transaction for transaction in doubtful if source.find_outcome(transaction) is not Outcome.UNKNOWN]
+        doubtful = (item for item in before if found.decide(item, is_marker_kept=False) is TransactionOutcome.UNKNOWN)
+        return [
+            transaction
+            for transaction in doubtful
+            if source.find_outcome(transaction) is not TransactionOutcome.UNKNOWN
+        ]
 
     def _decide_by_later_segments(self, still_open: Iterable[OpenTransaction]) -> list[AbortedEntry]:
         """Return the entries that later segments lack, because they were archived without this one's records."""
@@ -175,14 +179,16 @@ class ArchiveHistory:
             )
         except _UNREADABLE as error:
             log.warning("cannot read the transaction markers in a later remote segment: %s", error)
-            decisions = dict.fromkeys(transactions, Decision(Outcome.UNKNOWN, is_indexed=False))
+            decisions = dict.fromkeys(transactions, Decision(TransactionOutcome.UNKNOWN, is_indexed=False))
         outcomes = {
-            transaction: source.find_outcome(transaction) if outcome is Outcome.UNKNOWN else outcome
+            transaction: source.find_outcome(transaction) if outcome is TransactionOutcome.UNKNOWN else outcome
             for transaction, (outcome, is_indexed) in decisions.items()
             if not is_indexed
         }
         return [
-            item.markerless_entry(outcome) for item, outcome in outcomes.items() if outcome is not Outcome.COMMITTED
+            item.markerless_entry(outcome)
+            for item, outcome in outcomes.items()
+            if outcome is not TransactionOutcome.COMMITTED
         ]
 
 

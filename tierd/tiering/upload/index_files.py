@@ -11,7 +11,7 @@ from zlib import crc32
 
 from tierd.archive.segments.batch_replay import select_aborts
 from tierd.archive.segments.local_files import read_file, read_valid_txn_index
-from tierd.archive.segments.transaction_history import Outcome, read_marker
+from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import EpochStart
@@ -166,7 +166,10 @@ def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: Batch
         for offset, position in zip(validator.controls[::2], validator.controls[1::2], strict=True):
             if offset not in known:
                 header = read_header(file.fd, position, file.where)
-                if read_marker(header, os.pread(file.fd, header.size_bytes, position)).outcome is Outcome.ABORTED:
+                if (
+                    read_marker(header, os.pread(file.fd, header.size_bytes, position)).outcome
+                    is TransactionOutcome.ABORTED
+                ):
                     return True
     return False
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from tierd.archive.segments.remote_batches import iter_batches
-from tierd.archive.segments.transaction_history import OpenTransaction, Outcome, read_marker
+from tierd.archive.segments.transaction_history import OpenTransaction, TransactionOutcome, read_marker
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.file_names import Mark, Suffix, log_file, parse_segment_file
@@ -40,7 +40,7 @@ class KafkaLog:
         except FileNotFoundError:
             return False
 
-    def find_outcome(self, transaction: OpenTransaction) -> Outcome:
+    def find_outcome(self, transaction: OpenTransaction) -> TransactionOutcome:
         """Return the outcome if the log still has a batch of *transaction*, because it then has its marker too."""
         producer_id, first_offset, last_offset = transaction
         has_batch = False
@@ -53,7 +53,7 @@ class KafkaLog:
                 if header.control and header.base_offset > last_offset:
                     return read_marker(header, batch).outcome
                 has_batch = header.transactional and not header.control
-        return Outcome.UNKNOWN
+        return TransactionOutcome.UNKNOWN
 
     def _batches_from(self, offset: int) -> Iterator[tuple[BatchHeader, bytes | memoryview]]:
         if self.directory is None:

@@ -19,8 +19,9 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import covers
+from tierd.base.text import printable
 from tierd.remote.errors import ClaimLost
-from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, is_unavailability, printable
+from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, is_unavailability
 from tierd.remote.status.unverified import UnverifiedReason
 from tierd.remote.status.views import CorruptSegment, Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority

@@ -15,7 +15,7 @@ from tierd.archive.records.packed_records import PackedRecords, take
 from tierd.config.topic_settings import DAY_MS, MIB
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.export.data_file import DataFile
-from tierd.tools.export.file_encoders import VALID_TIMES_MS
+from tierd.tools.export.file_contents import VALID_TIMES_MS
 from tierd.tools.export.file_names import DATE_FOLDER
 from tierd.tools.export.progress import ExportedFile
 

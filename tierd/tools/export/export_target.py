@@ -12,9 +12,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from tierd.base.bounded_input import check_json_limits
 from tierd.base.errors import StartRefused, TierdError
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
-from tierd.remote.status.failures import printable
 from tierd.tools.export.file_names import DATA_FILE, PROGRESS, TEMPORARY_FILE, temporary_name
 from tierd.tools.export.progress import VERSION, Commit, ExportJob
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 from tierd.archive.records.decoded_fields import SCHEMA_FIELDS, Decoded
 from tierd.archive.records.packed_records import Column, PackedRecords
 from tierd.storage.format.record_columns import Headers, RecordColumns
-from tierd.tools.export.file_encoders import VALID_TIMES_MS, FileContents
+from tierd.tools.export.file_contents import VALID_TIMES_MS, FileContents
 from tierd.tools.export.record_formats import format_branches, name_bytes
 
 _HEADERS = pa.list_(pa.struct([("key", pa.binary()), ("value", pa.binary())]))

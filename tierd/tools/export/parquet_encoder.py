@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 
 from tierd.archive.records.events import RecordBlock
 from tierd.config.topic_settings import MIB
-from tierd.tools.export.file_encoders import FileContents, Write
+from tierd.tools.export.file_contents import FileContents, Write
 from tierd.tools.export.parquet_columns import create_schema, to_record_batch
 
 _ROW_GROUP_BYTES = 16 * MIB

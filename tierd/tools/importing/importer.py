@@ -40,8 +40,8 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.core.claim_ownership import BucketClaimOwnership
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import (
+    CommandOutcome,
     CommandProgress,
-    Outcome,
     ProgressCallback,
     outcome_of,
     result_if_unclaimed,
@@ -428,7 +428,7 @@ class _Importer:
                 return await work()
             except (TierdError, OSError) as error:
                 reason = str(error)
-                self.report.fail(Outcome.LOST if isinstance(error, ClaimLost) else outcome_of(error), reason)
+                self.report.fail(CommandOutcome.LOST if isinstance(error, ClaimLost) else outcome_of(error), reason)
                 if not await self._context.ownership.verify():
                     self._fatal_error = reason
         self.report.errors += (Notice(partition.name, f"not completely imported: {reason}") for partition in partitions)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from tierd.base.ids import TopicPartition
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tools.importing.partition_plan import PartitionImportPlan
 from tierd.tools.importing.source_logs import Notice, SourceLog
 from tierd.tools.importing.staging import Upload
@@ -11,7 +11,7 @@ from tierd.tools.importing.staging import Upload
 
 @dataclass(slots=True)
 class ImportReport:
-    outcome: Outcome = Outcome.DONE
+    outcome: CommandOutcome = CommandOutcome.DONE
     """The result of the transfer. It can be DONE although there are `errors` in the source."""
     detail: str = ""
     segments: int = 0
@@ -39,10 +39,10 @@ class ImportReport:
         self.warnings += (Notice(name, reason) for reason in plan.warnings)
         self.active_segments += bool(log.active_bytes)
         self.active_bytes += log.active_bytes
-        if plan.blocked_by_transaction and self.outcome is Outcome.DONE:
-            self.outcome, self.detail = Outcome.PINNED, f"{name}: {plan.deferred[-1]}"
+        if plan.blocked_by_transaction and self.outcome is CommandOutcome.DONE:
+            self.outcome, self.detail = CommandOutcome.PINNED, f"{name}: {plan.deferred[-1]}"
 
-    def fail(self, outcome: Outcome, detail: str) -> None:
+    def fail(self, outcome: CommandOutcome, detail: str) -> None:
         """Record a failed transfer; the first one is kept."""
-        if self.outcome in (Outcome.DONE, Outcome.PINNED):
+        if self.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             self.outcome, self.detail = outcome, detail

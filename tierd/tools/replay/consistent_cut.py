@@ -15,7 +15,7 @@ from tierd.archive.records.events import UNREADABLE, MissingRecords
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog, load_partition_log
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.transactions import TransactionOutcomes
-from tierd.archive.segments.transaction_history import Outcome
+from tierd.archive.segments.transaction_history import TransactionOutcome
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import NotFound
@@ -215,5 +215,5 @@ def _is_aborted(bucket: Bucket, log: PartitionLog, transaction: LeftOut) -> bool
     with bucket.transfers.group() as group, suppress(*UNREADABLE):
         for row in log.segments.rows(first, first + 1):
             outcomes = TransactionOutcomes(bucket, group, log).in_segment(row.remote)
-            return outcomes.of(producer_id, first) is Outcome.ABORTED
+            return outcomes.of(producer_id, first) is TransactionOutcome.ABORTED
     return False

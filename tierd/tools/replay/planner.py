@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from tierd.base.errors import TierdError, UsageError
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.source_policy import check_names

@@ -19,7 +19,7 @@ from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.errors import StartRefused, UsageError
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 
 _VERSION = 1
 _EXTENDED_VERSION = 2

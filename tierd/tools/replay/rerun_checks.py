@@ -9,9 +9,8 @@ from itertools import starmap
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import format_iso
 from tierd.base.errors import StartRefused
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.config.times import describe_as_of
-from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
 from tierd.tools.replay.target_policy import RENAME_TARGET

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from tierd.archive.records.batch_builder import BatchBuilder, BatchRules, PreparedBatch
 from tierd.base.errors import StartRefused
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 from tierd.tools.schemas.model import Schema, strip_context

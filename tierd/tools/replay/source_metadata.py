@@ -8,9 +8,9 @@ from types import MappingProxyType
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.errors import ArchiveIncomplete
+from tierd.base.text import printable
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
-from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.offset_translation import SourceOffset, select_offsets
 from tierd.tools.replay.target_settings import ArchivedSettings, plan_target_settings

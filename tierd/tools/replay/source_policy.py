@@ -8,11 +8,11 @@ from collections.abc import Collection, Mapping, Sequence
 
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused, UsageError
+from tierd.base.text import printable
 from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_ids import TopicIdFile
-from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.progress import ReplayKey
 from tierd.tools.replay.request import ReplayResult

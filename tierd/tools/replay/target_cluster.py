@@ -17,9 +17,9 @@ from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, NewT
 from tierd.base import ids
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.base.text import printable
 from tierd.kafka_client.admin import DENIED, KafkaAdmin, attempt, require
 from tierd.kafka_client.java_login import JAAS
-from tierd.remote.status.failures import printable
 from tierd.tools.replay.target_policy import TargetTopic
 
 K = TypeVar("K")

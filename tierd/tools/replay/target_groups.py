@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
 
 from tierd.kafka_client.admin import attempt, require
-from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient
+from tierd.kafka_client.group_offset_client import GroupOffsetClient, OffsetFetchEntry
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError, only_result
 from tierd.tools.replay.target_requests import TargetRequests
 
@@ -30,7 +30,7 @@ class TargetGroups:
     def fetch_offsets(self, groups: Iterable[str]) -> dict[str, dict[tuple[str, int], int] | TargetError]:
         """Return the offsets that each group has committed, by topic and partition."""
 
-        def convert(result: Sequence[GroupOffset] | KafkaError) -> dict[tuple[str, int], int]:
+        def convert(result: Sequence[OffsetFetchEntry] | KafkaError) -> dict[tuple[str, int], int]:
             if isinstance(result, KafkaError) and result.code() == KafkaError.GROUP_ID_NOT_FOUND:
                 return {}  # Apache Kafka reports no error for an unknown group
             return {(item.topic, item.partition): item.offset for item in _without_errors(result) if item.offset >= 0}
@@ -120,8 +120,8 @@ def _to_partition(topic: str, number: int, offset: int, metadata: str) -> TopicP
 
 
 def _without_errors(
-    result: Sequence[GroupOffset | TopicPartition] | KafkaError,
-) -> Sequence[GroupOffset | TopicPartition]:
+    result: Sequence[OffsetFetchEntry | TopicPartition] | KafkaError,
+) -> Sequence[OffsetFetchEntry | TopicPartition]:
     """Return the partitions of a group. Raise KafkaException if the group or one of them has an error."""
     partitions = require(result)
     for item in partitions:

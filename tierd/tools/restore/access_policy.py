@@ -5,12 +5,11 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from tierd.base.clock import format_timestamp
-from tierd.base.text import counted, list_some
+from tierd.base.text import counted, list_some, printable
 from tierd.config.topic_precedence import COMPACTED_INTERNAL_TOPICS
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.metadata.kafka_access import TABLE_NOUNS, KafkaAccessFile
 from tierd.remote.metadata.kafka_read_state import ReadState
-from tierd.remote.status.failures import printable
 
 # Kafka's numeric codes
 _TOPIC, _GROUP, _CLUSTER = 2, 3, 4

@@ -7,7 +7,7 @@ start if it finds another type while it recovers a log. It ignores an empty cont
 from collections.abc import Iterator
 from pathlib import Path
 
-from tierd.archive.segments.transaction_history import Outcome, read_marker
+from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
 from tierd.base.disk import Disk
 from tierd.storage.format.batch import batch_size_at
 from tierd.storage.format.batch_header import ATTRIBUTES_AT, CONTROL, MAGIC, MAGIC_AT, MIN_BATCH_BYTES, parse_header
@@ -22,7 +22,7 @@ def empty_foreign_controls(disk: Disk, folder: Path, prefix: SegmentPrefix) -> S
     emptied = {}
     for position, batch in _iter_control_batches(folder / log_file(prefix.base), prefix.size_bytes):
         header = parse_header(batch)
-        if header.count and header.has_producer and read_marker(header, batch).outcome is Outcome.UNKNOWN:
+        if header.count and header.has_producer and read_marker(header, batch).outcome is TransactionOutcome.UNKNOWN:
             emptied[position] = rebuild_batch(header, [])
     return replace_batches(disk, folder, prefix, emptied) if emptied else prefix
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from shlex import quote
 from textwrap import wrap
 
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 from tierd.tools.restore.topic_settings import SkippedSetting
 
 _MAX_NAMES_CHARS, _MAX_COMMAND_CHARS = 1_000, 10_000

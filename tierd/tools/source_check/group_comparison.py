@@ -14,7 +14,7 @@ from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffsets
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.tools.source_check.inputs import ReadFailure, SourceGroup
-from tierd.tools.source_check.results import Finding, GroupResult, State
+from tierd.tools.source_check.results import GroupResult, SourceFinding, State
 
 _NO_INVENTORY = "the archive has no Streams-protocol or share groups, which imports and release 0.2.0 leave out"
 
@@ -23,7 +23,7 @@ _NO_INVENTORY = "the archive has no Streams-protocol or share groups, which impo
 class ComparedTopic:
     archived_ids: frozenset[Uuid | None]
     """The topic ids with which an archived offset refers to this topic."""
-    unarchived: Finding
+    unarchived: SourceFinding
     """What it means that something of the topic is not in the archive."""
 
 
@@ -65,19 +65,21 @@ class GroupComparison:
     def compare(self, group: SourceGroup) -> GroupResult | None:
         """Return None for a group that has nothing to do with the chosen topics."""
         if isinstance(group.offsets, ReadFailure):
-            failure = Finding(State.UNKNOWN, Verdict.FAILURE, f"cannot read its offsets: {group.offsets.reason}")
+            failure = SourceFinding(State.UNKNOWN, Verdict.FAILURE, f"cannot read its offsets: {group.offsets.reason}")
             return GroupResult(group=group.name, offsets=0, findings=[failure])
         if not group.is_consumer_group and not group.offsets and (omission := self._explain_omission(group)):
-            finding = Finding(State.MISSING, Verdict.FAILURE, omission)
+            finding = SourceFinding(State.MISSING, Verdict.FAILURE, omission)
             if not self._has_all_topics:
-                finding = Finding(State.UNKNOWN, Verdict.WARNING, f"{omission}; cannot tell which topics it reads")
+                finding = SourceFinding(
+                    State.UNKNOWN, Verdict.WARNING, f"{omission}; cannot tell which topics it reads"
+                )
             return GroupResult(group=group.name, offsets=0, findings=[finding])
         offsets = {name: offset for name, offset in group.offsets.items() if name.topic in self._topics}
         if not offsets and not self._has_all_topics:
             return None
         return GroupResult(group=group.name, offsets=len(offsets), findings=list(self._check_offsets(group, offsets)))
 
-    def _check_offsets(self, group: SourceGroup, offsets: Mapping[TopicPartition, int]) -> Iterator[Finding]:
+    def _check_offsets(self, group: SourceGroup, offsets: Mapping[TopicPartition, int]) -> Iterator[SourceFinding]:
         omission = self._explain_omission(group)
         archived = (self._starts if group.is_share_group else self._committed).get(group.name, {})
         changed = [name for name, offset in offsets.items() if archived.get(name) != offset]
@@ -92,12 +94,12 @@ class GroupComparison:
             return
         subject = f"{len(due)} of {counted(len(offsets), 'committed offset')}"
         if omission:
-            yield Finding(State.MISSING, Verdict.FAILURE, f"the archive lacks {subject}: {omission}")
+            yield SourceFinding(State.MISSING, Verdict.FAILURE, f"the archive lacks {subject}: {omission}")
         elif self._snapshot is None:
-            yield Finding(State.UNKNOWN, Verdict.WARNING, "the archive has no group offsets at all")
+            yield SourceFinding(State.UNKNOWN, Verdict.WARNING, "the archive has no group offsets at all")
         else:
             distance = sum(abs(offsets[name] - archived.get(name, 0)) for name in due)
             detail = f"{subject} changed" if archived else "not in the archive yet"
-            yield Finding(
+            yield SourceFinding(
                 State.BEHIND, Verdict.WARNING, detail, behind_by=distance, since_ms=self._snapshot.taken_ms or None
             )

@@ -11,7 +11,7 @@ from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.verify.findings import Verdict
 from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.tools.source_check.inputs import ArchivedLog, ArchiveSummary, Origin, ReadFailure, SourceLog, SourceTopic
-from tierd.tools.source_check.results import Finding, State
+from tierd.tools.source_check.results import SourceFinding, State
 
 _NEVER_ARCHIVED = (
     "the source has records before the archive's start, and nothing shows that they were removed on purpose"
@@ -38,9 +38,9 @@ class Suspicion:
     start: int
     stop: int
     detail: str
-    if_empty: Finding | None = None
+    if_empty: SourceFinding | None = None
 
-    def resolve(self, topic: SourceTopic, first_offset: int | ReadFailure | None) -> Finding | None:
+    def resolve(self, topic: SourceTopic, first_offset: int | ReadFailure | None) -> SourceFinding | None:
         """*first_offset* is that of the first committed record in the range, or None if it is proven to have none."""
         if first_offset is None:
             return self.if_empty
@@ -48,7 +48,7 @@ class Suspicion:
             return _missing(self.start, self.stop, f"{self.detail} (first record: offset {first_offset})")
         if topic.may_be_compacted:
             detail = f"not in the archive, and the source cannot be read: {first_offset.reason}"
-            return Finding(State.UNKNOWN, Verdict.FAILURE, detail, self.start, self.stop)
+            return SourceFinding(State.UNKNOWN, Verdict.FAILURE, detail, self.start, self.stop)
         return _missing(self.start, self.stop, f"{self.detail} (the source cannot be read: {first_offset.reason})")
 
 
@@ -60,39 +60,39 @@ class TopicComparison:
     archive: ArchiveSummary
     is_limited: bool
     """Whether an instance reports that a retention limit has applied to the topic."""
-    unarchived: Finding
+    unarchived: SourceFinding
     """What the records after the archive's end mean."""
 
-    def compare(self, source: SourceLog, log: ArchivedLog) -> list[Finding | Suspicion]:
+    def compare(self, source: SourceLog, log: ArchivedLog) -> list[SourceFinding | Suspicion]:
         """Return all that is not equal. Offsets that both sides have are taken as equal."""
         if log.has_vanished and not log.stop and source.start < source.stop:
-            return [Finding(State.UNKNOWN, Verdict.FAILURE, VANISHED, source.start, source.stop)]
+            return [SourceFinding(State.UNKNOWN, Verdict.FAILURE, VANISHED, source.start, source.stop)]
         found = [*self._check_start(source, log), *_check_gaps(source, log), *self._check_end(source, log)]
         if log.stop > source.stop:
-            found.append(Finding(State.UNKNOWN, Verdict.WARNING, _AHEAD, source.stop, log.stop))
+            found.append(SourceFinding(State.UNKNOWN, Verdict.WARNING, _AHEAD, source.stop, log.stop))
         return found
 
-    def _check_start(self, source: SourceLog, log: ArchivedLog) -> Iterator[Finding | Suspicion]:
+    def _check_start(self, source: SourceLog, log: ArchivedLog) -> Iterator[SourceFinding | Suspicion]:
         def select(start: int, stop: int) -> list[Span]:
             return intersect([(start, stop)], source.start, source.stop)
 
         erased_to = log.erased_to if log.reused_from is None else log.reused_from
         for span in select(0, erased_to):
-            yield Finding(State.REMOVED, Verdict.OK, "erased by `tierd erase`", *span)
+            yield SourceFinding(State.REMOVED, Verdict.OK, "erased by `tierd erase`", *span)
         for span in select(erased_to, log.erased_to):
-            yield Finding(State.UNKNOWN, Verdict.WARNING, _REUSED, *span)
+            yield SourceFinding(State.UNKNOWN, Verdict.WARNING, _REUSED, *span)
         begun_at = min(max(log.begun_at or 0, log.erased_to), log.start)
         for start, stop in select(log.erased_to, begun_at):
             yield from (Suspicion(*span, _NEVER_ARCHIVED) for span in uncovered(_list_gaps(log), start, stop))
         for span in select(begun_at, log.start):
             yield self._explain_start(log, *span)
 
-    def _explain_start(self, log: ArchivedLog, start: int, stop: int) -> Finding | Suspicion:
+    def _explain_start(self, log: ArchivedLog, start: int, stop: int) -> SourceFinding | Suspicion:
         """Classify offsets below the archive's log start offset, which retention moves."""
-        expired = Finding(State.REMOVED, Verdict.OK, "expired by the archive's retention", start, stop)
+        expired = SourceFinding(State.REMOVED, Verdict.OK, "expired by the archive's retention", start, stop)
         origin = self.archive.origin
         if log.lacks_head and self.is_limited:
-            return Finding(State.UNKNOWN, Verdict.WARNING, _NO_HEAD, start, stop)
+            return SourceFinding(State.UNKNOWN, Verdict.WARNING, _NO_HEAD, start, stop)
         if log.lacks_head:
             return Suspicion(start, stop, _NEVER_ARCHIVED)
         if self.is_limited:
@@ -102,12 +102,14 @@ class TopicComparison:
         if origin is Origin.IMPORT:
             return Suspicion(start, stop, _NEVER_ARCHIVED)
         if self.topic.cleanup_policy is None:
-            return Finding(State.UNKNOWN, Verdict.WARNING, _UNKNOWN_POLICY, start, stop)
+            return SourceFinding(State.UNKNOWN, Verdict.WARNING, _UNKNOWN_POLICY, start, stop)
         # A mirror begins at the source's log start offset, so only retention moves its own past that.
         is_released = log.begun_at is not None or (origin is Origin.MIRROR and not self.archive.selections)
-        return expired if is_released else Finding(State.UNKNOWN, Verdict.WARNING, _UNEXPLAINED_START, start, stop)
+        return (
+            expired if is_released else SourceFinding(State.UNKNOWN, Verdict.WARNING, _UNEXPLAINED_START, start, stop)
+        )
 
-    def _check_end(self, source: SourceLog, log: ArchivedLog) -> Iterator[Finding | Suspicion]:
+    def _check_end(self, source: SourceLog, log: ArchivedLog) -> Iterator[SourceFinding | Suspicion]:
         first_expected = source.start if log.expected_from is None else min(log.expected_from, source.start)
         end = log.stop or first_expected
         promised_to = min(max(end, log.promised_to), source.stop)
@@ -125,7 +127,7 @@ class TopicComparison:
             if start < stop:
                 yield self._describe_unarchived(source, log, start, stop)
 
-    def _describe_unarchived(self, source: SourceLog, log: ArchivedLog, start: int, stop: int) -> Finding:
+    def _describe_unarchived(self, source: SourceLog, log: ArchivedLog, start: int, stop: int) -> SourceFinding:
         finding = replace(self.unarchived, start=start, stop=stop)
         if finding.state is not State.BEHIND:
             return finding
@@ -138,16 +140,16 @@ class TopicComparison:
         return replace(finding, detail="; ".join(filter(None, notes)), behind_by=stop - start, since_ms=since_ms)
 
 
-def _describe_unimported(log: ArchivedLog, start: int, stop: int) -> Finding:
+def _describe_unimported(log: ArchivedLog, start: int, stop: int) -> SourceFinding:
     """An import without uploads does not record the source's log start offset."""
     if log.stop:
         return _missing(start, stop, "the source has deleted them since the last import")
-    return Finding(
+    return SourceFinding(
         State.UNKNOWN, Verdict.WARNING, "the source has deleted them, before or after the import", start, stop
     )
 
 
-def _check_gaps(source: SourceLog, log: ArchivedLog) -> Iterator[Finding | Suspicion]:
+def _check_gaps(source: SourceLog, log: ArchivedLog) -> Iterator[SourceFinding | Suspicion]:
     accepted = [(gap.start, gap.stop) for gap in log.accepted]
     for start, stop in (span for lost in log.lost for span in uncovered(accepted, *lost)):
         remains = (
@@ -158,7 +160,7 @@ def _check_gaps(source: SourceLog, log: ArchivedLog) -> Iterator[Finding | Suspi
     for gap in log.accepted:
         for span in intersect([(gap.start, gap.stop)], first, source.stop):
             detail = f"accepted as lost, although the source still has them: {gap.reason}"
-            yield Finding(State.REMOVED, Verdict.WARNING, detail, *span)
+            yield SourceFinding(State.REMOVED, Verdict.WARNING, detail, *span)
     for start, stop in intersect(log.empty, max(source.start, log.start), source.stop):
         for span in uncovered(_list_gaps(log), start, stop):
             yield Suspicion(*span, "the archive states that these offsets have no record")
@@ -174,5 +176,5 @@ def list_common_ranges(source: SourceLog, log: ArchivedLog) -> list[Span]:
     return uncovered(absent, max(source.start, log.start), min(source.stable, log.stop))
 
 
-def _missing(start: int, stop: int, detail: str) -> Finding:
-    return Finding(State.MISSING, Verdict.FAILURE, detail, start, stop)
+def _missing(start: int, stop: int, detail: str) -> SourceFinding:
+    return SourceFinding(State.MISSING, Verdict.FAILURE, detail, start, stop)

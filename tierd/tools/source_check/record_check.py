@@ -23,7 +23,7 @@ from tierd.kafka_client.admin import KafkaAdmin
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.source_check.record_comparison import ArchiveOnlyRecords, RecordComparison
-from tierd.tools.source_check.results import Finding, State
+from tierd.tools.source_check.results import SourceFinding, State
 from tierd.tools.source_check.source_reader import (
     RangeCursor,
     SourceRange,
@@ -52,7 +52,7 @@ class PartitionCheck:
     """The source's high watermark, if every record up to it is compared."""
     read_released_to: Callable[[], int]
     """Returns the offset below which the archive has removed records by now."""
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[SourceFinding] = field(default_factory=list)
     equal_records: int = 0
     has_difference: bool = False
 
@@ -87,7 +87,7 @@ def plan_ranges(
                 omitted = list(rest)
                 span = omitted[0][2][0], omitted[-1][2][1]
                 detail = "the records were not compared, because the budget ran out"
-                omitted[0][0].findings.append(Finding(State.UNKNOWN, Verdict.WARNING, detail, *span))
+                omitted[0][0].findings.append(SourceFinding(State.UNKNOWN, Verdict.WARNING, detail, *span))
             return planned, False
         size_bytes = segment.size_bytes
         if planned and planned[-1].check is check and planned[-1].source.stop == start:
@@ -142,7 +142,7 @@ def _report_deleted_keys(admin: KafkaAdmin, check: PartitionCheck) -> None:
                 "at this offset; if tombstones were removed before they were archived, a recovery brings the keys back "
                 "(in mirror mode, `tierd refetch` corrects that)"
             )
-            check.findings.append(Finding(State.UNKNOWN, Verdict.WARNING, detail, min(offsets), min(offsets) + 1))
+            check.findings.append(SourceFinding(State.UNKNOWN, Verdict.WARNING, detail, min(offsets), min(offsets) + 1))
     check.archive_only.last_values.clear()
 
 
@@ -158,10 +158,10 @@ def _check_aborted(admin: KafkaAdmin, clock: Clock, checks: Sequence[PartitionCh
             try:
                 if next(source.read(cursor), None) is not None:
                     detail = "the record is committed in the archive, but aborted in the source"
-                    check.findings.append(Finding(State.DIFFERENT, Verdict.FAILURE, detail, offset, offset + 1))
+                    check.findings.append(SourceFinding(State.DIFFERENT, Verdict.FAILURE, detail, offset, offset + 1))
             except SourceUnreadable as error:
                 detail = f"only the archive has a committed record, and the source cannot be read again: {error}"
-                check.findings.append(Finding(State.UNKNOWN, Verdict.FAILURE, detail, offset, offset + 1))
+                check.findings.append(SourceFinding(State.UNKNOWN, Verdict.FAILURE, detail, offset, offset + 1))
 
 
 def _compare_range(
@@ -190,7 +190,7 @@ def _compare_range(
         difference = comparison.run(map(to_columns, source.read(cursor)), read_archive())
     except SourceUnreadable as error:
         detail = f"the records were not compared, because the source cannot be read: {error}"
-        check.findings.append(Finding(State.UNKNOWN, Verdict.FAILURE, detail, cursor.position, cursor.range.stop))
+        check.findings.append(SourceFinding(State.UNKNOWN, Verdict.FAILURE, detail, cursor.position, cursor.range.stop))
     else:
         check.has_difference = difference is not None
         check.findings += filter(None, [difference])
@@ -200,11 +200,13 @@ def _compare_range(
     check.findings += (_describe_unreadable(item, released_to) for item in unreadable)
 
 
-def _describe_unreadable(missing: MissingRecords, released_to: int) -> Finding:
+def _describe_unreadable(missing: MissingRecords, released_to: int) -> SourceFinding:
     if missing.stop is not None and missing.stop <= released_to:
-        return Finding(State.REMOVED, Verdict.OK, "removed during the comparison", missing.start, missing.stop)
+        return SourceFinding(State.REMOVED, Verdict.OK, "removed during the comparison", missing.start, missing.stop)
     if missing.cause in _NOT_CHECKED:
         detail = f"the records were not compared: {missing.detail}"
-        return Finding(State.UNKNOWN, Verdict.WARNING, detail, missing.start, missing.stop)
+        return SourceFinding(State.UNKNOWN, Verdict.WARNING, detail, missing.start, missing.stop)
     state = State.UNKNOWN if missing.cause is MissingCause.REFUSED else State.MISSING
-    return Finding(state, Verdict.FAILURE, f"cannot read the archive: {missing.detail}", missing.start, missing.stop)
+    return SourceFinding(
+        state, Verdict.FAILURE, f"cannot read the archive: {missing.detail}", missing.start, missing.stop
+    )

@@ -11,7 +11,7 @@ from tierd.archive.records.packed_records import view_offsets
 from tierd.archive.verify.findings import Verdict
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.source_check.inputs import UNDECODABLE_HEADERS
-from tierd.tools.source_check.results import Finding, State
+from tierd.tools.source_check.results import SourceFinding, State
 
 _FIELDS = ("timestamp", "key", "value", "headers")
 """The columns after the offsets."""
@@ -53,15 +53,15 @@ class RecordComparison:
     archive_may_lack: Callable[[int], bool]
     """Whether the offset is already reported as unreadable."""
     equal_records: int = 0
-    partly_compared: Finding | None = None
-    shifted: Finding | None = None
+    partly_compared: SourceFinding | None = None
+    shifted: SourceFinding | None = None
     """The first record whose timestamp the source's compaction may have changed."""
     _shift_ms: int = 0
     """By how much the timestamps of the last common record differ."""
     _removed_ms: deque[int] = field(default_factory=lambda: deque(maxlen=_MAX_BATCH_RECORDS))
     """The timestamps of the records since then that only the archive has."""
 
-    def run(self, source: Iterator[RecordColumns], archive: Iterator[RecordColumns]) -> Finding | None:
+    def run(self, source: Iterator[RecordColumns], archive: Iterator[RecordColumns]) -> SourceFinding | None:
         """Consume both sides, which are in offset order, up to the first difference."""
         theirs = ours = RecordColumns()
         while True:
@@ -75,7 +75,7 @@ class RecordComparison:
             if (difference := self._compare(their_part, our_part)) is not None:
                 return difference
 
-    def _compare(self, source: RecordColumns, archive: RecordColumns) -> Finding | None:
+    def _compare(self, source: RecordColumns, archive: RecordColumns) -> SourceFinding | None:
         if source.columns == archive.columns:
             self.equal_records += len(source)
             self.archive_only.supersede(source.keys)
@@ -113,7 +113,7 @@ class RecordComparison:
         if not shift_ms or not is_explained or offset >= self.archive_only.compacted_below:
             return False
         detail = "only the timestamps differ, as after a compaction by Redpanda, first at this offset"
-        self.shifted = self.shifted or Finding(State.UNKNOWN, Verdict.WARNING, detail, offset, offset + 1)
+        self.shifted = self.shifted or SourceFinding(State.UNKNOWN, Verdict.WARNING, detail, offset, offset + 1)
         return True
 
     def _list_differences(self, offset: int, source: tuple[Any, ...], archive: tuple[Any, ...]) -> list[str]:
@@ -125,7 +125,7 @@ class RecordComparison:
             visible = tuple((name.partition("\0")[0], value) for name, value in headers)
         if visible != headers and self.partly_compared is None:
             detail = "headers are compared only in part if a name has a NUL or is not UTF-8, first at this offset"
-            self.partly_compared = Finding(State.UNKNOWN, Verdict.WARNING, detail, offset, offset + 1)
+            self.partly_compared = SourceFinding(State.UNKNOWN, Verdict.WARNING, detail, offset, offset + 1)
         return [name for name, theirs, ours in zip(_FIELDS, source, (*fields, visible), strict=True) if theirs != ours]
 
 
@@ -135,5 +135,5 @@ def _split(records: RecordColumns, last_offset: int) -> tuple[RecordColumns, Rec
     return (records, RecordColumns()) if count == len(records) else (records[:count], records[count:])
 
 
-def _describe(state: State, offset: int, detail: str) -> Finding:
-    return Finding(state, Verdict.FAILURE, f"{detail} (first difference)", offset, offset + 1)
+def _describe(state: State, offset: int, detail: str) -> SourceFinding:
+    return SourceFinding(state, Verdict.FAILURE, f"{detail} (first difference)", offset, offset + 1)

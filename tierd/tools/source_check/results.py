@@ -32,7 +32,7 @@ def worst_state(states: Iterable[State]) -> State:
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class SourceFinding:
     """Why a part of a topic, partition or group is not equal. The field names are JSON keys."""
 
     state: State
@@ -49,10 +49,10 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Result:
-    findings: Sequence[Finding] = ()
+    findings: Sequence[SourceFinding] = ()
 
     @property
-    def all_findings(self) -> Sequence[Finding]:
+    def all_findings(self) -> Sequence[SourceFinding]:
         return self.findings
 
     @property
@@ -93,7 +93,7 @@ class TopicResult(_Result):
     partitions: Sequence[PartitionResult]
 
     @property
-    def all_findings(self) -> Sequence[Finding]:
+    def all_findings(self) -> Sequence[SourceFinding]:
         return [*self.findings, *(finding for partition in self.partitions for finding in partition.findings)]
 
 

@@ -28,12 +28,12 @@ from tierd.tools.source_check.inputs import ArchivedLog, CheckRequest, ReadFailu
 from tierd.tools.source_check.offset_comparison import Suspicion, TopicComparison, list_common_ranges
 from tierd.tools.source_check.record_check import PartitionCheck, compare_ranges, plan_ranges
 from tierd.tools.source_check.record_comparison import ArchiveOnlyRecords
-from tierd.tools.source_check.results import Finding, PartitionResult, SourceReport, State, TopicResult
+from tierd.tools.source_check.results import PartitionResult, SourceFinding, SourceReport, State, TopicResult
 from tierd.tools.source_check.source_cluster import SourceCluster
 from tierd.tools.source_check.source_reader import SourceRange, SourceReader, SourceUnreadable
 from tierd.tools.source_check.topic_matching import PENDING, explain_absence, find_archived_id, find_exclusion
 
-_REPLACED = Finding(State.UNKNOWN, Verdict.WARNING, "the source has deleted the topic during the comparison")
+_REPLACED = SourceFinding(State.UNKNOWN, Verdict.WARNING, "the source has deleted the topic during the comparison")
 
 
 @dataclass(slots=True)
@@ -41,7 +41,7 @@ class _Partition:
     name: TopicPartition
     source: SourceLog | ReadFailure
     archive: ArchivedLog = field(default_factory=ArchivedLog)
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[SourceFinding] = field(default_factory=list)
     suspicions: list[Suspicion] = field(default_factory=list)
     check: PartitionCheck | None = None
 
@@ -50,8 +50,8 @@ class _Partition:
 class _Topic:
     source: SourceTopic
     archived_id: Uuid | None
-    unarchived: Finding = PENDING
-    findings: list[Finding] = field(default_factory=list)
+    unarchived: SourceFinding = PENDING
+    findings: list[SourceFinding] = field(default_factory=list)
     partitions: list[_Partition] = field(default_factory=list)
 
 
@@ -140,7 +140,7 @@ class _SourceCheck:
         failed = []
         for name, source in self.cluster.read_topics(names).items():
             if isinstance(source, ReadFailure):
-                finding = Finding(State.UNKNOWN, Verdict.FAILURE, f"cannot describe the topic: {source.reason}")
+                finding = SourceFinding(State.UNKNOWN, Verdict.FAILURE, f"cannot describe the topic: {source.reason}")
                 failed.append(
                     TopicResult(topic=name, topic_id=None, archived_as=None, partitions=(), findings=[finding])
                 )
@@ -168,7 +168,9 @@ class _SourceCheck:
         archived = self._find_archived(topic)
         is_selected = topic.unarchived.state is not State.NOT_SELECTED
         if archived and is_selected and (stopped := find_stop(self.archive.contents.inventory, archived)):
-            topic.findings.append(Finding(State.UNKNOWN, Verdict.WARNING, f"archiving has stopped: {stopped.reason}"))
+            topic.findings.append(
+                SourceFinding(State.UNKNOWN, Verdict.WARNING, f"archiving has stopped: {stopped.reason}")
+            )
         comparison = TopicComparison(
             topic=topic.source,
             archive=self.archive.summary,
@@ -184,7 +186,7 @@ class _SourceCheck:
                 continue
             if isinstance(source, ReadFailure):
                 detail = f"the source did not report its offsets: {source.reason}"
-                partition.findings.append(Finding(State.UNKNOWN, Verdict.FAILURE, detail))
+                partition.findings.append(SourceFinding(State.UNKNOWN, Verdict.FAILURE, detail))
                 continue
             if topic_id is not None:
                 partition.archive = self.archive.describe_log(topic_id, number, source.stop)
@@ -260,7 +262,9 @@ class _SourceCheck:
         has_all_markers = source.stop <= log.log_end
         if has_all_markers and max(log.last_stable, source.start) < source.stable:
             detail = f"the transaction at offset {log.last_stable} has ended in the source, but not in the archive"
-            partition.findings.append(Finding(State.MISSING, Verdict.FAILURE, detail, log.last_stable, source.stable))
+            partition.findings.append(
+                SourceFinding(State.MISSING, Verdict.FAILURE, detail, log.last_stable, source.stable)
+            )
         has_gaps = any(stop > source.start for _, stop in log.lost) or bool(partition.archive.lost)
         reads_all = self.request.deep and self.request.sample_percent == 100 and not has_gaps
         is_whole = reads_all and source.stable == source.stop == log.last_stable

@@ -8,9 +8,9 @@ from tierd.base.ids import Uuid
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.metadata.topic_histories import next_history_id
 from tierd.tools.source_check.inputs import ArchiveSummary, Origin, SourceTopic
-from tierd.tools.source_check.results import Finding, State
+from tierd.tools.source_check.results import SourceFinding, State
 
-PENDING = Finding(State.BEHIND, Verdict.WARNING)
+PENDING = SourceFinding(State.BEHIND, Verdict.WARNING)
 """The meaning of the unarchived records of a topic that is being archived."""
 
 
@@ -44,15 +44,15 @@ def _list_candidates(topic: SourceTopic, archive: ArchiveSummary) -> Iterator[Uu
             yield entry.topic_id
 
 
-def find_exclusion(topic: SourceTopic, archive: ArchiveSummary) -> Finding | None:
+def find_exclusion(topic: SourceTopic, archive: ArchiveSummary) -> SourceFinding | None:
     """Return why the topic is not archived, if every current instance reports a reason."""
     if topic.name in LOCAL_ONLY_TOPICS:
-        return Finding(State.NOT_SELECTED, Verdict.OK, "internal to Kafka")
+        return SourceFinding(State.NOT_SELECTED, Verdict.OK, "internal to Kafka")
     reasons = [item.explain_exclusion(topic.name, is_compacted=topic.is_compacted) for item in archive.selections]
-    return Finding(State.NOT_SELECTED, Verdict.OK, reasons[0] or "") if reasons and all(reasons) else None
+    return SourceFinding(State.NOT_SELECTED, Verdict.OK, reasons[0] or "") if reasons and all(reasons) else None
 
 
-def explain_absence(topic: SourceTopic, archive: ArchiveSummary, first_ms: int | None) -> Finding:
+def explain_absence(topic: SourceTopic, archive: ArchiveSummary, first_ms: int | None) -> SourceFinding:
     """Classify a topic that is neither in the archive nor known to be excluded.
 
     *first_ms* is the timestamp of its oldest record. Kafka does not tell when a topic was created, and a producer can
@@ -65,18 +65,20 @@ def explain_absence(topic: SourceTopic, archive: ArchiveSummary, first_ms: int |
     if not archive.selections:
         detail = "not in the archive, which does not record whether the topic is selected"
         if is_newer:
-            return Finding(State.BEHIND, Verdict.WARNING, f"newer than the archive, and {detail}", since_ms=first_ms)
+            return SourceFinding(
+                State.BEHIND, Verdict.WARNING, f"newer than the archive, and {detail}", since_ms=first_ms
+            )
         remedy = "; a daemon of this release records that" if archive.origin in (Origin.MIRROR, Origin.WATCH) else ""
-        return Finding(State.UNKNOWN, Verdict.WARNING, detail + remedy)
+        return SourceFinding(State.UNKNOWN, Verdict.WARNING, detail + remedy)
     if topic.cleanup_policy is None and not all(selection.compacted for selection in archive.selections):
         detail = "not in the archive, which leaves out compacted topics; its cleanup policy needs DescribeConfigs"
-        return Finding(State.UNKNOWN, Verdict.WARNING, detail)
+        return SourceFinding(State.UNKNOWN, Verdict.WARNING, detail)
     if is_older and not is_listed:
         assert first_ms is not None
-        return Finding(
+        return SourceFinding(
             State.UNKNOWN,
             Verdict.WARNING,
             f"selected, but not in the archive, although it has a record dated {format_timestamp(first_ms)}; unless "
             "the topic is new, check that the daemon's Kafka user may describe it",
         )
-    return Finding(State.BEHIND, Verdict.WARNING, "not in the archive yet", since_ms=first_ms)
+    return SourceFinding(State.BEHIND, Verdict.WARNING, "not in the archive yet", since_ms=first_ms)

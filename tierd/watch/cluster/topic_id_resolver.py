@@ -16,8 +16,8 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.text import printable
 from tierd.remote.metadata.topic_ids import list_topic_ids
-from tierd.remote.status.failures import printable
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.topic_ids.assignment import FollowerLagging, TopicIdResolution, resolve_topic_id

@@ -10,8 +10,8 @@ from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.model.command_results import (
+    CommandOutcome,
     CommandResult,
-    Outcome,
     ProgressCallback,
     UnfinishedPartition,
     with_failures,
@@ -52,7 +52,9 @@ class WatchCopy:
         segments, size_bytes, started_ms = totals.segments, totals.bytes, tierer.context.clock.monotonic_ms()
         if wait and roll:  # under traffic, a consistent restore ends at the last snapshot before the uploads
             snapshot_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 4 + 1, _SNAPSHOT_WAIT_MS)
-            await tierer.kafka_metadata.complete_copy(CommandResult(outcome=Outcome.DONE), snapshot_ms, required=False)
+            await tierer.kafka_metadata.complete_copy(
+                CommandResult(outcome=CommandOutcome.DONE), snapshot_ms, required=False
+            )
         await (pipeline.catch_up() if wait else pipeline.run_once())
         committed = await self._flush(wait=wait) if roll else {}
         if not wait:
@@ -62,12 +64,12 @@ class WatchCopy:
         deadline_ms = None if timeout_ms is None else started_ms + timeout_ms
         targets = self._find_closed_ends() | committed
         result = await self._archive(targets, deadline_ms, report)
-        if result.outcome is Outcome.DONE:
+        if result.outcome is CommandOutcome.DONE:
             result = self._with_unarchived(result, targets, roll=roll)
-        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+        if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             result = await self._with_losses(result)
         result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms), required=roll)
-        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+        if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
             if roll:
                 await asyncio.sleep(max(0, started_ms + _SKEW_WAIT_MS - tierer.context.clock.monotonic_ms()) / 1000)
             await pipeline.run_once()  # so that the recovery points of idle partitions are later than the group offsets
@@ -108,16 +110,16 @@ class WatchCopy:
             watched = {replica.id: terms.get(replica.id) for replica in fenced}
             watched |= {part: terms[part] for part in targets if part in terms}
             result = await self._copy_until(targets, deadline_ms, report)
-            if result.outcome not in (Outcome.DONE, Outcome.PINNED):
+            if result.outcome not in (CommandOutcome.DONE, CommandOutcome.PINNED):
                 return result
             lost = {part for part, term in watched.items() if term is None or terms.get(part) is not term}
             fenced = [replica for replica in pipeline.broker.find_led() if replica.id in lost]
             if not fenced:
-                if result.outcome is Outcome.DONE:
+                if result.outcome is CommandOutcome.DONE:
                     await pipeline.gap_filler.fill_owned_now(watched.keys() - lost)
                 return result
         detail = f"{fenced[0].name}: another instance has written the partition's head; try again"
-        return replace(result, outcome=Outcome.PINNED, detail=detail)
+        return replace(result, outcome=CommandOutcome.PINNED, detail=detail)
 
     async def _copy_until(
         self, targets: Mapping[PartitionId, int], deadline_ms: int | None, report: ProgressCallback
@@ -132,11 +134,13 @@ class WatchCopy:
                 async with asyncio.timeout(None if left_ms is None else left_ms / 1000):
                     await leadership.wait_for_slices()
             except TimeoutError:
-                return CommandResult(outcome=Outcome.TIMEOUT, detail="timed out while reading segments for upload")
+                return CommandResult(
+                    outcome=CommandOutcome.TIMEOUT, detail="timed out while reading segments for upload"
+                )
             left_ms = self._time_left_ms(deadline_ms)
             result = await self.tierer.copy_command.copy(wait=True, timeout_ms=left_ms, report=report)
             before, behind = behind, self._find_behind(targets)
-            if result.outcome not in (Outcome.DONE, Outcome.PINNED) or not behind or behind == before:
+            if result.outcome not in (CommandOutcome.DONE, CommandOutcome.PINNED) or not behind or behind == before:
                 return result
 
     def _time_left_ms(self, deadline_ms: int | None) -> int | None:
@@ -161,14 +165,16 @@ class WatchCopy:
         error = pipeline.poller.error
         if error is not None and (roll or self.tierer.pin_manager.pins.unconfirmed_ends):
             what = "active" if roll else "closed"
-            return replace(result, outcome=Outcome.PINNED, detail=f"{what} segments cannot be uploaded yet: {error}")
+            return replace(
+                result, outcome=CommandOutcome.PINNED, detail=f"{what} segments cannot be uploaded yet: {error}"
+            )
         left = [
             UnfinishedPartition(part, views[part].name.topic, end, self._explain(part, end, targets[part]))
             for part, end in self._find_behind(targets).items()
         ]
         if left:
             detail = f"{views[left[0].part].name}: {left[0].waiting.detail}"
-            return replace(result, outcome=Outcome.PINNED, detail=detail, left=(*result.left, *left))
+            return replace(result, outcome=CommandOutcome.PINNED, detail=detail, left=(*result.left, *left))
         for replica in pipeline.broker.find_led() if roll else ():
             if replica.id in pipeline.poller.unanswered or replica.id not in targets:
                 problem = "the broker has not reported the partition's end offsets"
@@ -176,7 +182,7 @@ class WatchCopy:
                 problem = "this instance has not taken over the partition yet"
             else:
                 continue
-            return replace(result, outcome=Outcome.PINNED, detail=f"{replica.name}: {problem}; try again")
+            return replace(result, outcome=CommandOutcome.PINNED, detail=f"{replica.name}: {problem}; try again")
         return result
 
     async def _with_losses(self, result: CommandResult) -> CommandResult:

@@ -8,12 +8,12 @@ from pathlib import Path
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.segment_loader import to_segment_view
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
+from tierd.base.text import printable
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, load_head
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.metadata.topic_ids import TopicIdFile, read_topic_ids
-from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import log_file
 from tierd.storage.view import SegmentView

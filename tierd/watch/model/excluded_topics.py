@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from fnmatch import fnmatchcase
 
+from tierd.base.text import printable
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.config.topic_settings import TopicSettings
 from tierd.config.watch import is_archived_by_name
-from tierd.remote.status.failures import printable
 
 log = logging.getLogger(__name__)
 

@@ -43,7 +43,8 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.export.export_directory import open_export_directory
 from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.exporter import Exporter, plan_remaining
-from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
+from tierd.tools.export.file_contents import FileContents
+from tierd.tools.export.file_encoders import FileFormat, load_encoder
 from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import DECODING_FLAGS, FLAG, Commit, ExportJob, Omission, required_version
 from tierd.tools.export.record_formats import Encoding

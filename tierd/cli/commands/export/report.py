@@ -8,10 +8,9 @@ import click
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.not_covered import NotCovered
 from tierd.base.exit_codes import Exit
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.cli.common.output import plain_table, print_document, size
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
-from tierd.remote.status.failures import printable
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.tools.export.progress import Omission
 

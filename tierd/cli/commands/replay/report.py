@@ -10,12 +10,11 @@ import click
 from tierd.archive.wal.view.report import WalReport
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.exit_codes import Exit
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.cli.common.output import plain_table, print_json, size
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
 from tierd.kafka_client.admin import describe_names
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
-from tierd.remote.status.failures import printable
 from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
 from tierd.tools.replay.group_offsets import GroupOutcome
 from tierd.tools.replay.record_checker import ALTERATIONS

@@ -9,8 +9,8 @@ from tierd.base.bounded_input import check_json_limits, parse_json, read_file
 from tierd.base.clock import format_utc
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
+from tierd.base.text import printable
 from tierd.cli.common.output import format_offsets
-from tierd.remote.status.failures import printable
 from tierd.tools.restore.cut.until.target_scan import CutTarget
 from tierd.tools.restore.journal import EndOffset, RestoreJournal, RestoreRequest
 from tierd.tools.restore.plan import RestorePlan

@@ -5,11 +5,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from tierd.base.clock import format_utc
-from tierd.base.text import counted
+from tierd.base.text import counted, printable
 from tierd.cli.commands.restore.group_offsets import groups_document
 from tierd.remote.metadata.group_offset_files import GroupOffsets
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
-from tierd.remote.status.failures import printable
 from tierd.tiering.metadata.resume_point import describe_unsupported_groups
 from tierd.tools.restore.archived_groups import ArchivedGroups
 from tierd.tools.restore.cut.consistent.recovery_point import list_names

@@ -8,6 +8,7 @@ import click
 
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit
+from tierd.base.text import printable
 from tierd.cli.commands.topics import output
 from tierd.cli.commands.topics.setting_options import TopicChanges, parse_setting_name, setting_options
 from tierd.cli.common.control_client import DaemonExited, NoStateDirectory, NotRunning, RequestFailed, send_request
@@ -20,7 +21,6 @@ from tierd.config.modes import mode_of
 from tierd.config.topic_names import MAX_CHARS
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.daemon.topics.read_only_modes import require_own_mode
-from tierd.remote.status.failures import printable
 
 if TYPE_CHECKING:
     from tierd.daemon.offline.topics import StoredTopics

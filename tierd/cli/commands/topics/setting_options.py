@@ -7,11 +7,11 @@ from typing import Any
 import click
 
 from tierd.base.errors import UsageError
+from tierd.base.text import printable
 from tierd.config.allowed_values import with_allowed
 from tierd.config.cautions import lacks_unit
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.unknown_names import describe_unknown_topic_setting
-from tierd.remote.status.failures import printable
 
 TopicChanges = dict[str, str]
 """Validated values in Kafka's format, by setting name."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from tierd.archive.segments.remote_batches import Batches, remote_batches
-from tierd.archive.segments.transaction_history import Outcome, read_marker
+from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import ObjectArchived
@@ -102,9 +102,9 @@ class TransactionScan:
         """Apply the next batch. Return whether it begins a transaction."""
         if header.control:
             self.last_marker_ms, outcome = header.max_timestamp_ms, read_marker(header, batch).outcome
-            if outcome is not Outcome.UNKNOWN and (txn := self.open.pop(header.producer_id, None)):
+            if outcome is not TransactionOutcome.UNKNOWN and (txn := self.open.pop(header.producer_id, None)):
                 marker = header.base_offset, header.max_timestamp_ms, header.producer_epoch
-                self.ended.append(txn.with_marker(*marker, is_commit=outcome is Outcome.COMMITTED))
+                self.ended.append(txn.with_marker(*marker, is_commit=outcome is TransactionOutcome.COMMITTED))
         elif header.transactional and header.producer_id not in self.open:
             self.open[header.producer_id] = Transaction(
                 partition=self.partition,

@@ -6,7 +6,7 @@ from typing import Any
 
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.base.clock import format_utc
-from tierd.remote.status.failures import printable
+from tierd.base.text import printable
 from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactReason, RestoreRequest

@@ -57,6 +57,15 @@ def test_index_links_every_page() -> None:
     assert set(index.parent.rglob("*.md")) - linked == {index}
 
 
+def test_every_guarantee_names_a_test() -> None:
+    page = (ROOT / "docs" / "start" / "guarantees.md").read_text()
+    _header, *rows = re.findall(r"^\| .* \| (.*) \|$", page, re.MULTILINE)
+    assert rows
+    for cell in rows:
+        file, name = cell.strip("`").split("::")
+        assert f"\ndef {name}(" in (ROOT / "tests" / file).read_text(), cell
+
+
 def test_pages_and_sections_named_in_code_exist() -> None:
     named = re.compile(r'\b([A-Z][A-Z-]*|[a-z]+/[\w/-]+)\.md\b(?:,? \(?"([^"\n]+)")?')
     wrong = []

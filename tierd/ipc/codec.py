@@ -1,6 +1,9 @@
 """Converts IPC messages (frozen dataclasses) to JSON values and back, based on their type hints.
 
 Both processes run the same build of tierd, so there is no versioning: an unknown or missing field is an error.
+
+pydantic's JSON does not suffice. It cannot encode a file name that is not UTF-8, which an error may contain, or a
+mapping whose keys are dataclasses. It would also give each partition its own copy of its topic's id and settings.
 """
 
 import base64

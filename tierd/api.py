@@ -16,6 +16,7 @@ from types import UnionType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar
 
 from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
+from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingCause, MissingRecords, MissingRecordsError
@@ -77,9 +78,10 @@ class Archive:
         """Use `open_archive` instead."""
         resources, self._settings = ExitStack(), settings
         inventory = resources.enter_context(open_inventory(settings, url))
-        inventory.reads_wal = True
         self._finalizer = weakref.finalize(self, resources.close)
-        self.reader = ArchiveReader(inventory, include_deleted=include_deleted)
+        self.reader = ArchiveReader(
+            inventory, include_deleted=include_deleted, scan_options=ScanOptions(reads_wal=True)
+        )
         """The column-oriented reader that the commands use. It is not part of the stable API."""
 
     def topics(self, *, on_not_covered: Callable[[NotCovered], object] | None = None) -> list[TopicInfo]:

@@ -11,6 +11,7 @@ import pytest
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.inventory import END, KEYS, PART, PLAIN, InventoryHarness, head_of
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import PendingTopicChanges
 from tierd.base.errors import RemoteUnavailable
@@ -74,6 +75,16 @@ def test_unchanged_objects_are_not_read_again(harness: InventoryHarness) -> None
     harness.inventory = harness.new_inventory()
     assert harness.scan().topics == first.topics
     assert [key for key in harness.gets if not key.endswith("archive.json")] == [], "the catalog has it"
+
+
+def test_reader_does_not_change_what_a_later_scan_finds(harness: InventoryHarness) -> None:
+    deleted = Uuid(b"d" * 16)
+    tombstone = TopicFile(topic="old", topic_id=deleted, partitions=1, created_ms=1, config={}, epoch=1, deleted_ms=2)
+    put_topic(harness.store, KEYS, tombstone)
+    ArchiveContents(harness.inventory)
+    assert deleted in harness.inventory.deleted_topics
+    harness.scan()
+    assert harness.inventory.deleted_topics == {}
 
 
 def test_added_and_deleted_segments_are_detected(harness: InventoryHarness) -> None:

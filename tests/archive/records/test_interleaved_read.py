@@ -166,8 +166,8 @@ def test_cut_ends_a_partition_and_leaves_out_its_open_transactions(tmp_path, sto
     log.data(T0_MS, producer=(2, 0))  # it has no marker
     log.marker(T0_MS, (1, 0))
     log.data(T0_MS, 2)
-    with open_reader(bucket_of([(log, [(0, 3), (3, 8)])]), tmp_path) as archive:
-        archive.cuts[PartitionId(log.topic_id, 0)] = PartitionCut(stop, {1: 2, 2: 4})
+    cuts = {PartitionId(log.topic_id, 0): PartitionCut(stop, {1: 2, 2: 4})}
+    with open_reader(bucket_of([(log, [(0, 3), (3, 8)])]), tmp_path, cuts=cuts) as archive:
         reader = archive.read("t", Selection())
         found, positions = collect(event for _, event in interleave([reader]).events() if event)
         assert ([record.offset for record in found[0]], positions) == (expected, {0: stop})

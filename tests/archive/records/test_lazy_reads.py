@@ -16,6 +16,7 @@ from kit.harnesses.key_index import keyed_log
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, read_all
 from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.scan_depth import ScanDepth
+from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
@@ -221,8 +222,7 @@ def readers(tmp_path):
         """Return the results of *work* after a lazy and after a complete scan."""
         results = []
         for depth in (LAZY, None):
-            with open_reader(bucket.bucket, tmp_path) as archive:
-                archive.read_depth = archive.listing_depth = depth
+            with open_reader(bucket.bucket, tmp_path, read_depth=depth, listing_depth=depth) as archive:
                 results.append(work(archive))
         return results
 
@@ -352,8 +352,7 @@ def test_plan_that_failed_to_load_does_not_pass_for_a_shorter_one(tmp_path):
 
     bucket = LongBucket()
     bucket.add_regular(20)
-    with open_reader(bucket.bucket, tmp_path) as archive:
-        archive.read_depth = LAZY
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive:
         (plan,) = archive.read("t", Selection()).plans
         bucket.store.before = fail
         for _ in range(2):
@@ -365,8 +364,7 @@ def test_long_plan_is_measured_without_a_listing(tmp_path, monkeypatch):
     monkeypatch.setattr("tierd.archive.records.plan.KEPT_SEGMENTS", 4)
     bucket = LongBucket()
     log = bucket.add_regular(20)
-    with open_reader(bucket.bucket, tmp_path) as archive:
-        archive.read_depth = LAZY
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive:
         (plan,) = archive.read("t", Selection()).plans
         requests = RequestLog(bucket.store)
         assert (plan.size_bytes, requests.lists) == (len(log.log()), 0)
@@ -376,8 +374,7 @@ def test_long_plan_is_measured_without_a_listing(tmp_path, monkeypatch):
 def test_short_plan_is_listed_once(tmp_path):
     bucket = LongBucket()
     bucket.add_regular(20)
-    with open_reader(bucket.bucket, tmp_path) as archive:
-        archive.read_depth = LAZY
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive:
         reader = archive.read("t", Selection(from_offset=3, to_offset=9))
         assert reader.total_bytes
         requests = RequestLog(bucket.store)
@@ -389,8 +386,7 @@ def test_segments_are_freed_after_every_use_of_a_plan(tmp_path, monkeypatch, las
     monkeypatch.setattr("tierd.archive.inventory.segment_list.KEPT_SEGMENTS", 0)
     bucket = LongBucket()
     bucket.add_regular(40)
-    with open_reader(bucket.bucket, tmp_path) as archive:
-        archive.read_depth = LAZY
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive:
         reader = archive.read("t", Selection())
         if last:
             reader.keep_newest(last)
@@ -406,10 +402,8 @@ def test_error_of_a_later_window_is_not_blamed_on_an_earlier_segment(tmp_path):
 
     bucket, events = LongBucket(), []
     page, bucket.store.before = bucket.pages(bucket.add_regular(33))[3], refuse
-    with open_reader(bucket.bucket, tmp_path) as archive:
-        archive.read_depth = LAZY
-        with pytest.raises(ObjectArchived):
-            events.extend(archive.read("t", Selection()).events(skip_missing=True))
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive, pytest.raises(ObjectArchived):
+        events.extend(archive.read("t", Selection()).events(skip_missing=True))
     assert events
     assert not any(isinstance(event, MissingRecords) for event in events)
 
@@ -417,11 +411,10 @@ def test_error_of_a_later_window_is_not_blamed_on_an_earlier_segment(tmp_path):
 def test_indexed_key_reads_only_its_page(tmp_path):
     bucket, (log, ranges) = LongBucket(), keyed_log(43, 1)
     bucket.add_with_bounds(log, ranges)
-    with open_reader(bucket.bucket, tmp_path) as archive:
-        archive.read_depth = LAZY
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive:
         index_topic(bucket.bucket, archive, "t")
-    with open_reader(bucket.bucket, tmp_path) as archive:
-        archive.read_depth, requests = LAZY, RequestLog(bucket.store)
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive:
+        requests = RequestLog(bucket.store)
         assert [record.offset for record in read_all(archive, "t", key=b"k17")[0]] == [17]
     assert [key for key in requests.gets if key.endswith(".zst")] == bucket.pages(log)[3:4]
 
@@ -456,5 +449,5 @@ def test_ls_says_when_it_has_not_listed_the_objects(tmp_path, capsys, monkeypatc
         return result.code, json.loads(result.out)["is_checked"], "--check lists them" in result.err
 
     assert ls() == (1, True, False)
-    monkeypatch.setattr("tierd.archive.records.archive_reader.FOR_LISTING", LAZY)
+    monkeypatch.setitem(ArchiveReader.__init__.__kwdefaults__, "listing_depth", LAZY)
     assert (ls(), ls("--check")) == ((0, False, True), (1, True, False))

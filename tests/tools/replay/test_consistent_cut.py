@@ -74,8 +74,8 @@ class Target:
 
     def replay(self, mode, kill_after=NEVER):
         with open_archive(self.url) as archive:
-            reader = archive.reader
-            cut = None if mode == "plain" else ReplayCut(reader, Selection(), standby=mode == "standby")
+            cut = None if mode == "plain" else ReplayCut(archive.reader, Selection(), standby=mode == "standby")
+            reader = archive.reader if cut is None else cut.archive
             topics = [reader.topic(name) for name in NAMES]
             if cut:
                 cut.apply(topics)

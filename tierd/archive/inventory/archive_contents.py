@@ -24,6 +24,7 @@ from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.archive.inventory.partition_scanner import PartitionScanner
 from tierd.archive.inventory.scan_depth import ScanDepth
+from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.segment_list import OlderSegments, SegmentList, SegmentWindow, TimeFilter
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.clock import SystemClock
@@ -74,14 +75,18 @@ class ArchiveContents:
         *,
         include_deleted: bool = False,
         depth: ScanDepth | None = None,
+        options: ScanOptions = DEFAULT_OPTIONS,
     ) -> None:
-        """Scan the bucket, completely if deletions are included. Blocking. Raises like `BucketInventory.scan`."""
+        """Scan the bucket, completely if deletions are included. Blocking. Raises like `BucketInventory.scan`.
+
+        The scan covers deleted topics and the node reports, whatever the *options* are.
+        """
         self.inventory, self.include_deleted, self._names = inventory, include_deleted, names
-        inventory.scans_deleted = inventory.reads_coverage = True
+        options = replace(options, scans_deleted=True, reads_coverage=True)
         depth = None if include_deleted else depth
-        topics = inventory.scan(names=names, depth=depth)
+        topics = inventory.scan(options, names=names, depth=depth)
         if names is not None and inventory.unscanned_displaced:  # a read of their origin names them
-            topics = inventory.scan(names={*names, *inventory.unscanned_displaced}, depth=depth)
+            topics = inventory.scan(options, names={*names, *inventory.unscanned_displaced}, depth=depth)
         self.live = {topic.name: topic for topic in topics.values()}
         self._live_ids = frozenset(topics)
         self._lists: dict[PartitionId, SegmentList] = {}

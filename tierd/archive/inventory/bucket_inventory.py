@@ -19,6 +19,7 @@ from tierd.archive.inventory.holder_index import HolderIndex
 from tierd.archive.inventory.object_lister import ObjectLister, SpilledListing, join_small_topics
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.archive.inventory.scan_depth import ScanDepth
+from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan, scan_end
 from tierd.archive.listing.reported_coverage import ReportedCoverage
@@ -116,18 +117,8 @@ class BucketInventory:
     catalog: Catalog
     segment_cache: SegmentCache = NO_CACHE
     """Receives what a scan reads of segments."""
-    reads_history: bool = True
-    """If False, a scan saves a request for most partitions, but finds no leader epochs or open transactions."""
-    scans_deleted: bool = False
-    """Whether a scan also loads the segments of deleted topics into the catalog, and sets `deleted_topics`."""
-    reads_coverage: bool = False
-    """Whether a scan sets `coverage`, and includes the partitions that only the reports show."""
-    reads_wal: bool = False
-    """Whether a scan sets `wal_ends`."""
     wal_ends: Mapping[PartitionId, int] | None = None
     """Where the write-ahead log ends the partitions. None if the bucket has none."""
-    rebuilds_pages: bool = False
-    """Whether a complete scan replaces a head's unreadable page from the manifests."""
     coverage: ReportedCoverage = field(default_factory=ReportedCoverage)
     vanished: Mapping[PartitionId, VanishedPartition] = field(default_factory=dict)
     """The partitions of live topics whose objects are all missing. Their offsets are lost, as far as they are known."""
@@ -154,6 +145,8 @@ class BucketInventory:
     unscanned_displaced: frozenset[str] = frozenset()
     """The names that the last scan has left out, although they keep displaced records of its topics."""
     _claims: ClaimCache = field(init=False)
+    _options: ScanOptions = DEFAULT_OPTIONS
+    """Those of the scan in progress."""
     _is_lazy: bool = False
     _files: DocumentCache[TopicFile] = field(init=False)
     _heads: DocumentCache[HeadSummary] = field(init=False)
@@ -172,7 +165,7 @@ class BucketInventory:
                 spill,
                 self._heads.last(key),
                 is_lazy=self._is_lazy,
-                rebuilds_pages=self.rebuilds_pages,
+                rebuilds_pages=self._options.rebuilds_pages,
             )
         )
         self._lister = ObjectLister(self.bucket, spill)
@@ -183,7 +176,12 @@ class BucketInventory:
         return found
 
     def scan(
-        self, *, incremental: bool = False, names: Collection[str] | None = None, depth: ScanDepth | None = None
+        self,
+        options: ScanOptions = DEFAULT_OPTIONS,
+        *,
+        incremental: bool = False,
+        names: Collection[str] | None = None,
+        depth: ScanDepth | None = None,
     ) -> dict[Uuid, ArchivedTopic]:
         """Scan the bucket and return all topics, or only those whose keys have one of the *names*.
 
@@ -194,7 +192,9 @@ class BucketInventory:
         without it.
         Raises WrongBucket, RemoteUnavailable, DiskFull, OSError; the previous results then remain valid.
         """
-        was_lazy, self._is_lazy = self._is_lazy, depth is not None and depth.is_lazy
+        self._options = options
+        was_lazy = self._is_lazy
+        self._is_lazy = depth is not None and depth.is_lazy
         if was_lazy and not self._is_lazy:
             self._heads = DocumentCache(self._heads.read)  # their pages have not been checked
         try:
@@ -203,7 +203,7 @@ class BucketInventory:
         except CorruptFile:
             if not self._is_lazy:
                 raise
-        return self.scan(names=names)
+        return self.scan(options, names=names)
 
     def _scan(
         self,
@@ -216,12 +216,11 @@ class BucketInventory:
     ) -> dict[Uuid, ArchivedTopic]:
         keys = bucket.keys
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
-        coverage = group.submit(ReportedCoverage.load, bucket, group) if self.reads_coverage else None
-        probe = group.submit(has_wal, bucket) if self.reads_wal else None
+        coverage = group.submit(ReportedCoverage.load, bucket, group) if self._options.reads_coverage else None
+        probe = group.submit(has_wal, bucket) if self._options.reads_wal else None
         files, heads = self._read_metadata(group, names)
         wal_ends = group.submit(read_logged_ends, bucket, self._claims.known) if probe and probe.result() else None
-        if coverage is not None:
-            self.coverage = coverage.result()
+        self.coverage = ReportedCoverage() if coverage is None else coverage.result()
         by_head = {
             PartitionId(head.topic_id, head.partition): head
             for key, head in heads.items()
@@ -259,7 +258,7 @@ class BucketInventory:
         self.adopted_topics = frozenset(file.topic_id for file in own if file.adopted)
         deleted = {topic_id: topics.pop(topic_id) for topic_id in deleted_ids}
         # Without its head, the leftovers of a deleted partition may be superseded or erased.
-        recoverable = {part for part in by_head if part.topic_id in deleted} if self.scans_deleted else set()
+        recoverable = {part for part in by_head if part.topic_id in deleted} if self._options.scans_deleted else set()
         if not topics and names is None and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
@@ -285,14 +284,14 @@ class BucketInventory:
         self.heads = by_head
         self.erased_heads = {part: head for part, head in by_head.items() if head.erased_to or head.erased_all}
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
-        self.deleted_topics = _build_topics(deleted, scanned) if self.scans_deleted else {}
+        self.deleted_topics = _build_topics(deleted, scanned) if self._options.scans_deleted else {}
         self.topics = _build_topics(topics, scanned)
         return dict(self.topics)
 
     def _find_vanished(
         self, present: Iterable[PartitionId], names: Collection[str] | None, deleted_ids: Container[Uuid]
     ) -> dict[PartitionId, VanishedPartition]:
-        if not self.reads_coverage:
+        if not self._options.reads_coverage:
             return {}
         parsed = map(self.bucket.keys.parse, self._heads.unreadable)
         corrupt = (PartitionId(key.topic_id, key.partition) for key in parsed if isinstance(key, HeadKey))
@@ -441,7 +440,7 @@ class BucketInventory:
         self, bucket: Bucket, group: TaskGroup, heads: Mapping[PartitionId, HeadSummary]
     ) -> dict[PartitionId, PartitionInventory]:
         """Return the results of the partitions that need no complete listing."""
-        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self.reads_history)
+        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self._options.reads_history)
 
         def scan(part: PartitionId) -> PartitionInventory | None:
             self._partitions.pop(part, None)  # a failed attempt changes the catalog too
@@ -478,7 +477,7 @@ class BucketInventory:
         runs, segments = self._runs(part), [] if listed is None else listed.read_segments(bucket.keys)
         if head is not None and part in self.deleted_with_objects:
             segments = _without_replaced(segments, head)
-        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self.reads_history)
+        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self._options.reads_history)
         found = scanner.scan(part, segments, None if head is None else head.read_head(), self.runs_of(part))
         inventory = replace(found, head=head)
         topic = listed.topic if listed else head.topic if head else ""

@@ -10,6 +10,7 @@ from itertools import count
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_depth import FOR_REFRESH, ScanDepth
+from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.errors import ArchiveNotFound, TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -122,9 +123,7 @@ class BucketPoller:
 
         Raises StartRefused if nothing was ever archived there, RemoteUnavailable or DiskFull.
         """
-        self._inventory.reads_wal = True
-        await self._scan(Priority.METADATA)
-        self._inventory.reads_wal = False
+        await self._scan(Priority.METADATA, ScanOptions(reads_wal=True))
         if self._inventory.wal_ends is not None:
             log.warning("records that are only in the bucket's write-ahead log are not served; %s", WAL_ADVICE)
         if not self._topics and not self._inventory.has_owner:
@@ -197,9 +196,17 @@ class BucketPoller:
             self._has_changes.clear()
         return topics, removed, self._error
 
-    async def _scan(self, priority: Priority, *, incremental: bool = False, depth: ScanDepth | None = None) -> None:
+    async def _scan(
+        self,
+        priority: Priority,
+        options: ScanOptions = DEFAULT_OPTIONS,
+        *,
+        incremental: bool = False,
+        depth: ScanDepth | None = None,
+    ) -> None:
         async with self._scanning:
-            await self._scan_inventory(priority, partial(self._inventory.scan, incremental=incremental, depth=depth))
+            scan = partial(self._inventory.scan, options, incremental=incremental, depth=depth)
+            await self._scan_inventory(priority, scan)
             heads = self._inventory.erased_heads
             versions = {part: _get_erasure_version(head) for part, head in heads.items()}
             if erased := {part: head for part, head in heads.items() if versions[part] != self._erased.get(part)}:

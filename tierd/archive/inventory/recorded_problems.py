@@ -6,6 +6,7 @@ from dataclasses import replace
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.open_notices import read_open_notices
 from tierd.archive.inventory.scan_depth import FOR_LISTING
+from tierd.archive.inventory.scan_options import FOR_STATUS
 from tierd.archive.listing.unverified_ranges import qualify_name
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import uncovered
@@ -25,10 +26,8 @@ def scan_recorded_problems(
     The problems are the losses that are not accepted, displaced records and corrupt metadata objects. Like `tierd ls`,
     it lists only the newest objects of a long partition.
     """
-    inventory.reads_history = False
-    inventory.reads_coverage = True
     problems: list[Problem] = []
-    topics = sorted(inventory.scan(depth=FOR_LISTING).values(), key=lambda topic: topic.name)
+    topics = sorted(inventory.scan(FOR_STATUS, depth=FOR_LISTING).values(), key=lambda topic: topic.name)
     for topic in topics:
         for number, partition in enumerate(topic.partitions):
             problems += find_stored_problems(_collect_offsets(inventory, TopicPartition(topic.name, number), partition))

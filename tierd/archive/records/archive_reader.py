@@ -8,12 +8,13 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tierd.archive.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.deleted_records import describe_deleted_records
 from tierd.archive.inventory.scan_depth import FOR_LISTING, FOR_READING, ScanDepth
+from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.topic_names import list_topic_names, stored_names
 from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.events import MissingCause, MissingRecords, RecordBlock
@@ -50,12 +51,23 @@ class ArchiveReader:
     With *include_deleted*, it also reads deleted topics and records whose objects exist. Use it from one thread.
     """
 
-    def __init__(self, inventory: BucketInventory, *, include_deleted: bool = False) -> None:
-        self.inventory, self.include_deleted = inventory, include_deleted
-        self.read_depth: ScanDepth | None = FOR_READING
-        self.listing_depth: ScanDepth | None = FOR_LISTING
-        self.cuts: dict[PartitionId, PartitionCut] = {}
-        """Where every read ends these partitions."""
+    def __init__(
+        self,
+        inventory: BucketInventory,
+        *,
+        include_deleted: bool = False,
+        scan_options: ScanOptions = DEFAULT_OPTIONS,
+        read_depth: ScanDepth | None = FOR_READING,
+        listing_depth: ScanDepth | None = FOR_LISTING,
+        cuts: Mapping[PartitionId, PartitionCut] = MappingProxyType({}),
+    ) -> None:
+        """A depth of None scans completely. Each read looks up in *cuts* where it must end those partitions."""
+        self.inventory: Final = inventory
+        self.include_deleted: Final = include_deleted
+        self.scan_options: Final = scan_options
+        self._read_depth = read_depth
+        self._listing_depth = listing_depth
+        self._cuts = cuts
         self._contents: ArchiveContents | None = None
         self._names: frozenset[str] | None = None
         """The names to which the last scan was limited."""
@@ -66,19 +78,20 @@ class ArchiveReader:
 
     def contents(self, names: Iterable[str] | None) -> ArchiveContents:
         """Scan once for several topics, or for all. Later calls for any of them reuse the scan."""
-        return self._scan(None if names is None else frozenset().union(*map(stored_names, names)), self.read_depth)
+        stored = None if names is None else frozenset().union(*map(stored_names, names))
+        return self._scan(stored, self._read_depth, self.scan_options)
 
     def topic(self, name: str) -> ArchivedTopic:
         """Scan only the topics that *name* can refer to.
 
         Raises UsageError if there is none, StartRefused if the bucket has no archive, and RemoteUnavailable.
         """
-        contents = self._scan(stored_names(name), self.read_depth)
+        contents = self.contents([name])
         return self._find(contents, contents.readable, name)
 
     def namesakes(self, name: str) -> list[ArchivedTopic]:
         """Return the other live and recoverable topics with the same original name. Raises like `topic`."""
-        topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
+        topic, contents = self.topic(name), self.contents([name])
         topics = (*contents.live.values(), *contents.recoverable.values())
         return [item for item in topics if item.original_name == topic.original_name and item is not topic]
 
@@ -89,17 +102,18 @@ class ArchiveReader:
         """
         if not check:
             with suppress(CorruptFile):
-                return self._list(name, self.listing_depth)
+                return self._list(name, self._listing_depth)
         return self._list(name, None)
 
     def _list(self, name: str | None, depth: ScanDepth | None) -> ArchiveListing:
-        self._contents, self.inventory.reads_history = None, False
+        self.forget_scan()
+        options = replace(self.scan_options, reads_history=False)
         with stoppable_group(self.inventory.bucket) as (bucket, group):
             kafka_topics = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
             try:
-                contents = self._scan(None if name is None else stored_names(name), depth)
+                contents = self._scan(None if name is None else stored_names(name), depth, options)
             finally:
-                self._contents, self.inventory.reads_history = None, True
+                self.forget_scan()  # a read needs the history
             topics = contents.recoverable | contents.live
             if name is not None:
                 found = self._find(contents, topics, name)
@@ -131,14 +145,14 @@ class ArchiveReader:
 
         assert decoder is not None or not selection.decoding
         decoder = decoder if selection.decoding else None
-        topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
+        topic, contents = self.topic(name), self.contents([name])
         count = len(topic.partitions)
         numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
         if numbers and numbers[-1] >= count:
             partitions = f"{counted(count, 'partition')}, numbered from 0"
             raise UsageError(f"topic {name!r} has no partition {numbers[-1]}: the archive has {partitions}")
         logs = [load_partition_log(contents, topic, number) for number in numbers]
-        logs = [log.with_cut(self.cuts.get(PartitionId(topic.topic_id, log.partition))) for log in logs]
+        logs = [log.with_cut(self._cuts.get(PartitionId(topic.topic_id, log.partition))) for log in logs]
         notes = [
             *find_not_covered(contents, [topic], selection),
             *_describe_deletions(contents, topic, selection, resume_at),
@@ -181,11 +195,13 @@ class ArchiveReader:
                     "--include-deleted cannot resume it; start again with a new target"
                 )
 
-    def _scan(self, names: frozenset[str] | None, depth: ScanDepth | None) -> ArchiveContents:
+    def _scan(self, names: frozenset[str] | None, depth: ScanDepth | None, options: ScanOptions) -> ArchiveContents:
         is_covered = self._names is None or (names is not None and names <= self._names)
         if self._contents is None or not is_covered:
             self._contents = None  # a failed scan has changed the inventory
-            self._contents = ArchiveContents(self.inventory, names, include_deleted=self.include_deleted, depth=depth)
+            self._contents = ArchiveContents(
+                self.inventory, names, include_deleted=self.include_deleted, depth=depth, options=options
+            )
             self._names = names
         return self._contents
 

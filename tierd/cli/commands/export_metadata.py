@@ -100,7 +100,6 @@ def export_metadata(
     _check_topic_absent(target)
     act_as_owner([target], read=input_paths(settings))
     with scan_bucket(settings, url) as inventory:
-        inventory.reads_wal = True
         export = plan_export(inventory, topics)
         notes = _find_wal_records(inventory, export)
         print_not_covered(notes)

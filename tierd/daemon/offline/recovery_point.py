@@ -8,6 +8,7 @@ from dataclasses import asdict
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.archive.inventory.scan_depth import FOR_LISTING
+from tierd.archive.inventory.scan_options import FOR_STATUS
 from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.archive.inventory.wal_status import build_stopped_row, list_tail_problems, read_current_tail
 from tierd.base.clock import Clock
@@ -61,10 +62,8 @@ def read_offline_recovery(
         return RecoveryStatus(state=RecoveryState.UNKNOWN, error="no bucket is given; use --config or --remote")
     try:
         with _open_with_deadline(settings, settings.remote.url, clock) as inventory:
-            inventory.reads_history = False
-            inventory.reads_coverage = True
             if not mode.mirrors_cluster:
-                inventory.scan(depth=FOR_LISTING)
+                inventory.scan(FOR_STATUS, depth=FOR_LISTING)
                 on_scan(inventory)
             return RecoveryReader(inventory.bucket, inventory.catalog, clock).read(inventory.topics.values())
     except TierdError as error:

@@ -9,6 +9,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.archive.inventory.archive_end import find_stop
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.base.errors import StartRefused, UsageError
 from tierd.broker.maintenance.untiered_retention import expired_segments
 from tierd.config.model import Settings
@@ -70,8 +71,8 @@ def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: in
     """Preview retention as the bucket's writer applies it. Without settings, as in Aiven's buckets, nothing expires."""
     now_ms, previews = time.time_ns() // 1_000_000, list[RetentionPreview]()
     defaults, catalog = replace(settings.topic_defaults, tiering=True), inventory.catalog
-    inventory.reads_coverage = True
-    topics = [archived for archived in inventory.scan().values() if topic in (None, archived.name)]
+    scanned = inventory.scan(ScanOptions(reads_coverage=True))
+    topics = [archived for archived in scanned.values() if topic in (None, archived.name)]
     if not catalog.partitions() and not topics and not inventory.has_owner:
         url = inventory.bucket.url
         raise StartRefused(f"{url} holds no archive and no segment: {advise_on_empty_location(url)}")

@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
+from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.base.errors import UsageError
 from tierd.broker.partitions.registry import Registry, TopicRow
@@ -84,8 +85,8 @@ class StoredTopics:
                 "configuration file that sets remote.url"
             )
         with open_inventory(settings, settings.remote.url) as inventory:
-            inventory.reads_history = False
-            topics = inventory.scan(names=None if name is None else {name, name.rpartition(".")[0] or name})
+            names = None if name is None else {name, name.rpartition(".")[0] or name}
+            topics = inventory.scan(ScanOptions(reads_history=False), names=names)
             needs_settings = name is not None or describe_mode(self.mode).has_source
             kafka = read_kafka_topic_settings(inventory.bucket.store, inventory.bucket.keys) if needs_settings else None
         return [_to_row(topic, self._defaults) for topic in topics.values()], kafka

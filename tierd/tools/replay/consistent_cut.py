@@ -38,7 +38,7 @@ LeftOut = tuple[int, int, int]
 
 
 class ReplayCut:
-    """Create it before the topics are looked up, because it makes *archive* scan again. Then call `apply` once."""
+    """Look up the topics in `archive`, which replaces the given reader. Then call `apply` once."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class ReplayCut:
         """
         if replace(selection, until_ms=None) != Selection():
             raise UsageError("--consistent replays whole topics, so it cannot be combined with any filter but --until")
-        self._archive, self._bucket = archive, archive.inventory.bucket
+        self._bucket = archive.inventory.bucket
         self._is_standby, self._is_at_least_once = standby, at_least_once
         self._request = RestoreRequest(
             url=self._bucket.url,
@@ -69,9 +69,15 @@ class ReplayCut:
             assumed_archived=tuple(sorted(set(assumed))),
         )
         self._planner = CutPlanner(self._bucket, self._request, falls_back=not skip_missing)
-        archive.forget_scan()
-        archive.read_depth = None
-        archive.inventory.rebuilds_pages = True
+        self._cuts: dict[PartitionId, PartitionCut] = {}
+        self.archive = ArchiveReader(
+            archive.inventory,
+            include_deleted=archive.include_deleted,
+            scan_options=replace(archive.scan_options, rebuilds_pages=True),
+            read_depth=None,
+            cuts=self._cuts,
+        )
+        """After `apply`, its reads end at the cut."""
         self.time: ConsistentTime
         self.metadata: ArchivedMetadata
         """The settings, and the group offsets at the cut."""
@@ -95,12 +101,12 @@ class ReplayCut:
 
     def stops(self, topic: ArchivedTopic) -> dict[int, int]:
         """Return the offset before which each partition ends."""
-        return {n: self._archive.cuts[PartitionId(topic.topic_id, n)].stop for n in range(len(topic.partitions))}
+        return {n: self._cuts[PartitionId(topic.topic_id, n)].stop for n in range(len(topic.partitions))}
 
     def apply(self, topics: Sequence[ArchivedTopic]) -> None:
         """Make all later reads of *topics* end at the cut. Raises as `CutPlanner.cut` does."""
-        bucket, request, contents = self._bucket, self._request, self._archive.contents(item.name for item in topics)
-        topics = [self._archive.topic(item.name) for item in topics]
+        bucket, request, contents = self._bucket, self._request, self.archive.contents(item.name for item in topics)
+        topics = [self.archive.topic(item.name) for item in topics]
         plan = plan_topics(contents, request, TopicSelection(topics, frozenset()))
         plan, time = self._planner.cut(plan, lambda _: None)
         self.metadata, self.time = self._planner.read_metadata(plan, time)
@@ -111,7 +117,7 @@ class ReplayCut:
             for part, log, transactions in zip(parts, logs, found, strict=True):
                 self.open.setdefault(part.source.topic_id, set()).update(transactions)
                 firsts = {producer_id: first for _, first, producer_id in transactions}
-                self._archive.cuts[part.source] = PartitionCut(part.log_end if part.is_cut else log.log_end, firsts)
+                self._cuts[part.source] = PartitionCut(part.log_end if part.is_cut else log.log_end, firsts)
         for topic in topics:
             self._stop_before_open(topic)
 
@@ -120,7 +126,7 @@ class ReplayCut:
         firsts = {number: first for number, first, _ in sorted(self.open.get(topic.topic_id, ()), reverse=True)}
         if not firsts:
             return
-        reader = self._archive.read(topic.name, Selection(partitions=tuple(firsts)), firsts)
+        reader = self.archive.read(topic.name, Selection(partitions=tuple(firsts)), firsts)
         needed = dict(firsts)
         with closing(reader.events(skip_missing=True)) as events:
             for event in events:
@@ -130,9 +136,9 @@ class ReplayCut:
                     needed[event.partition] = event.records.offsets[-1] + 1
         for number, first in sorted(firsts.items()):
             part = PartitionId(topic.topic_id, number)
-            cut, lowest = self._archive.cuts[part], first if self._is_standby else needed[number]
+            cut, lowest = self._cuts[part], first if self._is_standby else needed[number]
             stop = min((offset for offset in cut.left_out.values() if offset >= lowest), default=cut.stop)
-            self._archive.cuts[part] = PartitionCut(stop, cut.left_out)
+            self._cuts[part] = PartitionCut(stop, cut.left_out)
             if needed[number] > first:
                 (self._held_back if self._is_standby else self._interleaved).add(f"{topic.name}-{number}")
 
@@ -141,7 +147,7 @@ class ReplayCut:
 
         A partition does not continue if an earlier run has begun to send a transaction that is open at the cut.
         """
-        transactions, cuts = self.open.get(topic.topic_id, set()), self._archive.cuts
+        transactions, cuts = self.open.get(topic.topic_id, set()), self._cuts
         begun = {n for n, first, _ in transactions - progress.left_out if first < progress.positions.get(n, 0)}
         sent_to = {span.partition: span.source_stop for span in progress.spans}
         for number in range(len(topic.partitions)):

@@ -8,6 +8,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.unverified import select_unverified
@@ -256,8 +257,8 @@ def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequ
     Raises UsageError for an unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable,
     KeyMissing, DiskFull.
     """
-    inventory.rebuilds_pages = request.consistent
-    contents = ArchiveContents(inventory, include_deleted=request.include_deleted)
+    options = ScanOptions(rebuilds_pages=request.consistent)
+    contents = ArchiveContents(inventory, include_deleted=request.include_deleted, options=options)
     return plan_topics(contents, request, select_topics(contents, request, planned), planned)
 
 

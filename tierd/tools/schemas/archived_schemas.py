@@ -35,7 +35,7 @@ class ArchivedSchemas:
         self._versions: dict[tuple[str, str, int], list[Schema]] = {}
         self._subjects: set[str] = set()
         reader.forget_scan()
-        reader = ArchiveReader(reader.inventory, include_deleted=True)
+        reader = ArchiveReader(reader.inventory, include_deleted=True, scan_options=reader.scan_options)
         try:
             found = reader.topic(topic)
         except UsageError as error:

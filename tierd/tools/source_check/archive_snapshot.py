@@ -9,6 +9,7 @@ from functools import cache
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.open_notices import read_unverified_ranges
+from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
@@ -52,8 +53,7 @@ class ArchiveSnapshot:
             self._group_files = list_snapshots(store, keys, KafkaSeries.GROUPS)
             groups = group.submit(next, read_snapshots(store, self._group_files, parse_kafka_groups), None)
             settings = group.submit(read_kafka_topic_settings, store, keys)
-            inventory.reads_history = reads_records
-            self.contents = ArchiveContents(inventory, names)
+            self.contents = ArchiveContents(inventory, names, options=ScanOptions(reads_history=reads_records))
             histories = dict(zip(assigned.result(), group.imap(self._read_histories, assigned.result()), strict=True))
             self.unverified = unverified.result()
             self.groups: KafkaGroupFile | None = groups.result()

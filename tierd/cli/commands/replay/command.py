@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tierd.api import Archive
+from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.topic_patterns import match_topics
@@ -150,9 +151,11 @@ def replay(
             open_wal(unscanned, _list_read_topics(topics, decoding), topics.excluded) as (inventory, wal),
             stoppable_group(inventory.bucket) as (bucket, group),
         ):
-            reader = ArchiveReader(inventory, include_deleted=archive.reader.include_deleted)
+            options = ScanOptions(reads_wal=inventory is unscanned)  # only then are the WAL's records left out
+            reader = ArchiveReader(inventory, include_deleted=archive.reader.include_deleted, scan_options=options)
             new_decoder = decoding.load(reader) if decoding else None
             cut = _create_cut(reader, topics, selection, values) if values["consistent"] else None
+            reader = reader if cut is None else cut.archive
             metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
             access = group.submit(read_archived_access, bucket)
             yield ReplayContext(reader, cluster, request, cut, metadata, access, clock, warn, new_decoder), wal

@@ -230,10 +230,10 @@ def restore(
         advising_on_damage(settings),
         suggesting_thaw(),
         scan_bucket(settings, url) as unscanned,
-        open_wal(unscanned, topics, excluded) as (inventory, wal),
+        open_wal(unscanned, topics, excluded) as (with_wal, wal),
     ):
         print_as_of_note(settings)
-        inventory.segment_cache = SegmentCache(_SEGMENT_CACHE_BYTES)
+        inventory = BucketInventory(with_wal.bucket, with_wal.catalog, SegmentCache(_SEGMENT_CACHE_BYTES))
         summary = _plan(inventory, job.with_wal(wal), settings.data_dirs[0], dry_run=dry_run)
         if not dry_run:
             summary = _restore(settings, inventory, summary)

@@ -1,9 +1,25 @@
-"""Pure retention policy, shared by retention and its dry run: which segments expire, and when. A local or remote
-segment's age counts from min(largest timestamp, append time), so a future timestamp cannot keep it."""
+"""Decides which segments expire, and when. It performs no I/O, so retention and its dry runs share it.
+
+`tierd/tiering/retention/manager.py` explains how the plans are carried out. There are two of them:
+
+- *Total retention* (`retention.ms`, `retention.bytes`) deletes a segment from both tiers, uploaded or not.
+- *Local retention* (`local.retention.ms`, `local.retention.bytes`) deletes only the local file, and only if the bucket
+  has its offsets.
+
+Both go through the closed segments from the oldest, and stop at the first one that must stay. They never leave a hole.
+
+A time limit counts from the segment's *age anchor*, which is the earlier of its largest timestamp and its last append.
+A timestamp in the future therefore cannot keep a segment. A size limit removes a segment only if at least the limit
+remains, as in Kafka. With a limit of 250 bytes and four segments of 100, one is removed and 300 bytes remain.
+
+A `ClockVerdict` says how far the wall clock can be trusted. It postpones or suspends time limits, but not size limits.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from operator import attrgetter
+from typing import NamedTuple
 
 from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.offset_ranges import intersect, merge_spans
@@ -46,6 +62,16 @@ class RetainedSegment:
     """Whether it has been uploaded. If not, it is not evicted even when it is due."""
 
 
+class _Deadline(NamedTuple):
+    """When one rule removes a segment."""
+
+    at_ms: int
+    rule: RetentionRule
+
+
+_BY_TIME = attrgetter("at_ms")
+
+
 def plan_total_retention(
     view: PartitionView,
     remote: Iterable[SegmentView],
@@ -57,42 +83,45 @@ def plan_total_retention(
 ) -> list[SegmentRemoval]:
     """Return the oldest segments, local or remote, that total retention deletes by *until_ms* (default: now).
 
-    Each byte counts once, even if it is both local and remote. A segment is deleted by size only if at least
-    `retention.bytes` remain. The result stops at the first retained segment, and excludes the active one and any that
-    ends above *below* (default: the last stable offset). *remote* must be complete. A forecast assumes no further
-    appends. *verdict* restricts the time limit, but not the size limit.
+    *remote* must have all remote segments. A byte that is in both tiers counts once. The result never has the active
+    segment, nor one that ends above *below* (default: the last stable offset). A forecast assumes no further appends.
     """
-    settings = view.settings
-    if not settings.deletes or (settings.retention_ms is None and settings.retention_bytes is None):
+    if not view.settings.lets_go:
         return []
     below = view.last_stable if below is None else below
     until_ms = now_ms if until_ms is None else until_ms
     segments = list(_merge_tiers(view, remote))
-    total_bytes = sum(segment.size_bytes for segment in segments) + view.active_bytes
+    remaining_bytes = sum(segment.size_bytes for segment in segments) + view.active_bytes
     removals: list[SegmentRemoval] = []
-    at_ms = now_ms
+    removal_ms = now_ms
     for segment in segments:
-        limit = _total_limit(view, segment, total_bytes, now_ms, verdict)
-        if segment.next_base > below or limit is None or limit[0] > until_ms:
+        if segment.next_base > below:
             break
-        at_ms = max(at_ms, limit[0])
-        removals.append(SegmentRemoval(segment, limit[1], at_ms))
-        total_bytes -= segment.size_bytes
+        deadline = _find_total_deadline(view, segment, remaining_bytes, now_ms, verdict)
+        if deadline is None or deadline.at_ms > until_ms:
+            break
+        removal_ms = max(removal_ms, deadline.at_ms)  # a segment waits for the older ones
+        removals.append(SegmentRemoval(segment, deadline.rule, removal_ms))
+        remaining_bytes -= segment.size_bytes
     return removals
 
 
 def may_have_expired_segments(
     view: PartitionView, oldest: SegmentView | None, remote_bytes: int, *, now_ms: int
 ) -> bool:
-    """Cheaply return False if the oldest segment shows that `plan_total_retention` deletes nothing now. *oldest* is the
-    first remote segment that ends above the log start offset. *remote_bytes* may be an overestimate."""
-    segments = [s for s in (oldest, *view.closed) if s is not None and s.next_base > view.log_start]
-    if not segments or not view.settings.deletes:
+    """Return False if the oldest segment alone shows that `plan_total_retention` deletes nothing now.
+
+    This saves reading all remote segments. *oldest* is the first of them that ends above the log start offset, and
+    *remote_bytes* is their size, which may be an overestimate.
+    """
+    candidates = view.closed if oldest is None else (oldest, *view.closed)
+    live = [segment for segment in candidates if segment.next_base > view.log_start]
+    if not live or not view.settings.deletes:
         return False
-    first = min(segments, key=_order)
-    total_bytes = remote_bytes + sum(s.size_bytes for s in view.closed) + view.active_bytes
-    limit = _total_limit(view, first, total_bytes, now_ms, TRUSTED_CLOCK)
-    return limit is not None and limit[0] <= now_ms
+    first = min(live, key=_by_base_then_longest)
+    total_bytes = remote_bytes + sum(segment.size_bytes for segment in view.closed) + view.active_bytes
+    deadline = _find_total_deadline(view, first, total_bytes, now_ms, TRUSTED_CLOCK)
+    return deadline is not None and deadline.at_ms <= now_ms
 
 
 def active_has_expired(
@@ -106,15 +135,18 @@ def active_has_expired(
     """
     settings = view.settings
     closed = [segment for segment in view.closed if segment.next_base > view.log_start]
-    if tiered and closed and closed[-1].next_base > (copied_to or 0):
+    has_closed_without_copy = bool(closed) and closed[-1].next_base > (copied_to or 0)
+    if tiered and has_closed_without_copy:
         return False
     if has_zero_size_limit(settings, tiered=tiered):
         return True
     newest_ms = max(0, *(segment.age_anchor_ms for segment in (*closed, active)))
     if settings.deletes and settings.retention_ms is not None and newest_ms + settings.retention_ms < now_ms:
         return True
-    local_ms = settings.local_retention_ms if tiered and not settings.remote_log_copy_disable else None
-    return local_ms is not None and max(newest_ms, active.append_ms) + local_ms < now_ms
+    evicts = tiered and not settings.remote_log_copy_disable
+    if not evicts or settings.local_retention_ms is None:
+        return False
+    return max(newest_ms, active.append_ms) + settings.local_retention_ms < now_ms
 
 
 def has_zero_size_limit(settings: TopicSettings, *, tiered: bool) -> bool:
@@ -123,35 +155,42 @@ def has_zero_size_limit(settings: TopicSettings, *, tiered: bool) -> bool:
     return (settings.deletes and settings.retention_bytes == 0) or (evicts and settings.local_retention_bytes == 0)
 
 
-def _order(segment: SegmentView) -> tuple[int, int]:
+def _by_base_then_longest(segment: SegmentView) -> tuple[int, int]:
     return segment.base, -segment.next_base
 
 
-def _total_limit(
+def _find_total_deadline(
     view: PartitionView, segment: SegmentView, total_bytes: int, now_ms: int, verdict: ClockVerdict
-) -> tuple[int, RetentionRule] | None:
-    keep_ms, keep_bytes = view.settings.retention_ms, view.settings.retention_bytes
-    limits = []
+) -> _Deadline | None:
+    """Return when total retention deletes *segment* if it is the oldest of *total_bytes*, or None if no limit does."""
+    limit_ms = view.settings.retention_ms
+    limit_bytes = view.settings.retention_bytes
     # The timestamps of lost records are unknown, and their report ends with the segment.
     has_lost_offsets = bool(view.lost) and bool(intersect(view.lost, segment.base, segment.next_base))
     anchor_ms = segment.append_ms if has_lost_offsets else segment.age_anchor_ms
     anchor_ms = max(0, anchor_ms)  # a limit that reaches back before 1970 keeps everything
-    if keep_ms is not None and (deadline_ms := verdict.deadline_ms(anchor_ms, keep_ms)) is not None:
-        limits.append((deadline_ms + 1, RetentionRule.TIME))
-    if keep_bytes is not None and total_bytes - segment.size_bytes >= keep_bytes:
-        limits.append((now_ms, RetentionRule.SIZE))
-    return min(limits, key=lambda limit: limit[0], default=None)
+    retained_until_ms = None if limit_ms is None else verdict.deadline_ms(anchor_ms, limit_ms)
+    deadlines = []
+    if retained_until_ms is not None:
+        deadlines.append(_Deadline(retained_until_ms + 1, RetentionRule.TIME))
+    if limit_bytes is not None and total_bytes - segment.size_bytes >= limit_bytes:
+        deadlines.append(_Deadline(now_ms, RetentionRule.SIZE))
+    return min(deadlines, key=_BY_TIME, default=None)
 
 
 def _merge_tiers(view: PartitionView, remote: Iterable[SegmentView]) -> Iterator[SegmentView]:
-    """Yield the closed local and remote segments that end above the log start offset, in ascending order. Of two that
-    overlap only the first counts its bytes, because an overestimate would delete too much."""
-    end = first = view.log_start
-    for segment in sorted([*remote, *view.closed], key=_order):
-        if segment.next_base > end:
-            overlaps = segment.base < end and end > first
-            yield replace(segment, size_bytes=0) if overlaps else segment
-            end = segment.next_base
+    """Yield the closed local and remote segments that end above the log start offset, in ascending order.
+
+    Of two that overlap, only the first counts its bytes, because an overestimate would delete too much.
+    """
+    yielded_end = view.log_start
+    for segment in sorted([*remote, *view.closed], key=_by_base_then_longest):
+        if segment.next_base <= yielded_end:
+            continue
+        is_first = yielded_end == view.log_start
+        overlaps_previous = not is_first and segment.base < yielded_end
+        yield replace(segment, size_bytes=0) if overlaps_previous else segment
+        yielded_end = segment.next_base
 
 
 def plan_local_retention(
@@ -167,49 +206,69 @@ def plan_local_retention(
 ) -> tuple[list[SegmentRemoval], RetainedSegment | None]:
     """Return the oldest closed segments to remove from disk by *until_ms* (default: now), and the first to keep.
 
-    A segment is removed if local retention has expired it (always, with *everything*), if it ends at or below
-    *given_up*, or if total retention deletes it (*leaving*). Except in the last case, its offsets above the log start
-    offset must be inside one contiguous run of *committed* remote ranges, so that eviction never creates a gap.
+    *committed* are the offset ranges that the bucket has. A segment is *copied* if they have all its offsets from the
+    log start offset on. A copied segment is removed in each of these cases:
+
+    - It exceeds a local limit, or is entirely below the log start offset.
+    - *everything* is set, which ignores the limits.
+    - It ends at or below *given_up*, which is the end of the local segments that have lost records since their upload.
+
+    A forecast passes the plan of total retention as *leaving*. Those segments are removed even if they are not copied.
     """
     covered = merge_spans(committed)
     until_ms = now_ms if until_ms is None else until_ms
     local_bytes = sum(segment.size_bytes for segment in view.closed) + view.active_bytes
     removals: list[SegmentRemoval] = []
-    at_ms, deletions = now_ms, iter(leaving)
+    removal_ms = now_ms
+    deletions = iter(leaving)
     deletion = next(deletions, None)
     for segment in view.closed:
+        local_deadlines = list(_iter_local_deadlines(view, segment, local_bytes, now_ms, verdict))
+        if everything:
+            local_deadlines.append(_Deadline(now_ms, RetentionRule.ASKED))
+        elif segment.next_base <= given_up:
+            local_deadlines.append(_Deadline(now_ms, RetentionRule.THIN))
+
         while deletion is not None and deletion.segment.next_base < segment.next_base:
             deletion = next(deletions, None)
-        limits = list(_local_limits(view, segment, local_bytes, now_ms, verdict))
-        copied = _is_copied(view, segment, covered)
-        if everything or segment.next_base <= given_up:
-            limits.append((now_ms, RetentionRule.ASKED if everything else RetentionRule.THIN))
-        allowed = limits if copied else []
-        if deletion is not None:
-            allowed = [(deletion.at_ms, deletion.rule), *allowed]
-        due = min(allowed, key=lambda limit: limit[0], default=None)
-        if due is None or due[0] > until_ms:
-            limit = min([*limits, *allowed], key=lambda limit: limit[0], default=None)
-            return removals, RetainedSegment(segment, limit and limit[0], limit and limit[1], copied)
-        at_ms = max(at_ms, due[0])
-        removals.append(SegmentRemoval(segment, due[1], at_ms))
+        total_deadlines = [] if deletion is None else [_Deadline(deletion.at_ms, deletion.rule)]
+
+        is_copied = _is_copied(view, segment, covered)
+        applicable = total_deadlines + local_deadlines if is_copied else total_deadlines
+        deadline = min(applicable, key=_BY_TIME, default=None)
+        if deadline is None or deadline.at_ms > until_ms:
+            return removals, _describe_retained(segment, local_deadlines + total_deadlines, is_copied=is_copied)
+        removal_ms = max(removal_ms, deadline.at_ms)  # a segment waits for the older ones
+        removals.append(SegmentRemoval(segment, deadline.rule, removal_ms))
         local_bytes -= segment.size_bytes
     return removals, None
 
 
-def _local_limits(
+def _describe_retained(segment: SegmentView, deadlines: Sequence[_Deadline], *, is_copied: bool) -> RetainedSegment:
+    if not deadlines:
+        return RetainedSegment(segment, due_ms=None, rule=None, copied=is_copied)
+    earliest = min(deadlines, key=_BY_TIME)
+    return RetainedSegment(segment, due_ms=earliest.at_ms, rule=earliest.rule, copied=is_copied)
+
+
+def _iter_local_deadlines(
     view: PartitionView, segment: SegmentView, local_bytes: int, now_ms: int, verdict: ClockVerdict
-) -> Iterator[tuple[int, RetentionRule]]:
-    keep_ms, keep_bytes = view.settings.local_retention_ms, view.settings.local_retention_bytes
+) -> Iterator[_Deadline]:
+    """Yield when each local rule expires *segment*, if it is the oldest of *local_bytes*."""
+    limit_ms = view.settings.local_retention_ms
+    limit_bytes = view.settings.local_retention_bytes
     if segment.next_base <= view.log_start:
-        yield now_ms, RetentionRule.LOG_START
-    if keep_ms is not None and (deadline_ms := verdict.deadline_ms(segment.age_anchor_ms, keep_ms)) is not None:
-        yield deadline_ms + 1, RetentionRule.LOCAL_TIME
-    if keep_bytes is not None and local_bytes - keep_bytes - segment.size_bytes >= 0:
-        yield now_ms, RetentionRule.LOCAL_SIZE
+        yield _Deadline(now_ms, RetentionRule.LOG_START)
+    retained_until_ms = None if limit_ms is None else verdict.deadline_ms(segment.age_anchor_ms, limit_ms)
+    if retained_until_ms is not None:
+        yield _Deadline(retained_until_ms + 1, RetentionRule.LOCAL_TIME)
+    if limit_bytes is not None and local_bytes - segment.size_bytes >= limit_bytes:
+        yield _Deadline(now_ms, RetentionRule.LOCAL_SIZE)
 
 
 def _is_copied(view: PartitionView, segment: SegmentView, covered: Sequence[tuple[int, int]]) -> bool:
     """Return whether the bucket covers the segment's offsets from the log start offset on."""
-    first = max(segment.base, view.log_start)
-    return first >= segment.next_base or any(start <= first and segment.next_base <= stop for start, stop in covered)
+    first_live = max(segment.base, view.log_start)
+    if first_live >= segment.next_base:
+        return True  # all its records are deleted, so it needs no copy
+    return any(start <= first_live and segment.next_base <= stop for start, stop in covered)

@@ -1,7 +1,6 @@
-"""Decides which local segments to evict, and how far the log start offset may advance. Performs no I/O.
+"""Turns the plans of `storage/retention.py` into the offsets that retention moves to. Performs no I/O.
 
-The rules follow Kafka's. A segment's age is based on the earlier of its largest timestamp and its append time, so a
-timestamp in the future cannot prevent deletion.
+`tierd/tiering/retention/manager.py` explains the offsets, and the checks that precede each move.
 """
 
 from collections.abc import Iterable
@@ -16,17 +15,19 @@ from tierd.storage.view import PartitionView, SegmentView
 def truncated_segments_end(view: PartitionView, remote: Iterable[SegmentView]) -> int:
     """Return the end of the last local segment that is smaller than its remote copy, or else the local start offset.
 
-    A segment never shrinks after upload, so a smaller file means that the disk has lost records.
+    A segment never shrinks after upload, so a smaller file means that the disk has lost records. Its copy may consist
+    of several remote segments. They are compared with it only if together they have exactly its offsets.
     """
     copies = {copy.base: copy for copy in remote}
     end = view.local_start
     for segment in view.closed:
-        offset, size_bytes = segment.base, 0
-        while offset < segment.next_base and offset in copies:
-            size_bytes += copies[offset].size_bytes
-            offset = copies[offset].next_base
-        if offset == segment.next_base and segment.size_bytes < size_bytes:
-            end = offset
+        copied_to = segment.base
+        copied_bytes = 0
+        while copied_to < segment.next_base and copied_to in copies:
+            copied_bytes += copies[copied_to].size_bytes
+            copied_to = copies[copied_to].next_base
+        if copied_to == segment.next_base and segment.size_bytes < copied_bytes:
+            end = segment.next_base
     return end
 
 
@@ -39,7 +40,11 @@ def local_start_target(
     truncated_end: int = 0,
     verdict: ClockVerdict = TRUSTED_CLOCK,
 ) -> int:
-    """Return the local start offset after the evictions that local retention allows now."""
+    """Return the local start offset after the evictions that local retention allows now.
+
+    *committed* are the offset ranges of the intact remote copies. *everything* ignores the local limits, and so do the
+    segments up to *truncated_end*. Neither evicts a segment that has no copy.
+    """
     evictions, _ = plan_local_retention(
         view, committed, now_ms=now_ms, everything=everything, given_up=truncated_end, verdict=verdict
     )
@@ -64,7 +69,9 @@ def find_expired_end(
 ) -> int:
     """Return where the log would start if only the limits of *view* had ever applied, at most at `expiry.stop`.
 
-    The *remote* segments from there on must be kept, although they are below the real log start offset.
+    The *remote* segments from there on must be kept, although they are below the real log start offset. The function
+    plans total retention for an imagined log that starts at `expiry.start`. No plan passes the last stable offset, so
+    setting that to `expiry.stop` confines the plan to the expired offsets.
     """
     unexpired = replace(view, log_start=expiry.start, last_stable=expiry.stop)
     return log_start_target(unexpired, remote, now_ms=now_ms, verdict=verdict)

@@ -1,8 +1,19 @@
-"""Tracks the cleanup policies of Kafka's topics, which decide whether general retention limits apply (see
-`config.source_policy`). Event loop only.
+"""Keeps a general retention limit from deleting the archive of a topic that Kafka only compacts.
 
-A policy can change at any time, so a known one only plans retention. Each deletion under a general limit is confirmed
-by a request that starts after the decision.
+This is part of the rule in `tierd/tiering/retention/manager.py`, for mirror and watch mode. A *general limit* is a
+`retention.ms` or `retention.bytes` that does not come from the topic's own table in the configuration. It applies only
+if the topic's `cleanup.policy` in Kafka includes `delete`, because the oldest segment of a compacted topic may have the
+only value of a key. An operator can change the policy at any time, so it is used twice:
+
+1. To plan. `restrict` removes the general limits from a partition's view, unless the last known policy is DELETE.
+2. To delete. Before anything expires under a general limit, `confirm` queries Kafka with a request that starts after
+   the decision.
+
+The policy is UNKNOWN after startup, and if Kafka does not respond, denies the request, or has another topic of that
+name. The general limits are then suspended, and the archive grows. `refresh` retries, and `notes` reports it.
+
+The *archived* policy is that of the bucket's newest snapshot of Kafka's settings. It stands in for topics of which this
+instance uploads no partition. For the others, a difference from it only causes a new query.
 """
 
 import asyncio
@@ -49,16 +60,29 @@ class _LimitedTopic:
 
     name: str
     changed_ms: int
+    """When `policy` last changed, or else when the topic was first seen."""
     parts: set[PartitionId] = field(default_factory=set)
     policy: SourcePolicy = SourcePolicy.UNKNOWN
     retry_ms: int | None = None
     """When `refresh` may query it again. None before the first attempt."""
 
 
+class _LeaderlessTopic(NamedTuple):
+    """A topic of which this instance uploads no partition, and whose unknown policy suspends a limit."""
+
+    name: str
+    unknown_since_ms: int
+    """A monotonic time."""
+
+
 def index_policies(topics: Iterable[KafkaTopicSettings]) -> dict[Uuid, SourcePolicy]:
     """Return the policies of a snapshot by the id under which each topic is archived. Unknown ones are omitted."""
-    found = {topic.topic_id: SourcePolicy.parse(topic.effective.get("cleanup.policy")) for topic in topics}
-    return {key: policy for key, policy in found.items() if key is not None and policy is not SourcePolicy.UNKNOWN}
+    policies = {topic.topic_id: SourcePolicy.parse(topic.effective.get("cleanup.policy")) for topic in topics}
+    return {
+        topic_id: policy
+        for topic_id, policy in policies.items()
+        if topic_id is not None and policy is not SourcePolicy.UNKNOWN
+    }
 
 
 def save_policies(catalog: Catalog, policies: Mapping[Uuid, SourcePolicy]) -> None:
@@ -69,12 +93,16 @@ def save_policies(catalog: Catalog, policies: Mapping[Uuid, SourcePolicy]) -> No
 
 
 def load_policies(catalog: Catalog | None) -> dict[Uuid, SourcePolicy]:
-    stored = json.loads((catalog and catalog.get(_CATALOG_KEY)) or "{}")
+    text = None if catalog is None else catalog.get(_CATALOG_KEY)
+    stored = json.loads(text) if text else {}
     return {Uuid.parse(topic_id): SourcePolicy(policy) for topic_id, policy in stored.items()}
 
 
 class SourcePolicies:
-    """In own mode, it changes nothing. Otherwise, set `read` and `on_change`, and call `refresh` periodically."""
+    """The last known cleanup policies of Kafka's topics. Event loop only.
+
+    In own mode, it changes nothing. Otherwise, set `read` and `on_change`, and call `refresh` periodically.
+    """
 
     def __init__(self, clock: Clock, get_options: Callable[[], TiererOptions]) -> None:
         self._clock = clock
@@ -85,19 +113,21 @@ class SourcePolicies:
         self._limited: dict[Uuid, _LimitedTopic] = {}
         self._archived: dict[Uuid, SourcePolicy] = {}
         self._kafka_ids: dict[Uuid | None, Uuid | None] = {}
-        self._leaderless: dict[Uuid, tuple[str, int]] = {}
-        """The other topics whose unknown policy suspends a limit, each with the monotonic time since when."""
+        """The id in Kafka of each topic of the snapshot, by the id under which it is archived."""
+        self._leaderless: dict[Uuid, _LeaderlessTopic] = {}
         self._requested: set[Uuid] = set()
+        """The topics that wait for the next request."""
         self._reading = asyncio.Lock()
-        self._logged: list[str] = []
+        self._logged_notes: list[str] = []
 
     def restrict(self, view: PartitionView) -> PartitionView:
         """Return *view* without the limits that do not apply to it now, and track its topic until `forget`."""
         if not self._has_general_limit(view):
             self.forget(view.id)
             return view
-        if (topic := self._limited.get(view.id.topic_id)) is None:
-            topic = self._limited[view.id.topic_id] = _LimitedTopic(view.name.topic, self._clock.monotonic_ms())
+        if view.id.topic_id not in self._limited:
+            self._limited[view.id.topic_id] = _LimitedTopic(view.name.topic, changed_ms=self._clock.monotonic_ms())
+        topic = self._limited[view.id.topic_id]
         topic.parts.add(view.id)
         settings = self._get_options().topics.apply_source_policy(topic.name, view.settings, topic.policy)
         return view if settings is view.settings else replace(view, settings=settings)
@@ -132,7 +162,9 @@ class SourcePolicies:
     def set_leaderless(self, names: Mapping[Uuid, str]) -> None:
         """Replace the topics without a view whose general limit is suspended because their policy is unknown."""
         now_ms = self._clock.monotonic_ms()
-        self._leaderless = {key: self._leaderless.get(key, (name, now_ms)) for key, name in names.items()}
+        self._leaderless = {
+            topic_id: self._leaderless.get(topic_id, _LeaderlessTopic(name, now_ms)) for topic_id, name in names.items()
+        }
 
     async def confirm(self, view: PartitionView) -> bool:
         """Return whether the limits of *view* still apply. For a general limit, this queries Kafka."""
@@ -145,26 +177,35 @@ class SourcePolicies:
     async def refresh(self) -> None:
         """Query the policies that are unknown, or that the snapshot does not confirm."""
         now_ms = self._clock.monotonic_ms()
-        due = {
-            topic_id
-            for topic_id, topic in self._limited.items()
-            if topic.policy is not self._archived.get(topic_id) and (topic.retry_ms is None or topic.retry_ms <= now_ms)
-        }
+        due: set[Uuid] = set()
+        for topic_id, topic in self._limited.items():
+            matches_snapshot = topic.policy is self._archived.get(topic_id)
+            is_backing_off = topic.retry_ms is not None and topic.retry_ms > now_ms
+            if not matches_snapshot and not is_backing_off:
+                due.add(topic_id)
         await self._query(due)
+        self._log_changed_notes()
+
+    def _log_changed_notes(self) -> None:
         notes = self.notes()
-        for note in notes if notes != self._logged else ():
-            log.warning("%s", note)
-        self._logged = notes
+        if notes != self._logged_notes:
+            for note in notes:
+                log.warning("%s", note)
+        self._logged_notes = notes
 
     async def _query(self, topic_ids: set[Uuid]) -> None:
-        """Callers that arrive during a request share the next one."""
+        """Update the policies of *topic_ids* from a request that starts after this call.
+
+        One request runs at a time. The callers that arrive during it share the next one.
+        """
         if not topic_ids or self.read is None:
             return
         self._requested |= topic_ids
         async with self._reading:
-            if self._requested.isdisjoint(topic_ids):
+            was_sent_by_another_caller = self._requested.isdisjoint(topic_ids)
+            if was_sent_by_another_caller:
                 return
-            topics = {key: self._limited[key] for key in self._requested if key in self._limited}
+            topics = {topic_id: self._limited[topic_id] for topic_id in self._requested if topic_id in self._limited}
             self._requested = set()
             try:
                 described = await self.read({topic.name for topic in topics.values()})
@@ -174,16 +215,20 @@ class SourcePolicies:
             except TierdError as error:
                 log.debug("cannot read cleanup policies: %s", error)
                 described = {}
-                # Each of the others would wait for a timeout of its own, and hold up evictions.
-                topics |= {key: topic for key, topic in self._limited.items() if topic.policy is SourcePolicy.DELETE}
+                # Suspend the other topics' limits too. Each would wait for a timeout of its own, and hold up evictions.
+                topics |= self._select_deleting_topics()
             for topic_id, topic in topics.items():
                 self._record(topic, self._select_policy(topic_id, described.get(topic.name)))
 
+    def _select_deleting_topics(self) -> dict[Uuid, _LimitedTopic]:
+        return {topic_id: topic for topic_id, topic in self._limited.items() if topic.policy is SourcePolicy.DELETE}
+
     def _select_policy(self, topic_id: Uuid, described: DescribedPolicy | None) -> SourcePolicy:
-        """Kafka describes settings by name, which may have passed to another topic."""
-        if described is None or described.kafka_id not in (None, topic_id, self._kafka_ids.get(topic_id)):
+        """Return the *described* policy if it is that of *topic_id*. Kafka describes by name, and names are reused."""
+        if described is None:
             return SourcePolicy.UNKNOWN
-        return described.policy
+        is_same_topic = described.kafka_id in (None, topic_id, self._kafka_ids.get(topic_id))
+        return described.policy if is_same_topic else SourcePolicy.UNKNOWN
 
     def _record(self, topic: _LimitedTopic, policy: SourcePolicy) -> None:
         now_ms = self._clock.monotonic_ms()
@@ -192,7 +237,8 @@ class SourcePolicies:
             topic.changed_ms = now_ms
             for part in list(topic.parts):
                 self.on_change(part)
-        topic.retry_ms = now_ms + min(now_ms - topic.changed_ms, _MAX_RETRY_MS)
+        unchanged_for_ms = now_ms - topic.changed_ms  # waiting for as long again doubles the backoff
+        topic.retry_ms = now_ms + min(unchanged_for_ms, _MAX_RETRY_MS)
 
     def notes(self) -> list[str]:
         """Return the note for `tierd status` if a limit has been suspended for some time."""
@@ -201,8 +247,9 @@ class SourcePolicies:
         polled_ms = checked_ms - _NOTE_AFTER_POLLS * options.remote.groups_interval_ms
         unknown = (topic for topic in self._limited.values() if topic.policy is SourcePolicy.UNKNOWN)
         names = {topic.name for topic in unknown if topic.changed_ms <= checked_ms}
-        for topic_id, (name, since_ms) in self._leaderless.items():
-            if since_ms <= (checked_ms if topic_id in self._kafka_ids else polled_ms):
-                names.add(name)
+        for topic_id, leaderless in self._leaderless.items():
+            is_in_snapshot = topic_id in self._kafka_ids
+            if leaderless.unknown_since_ms <= (checked_ms if is_in_snapshot else polled_ms):
+                names.add(leaderless.name)
         remedy = "to read the policy, tierd needs a reachable cluster that has the topic, and DescribeConfigs on it"
         return [f"{describe_exemption(names, SourcePolicy.UNKNOWN)}; {remedy}"] if names else []

@@ -1,13 +1,24 @@
-"""Deletes segments that were never uploaded when a disk is nearly full. Enabled only by `tierd.disk.drop.bytes`.
+"""Frees a nearly full disk, if necessary by losing records. See `manager.py` for the whole rule and its terms.
 
-Uploaded segments are evicted first, even if the bucket is unreachable. Before any other segment is deleted, one catalog
-transaction records it as a gap and advances the remote end offset. After a crash, the next run deletes the files.
+This is the exception to the rule, and only `tierd.disk.drop.bytes` enables it. It keeps the broker accepting writes
+while uploads cannot keep up. The loss must be as small as possible, and must never be silent. When the free space of a
+data directory falls below the setting, and this instance holds the claim:
+
+1. The oldest uploaded segments are evicted. Their copies are checked first, but if the bucket does not respond within
+   five seconds, their last check must suffice.
+2. If that is not enough, the oldest segments that wait for their upload are *dropped*. One catalog transaction records
+   their offsets as a gap and advances the remote end offset, so that uploads continue after it. Only then are the files
+   deleted. After a crash in between, the next run deletes them.
+
+A partition is not dropped from while one of its uploads is running, or while an older local segment must stay. Files
+that wait for `file.delete.delay.ms` count as free space, so that the next tick does not drop more for the same bytes.
 """
 
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
@@ -30,23 +41,42 @@ _GRACE_MS = 5_000
 """The broker deletes files slightly after they are due."""
 
 
+class _Candidate(NamedTuple):
+    append_ms: int
+    """The latest append to this segment or an earlier one. File times need not increase with the offsets."""
+    part: PartitionId
+    segment: SegmentView
+
+
+class _Eviction(NamedTuple):
+    view: PartitionView
+    stop: int
+    """The new local start offset."""
+
+
+class _PendingDelete(NamedTuple):
+    due_ms: int
+    """A monotonic time."""
+    size_bytes: int
+
+
 def select_oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_bytes: int) -> dict[PartitionId, int]:
     """Return the offset up to which each log must be deleted to free *need_bytes*, or as much as possible.
 
-    Whole segments are chosen by oldest append time, and in offset order within a partition.
+    Each backlog is in offset order. Whole segments are chosen by oldest append time, and in that order within a log.
     """
-    rows = []
-    for order, (part, segments) in enumerate(backlogs.items()):
-        since_ms = 0
+    candidates = []
+    for part, segments in backlogs.items():
+        append_ms = 0
         for segment in segments:
-            since_ms = max(since_ms, segment.append_ms)  # file times need not increase with the offsets
-            rows.append((since_ms, order, segment.base, part, segment))
+            append_ms = max(append_ms, segment.append_ms)
+            candidates.append(_Candidate(append_ms, part, segment))
     targets: dict[PartitionId, int] = {}
-    for _, _, _, part, segment in sorted(rows, key=lambda row: row[:3]):
+    for candidate in sorted(candidates, key=lambda candidate: candidate.append_ms):  # ties keep their order
         if need_bytes <= 0:
             break
-        targets[part] = segment.next_base
-        need_bytes -= segment.size_bytes
+        targets[candidate.part] = candidate.segment.next_base
+        need_bytes -= candidate.segment.size_bytes
     return targets
 
 
@@ -80,8 +110,10 @@ class EmergencyDropper:
     async def tick(self) -> None:
         """Finish interrupted drops, then check the free space of each data directory."""
         context = self._context
-        if context.stopping or not context.held or context.options.watch is not None:  # watch mode drops pins instead
+        if context.stopping or not context.held:
             return
+        if context.options.watch is not None:
+            return  # the files are Kafka's; watch mode drops its pins instead
         await context.bucket.transfers.for_each(list(self._with_gaps), self._finish_drop)
         if not self.limit_bytes:
             return
@@ -90,13 +122,21 @@ class EmergencyDropper:
 
     async def _finish_drop(self, part: PartitionId) -> None:
         """Delete the files that a crash or a broker error left behind after their gap was recorded."""
-        if (view := self._context.views.get(part)) is not None:
-            gaps = self._context.catalog.dropped.of(part)
-            gap_end = max((gap.stop for gap in gaps if gap.start <= view.local_start < gap.stop), default=0)
-            if gap_end and view.closed and view.closed[0].next_base <= gap_end:
-                await self._evict(view, gap_end)
-                return
-        self._with_gaps.discard(part)
+        view = self._context.views.get(part)
+        gap_end = None if view is None else self._find_unfinished_gap_end(view)
+        if view is None or gap_end is None:
+            self._with_gaps.discard(part)
+        else:
+            await self._evict(_Eviction(view, gap_end))
+
+    def _find_unfinished_gap_end(self, view: PartitionView) -> int | None:
+        """Return the end of the recorded gap that contains the oldest local segment, or None."""
+        gaps = self._context.catalog.dropped.of(view.id)
+        ends = [gap.stop for gap in gaps if gap.start <= view.local_start < gap.stop]
+        if not ends or not view.closed:
+            return None
+        gap_end = max(ends)
+        return gap_end if view.closed[0].next_base <= gap_end else None
 
     async def _free_space(self, directory: Path) -> None:
         """Evict uploaded segments, and then drop others."""
@@ -104,8 +144,9 @@ class EmergencyDropper:
         if need_bytes <= 0:
             return
         await self._check_copies(self._select_copied(directory, need_bytes))
-        targets = self._select_copied(directory, need_bytes)
-        await self._context.bucket.transfers.for_each(targets, lambda target: self._evict(*target))
+        evictions = self._select_copied(directory, need_bytes)  # now without the copies that the check found lost
+        await self._context.bucket.transfers.for_each(evictions, self._evict)
+
         need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
@@ -113,22 +154,22 @@ class EmergencyDropper:
         for part, target in select_oldest(uncopied, need_bytes).items():
             await self._drop(part, target)
 
-    def _select_copied(self, directory: Path, need_bytes: int) -> list[tuple[PartitionView, int]]:
+    def _select_copied(self, directory: Path, need_bytes: int) -> list[_Eviction]:
         copied = {view.id: self._retention.evictor.evictable_unchecked(view) for view in self._tiered(directory)}
-        return [(self._context.views[part], target) for part, target in select_oldest(copied, need_bytes).items()]
+        targets = select_oldest(copied, need_bytes)
+        return [_Eviction(self._context.views[part], stop) for part, stop in targets.items()]
 
-    async def _check_copies(self, targets: Sequence[tuple[PartitionView, int]]) -> None:
+    async def _check_copies(self, evictions: Sequence[_Eviction]) -> None:
         """Have damaged copies recorded as lost. If the bucket does not respond, their last check must suffice."""
-        if not targets or self._context.outages.is_active:
+        if not evictions or self._context.outages.is_active:
             return
 
-        async def check(target: tuple[PartitionView, int]) -> None:
-            view, stop = target
-            await self._retention.evictor.check_copies(view, view.local_start, stop)
+        async def check(eviction: _Eviction) -> None:
+            await self._retention.evictor.check_copies(eviction.view, eviction.view.local_start, eviction.stop)
 
         try:
             async with asyncio.timeout(_CHECK_TIMEOUT_S):
-                await self._context.bucket.transfers.for_each(targets, check)
+                await self._context.bucket.transfers.for_each(evictions, check)
         except (TierdError, TimeoutError) as error:
             log.warning("evicting without a new check, because %s is reached: %r", DROP_SETTING, error)
 
@@ -140,8 +181,10 @@ class EmergencyDropper:
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return 0
+        if free_bytes >= self.limit_bytes:
+            return 0
         target_bytes = self.limit_bytes + self.limit_bytes // _HEADROOM_DIVISOR
-        return target_bytes - free_bytes if free_bytes < self.limit_bytes else 0
+        return target_bytes - free_bytes
 
     def _tiered(self, directory: Path) -> list[PartitionView]:
         return list(self._directories[directory].values())
@@ -149,28 +192,37 @@ class EmergencyDropper:
     def _droppable(self, view: PartitionView) -> Sequence[SegmentView]:
         """Return the segments that are ready for upload, unless an upload is running or an older segment must stay."""
         ready = self._scheduler.queued_segments(view.id)
-        return ready if ready and view.closed[0] == ready[0] else ()
+        begins_with_oldest = bool(ready) and view.closed[0] == ready[0]
+        return ready if begins_with_oldest else ()
 
     async def _drop(self, part: PartitionId, stop: int) -> None:
-        context, view = self._context, self._context.views.get(part)
+        """Record the offsets up to *stop* that the bucket lacks as a gap, and then delete their files."""
+        context = self._context
+        view = context.views.get(part)
         if view is None or not any(segment.next_base == stop for segment in self._droppable(view)):
             return  # an upload has started meanwhile, or the partition was deleted
         row = context.catalog.partition(part)
-        start = max(view.log_start, row.copied_to or 0 if row is not None else 0)
-        error = self._scheduler.error(part)
-        reason = f"dropped before upload because free disk space fell below {show_bytes(self.limit_bytes or 0)}"
-        reason += "" if error is None else f"; the upload had failed: {error}"
+        copied_to = None if row is None else row.copied_to
+        start = max(view.log_start, copied_to or 0)
+        reason = self._describe_drop(part)
         gap = Gap(start=start, stop=stop, reason=reason, who=DROP_SETTING, accepted_ms=context.clock.now_ms())
         context.catalog.drop_uncopied(part, view.name.topic, gap)
         self._with_gaps.add(part)
         fields = {"partition": str(view.name), "start": start, "stop": stop, "directory": str(view.directory.parent)}
         log.error("RECORDS ARE LOST because tierd.disk.drop.bytes is set: %s", reason, extra=fields)
         context.notify_broker(part)
-        await self._evict(view, stop)
+        await self._evict(_Eviction(view, stop))
 
-    async def _evict(self, view: PartitionView, target: int) -> None:
+    def _describe_drop(self, part: PartitionId) -> str:
+        reason = f"dropped before upload because free disk space fell below {show_bytes(self.limit_bytes or 0)}"
+        error = self._scheduler.error(part)
+        return reason if error is None else f"{reason}; the upload had failed: {error}"
+
+    async def _evict(self, eviction: _Eviction) -> None:
+        """Have the broker delete the files. Unlike `Evictor`, this confirms neither the copies nor ownership."""
+        view = eviction.view
         try:
-            local_start = await self._context.local.evict(view.id, target)
+            local_start = await self._context.local.evict(view.id, eviction.stop)
         except TierdError as error:
             log.warning("cannot delete local segments of %s: %s", view.name, error)  # the next tick tries again
             return
@@ -198,7 +250,7 @@ class PendingFileDeletes:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._pending: dict[Path, list[tuple[int, int]]] = {}
+        self._pending: dict[Path, list[_PendingDelete]] = {}
 
     def changed(self, before: PartitionView | None, after: PartitionView | None) -> None:
         """Account for a new view of a partition. *after* is None if the partition was deleted."""
@@ -212,10 +264,10 @@ class PendingFileDeletes:
 
     def _add(self, view: PartitionView, size_bytes: int) -> None:
         due_ms = self._clock.monotonic_ms() + view.settings.file_delete_delay_ms + _GRACE_MS
-        self._pending.setdefault(view.directory.parent, []).append((due_ms, size_bytes))
+        self._pending.setdefault(view.directory.parent, []).append(_PendingDelete(due_ms, size_bytes))
 
     def bytes_in(self, directory: Path) -> int:
         now_ms = self._clock.monotonic_ms()
-        pending = [entry for entry in self._pending.get(directory, ()) if entry[0] > now_ms]
+        pending = [delete for delete in self._pending.get(directory, ()) if delete.due_ms > now_ms]
         self._pending[directory] = pending
-        return sum(size_bytes for _, size_bytes in pending)
+        return sum(delete.size_bytes for delete in pending)

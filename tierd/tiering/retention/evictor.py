@@ -1,4 +1,22 @@
-"""Deletes (evicts) local segments once a listing has confirmed that the bucket has them."""
+"""Evicts local segments once their remote copies are confirmed. See `manager.py` for the whole rule and its terms.
+
+The catalog says what was uploaded, but another client or a lifecycle rule may have deleted or replaced the objects
+since. A copy is *confirmed* if a recent listing shows all three objects with their sizes, and their ETags are unchanged
+or their checksums match (`repair/object_check.py`). A copy that fails is recorded as a loss; the others are *intact*.
+
+An eviction takes these steps, and deletes nothing if one of them raises:
+
+1. List and check the copies of the segments that are due, unless the caller has just done that.
+2. Plan the new local start offset from the listed, intact copies alone. It stops before the first segment without one.
+3. Make sure that the server supports ranged reads, without which consumers could not read the copies.
+4. Check the contents of the copies that an earlier release uploaded, or whose rows were loaded from the bucket. Their
+   recorded ETags prove nothing about the upload.
+5. If a copy lacks some offsets, make sure that the head is written. Only it records empty segments and known losses.
+6. Verify ownership, and lower the offset if a loss has been recorded since step 2.
+7. Have the broker persist the offset and delete the files.
+
+An object that is deleted after the listing is not noticed in time. The next full check reports it.
+"""
 
 import asyncio
 import logging
@@ -27,7 +45,7 @@ _MAX_LISTING_AGE_MS = 30_000
 class Evictor:
     """Decides which of a partition's local segments may be evicted, and has the broker delete them.
 
-    With *everything*, local retention is ignored. Event loop thread only.
+    With *everything*, the local limits are ignored, but a segment still needs its copy. Event loop thread only.
     """
 
     def __init__(self, context: TiererContext, publisher: MetadataPublisher, integrity: IntegrityChecker) -> None:
@@ -50,28 +68,60 @@ class Evictor:
 
     async def _evict(self, view: PartitionView, *, everything: bool, checked: Listing | None) -> list[SegmentView]:
         context = self._context
-        if checked is None or context.clock.monotonic_ms() - checked.started_ms > _MAX_LISTING_AGE_MS:
-            if (target := self.target(view, everything=everything)) <= view.local_start:
+        listing = checked
+        if listing is None or self._is_outdated(listing):
+            planned_start = self.plan_local_start(view, everything=everything)
+            if planned_start <= view.local_start:
                 return []
-            checked = await list_segments(context, context.catalog.committed(view.id, view.closed[0].base, target))
-            await self._integrity.check(view, checked)
-        target, rows = self._confirmed_target(view, checked, everything=everything)
-        if target <= view.local_start:
+            listing = await self._list_and_check(view, view.closed[0].base, planned_start)
+
+        intact = self._select_intact(view, listing)
+        new_start = self._plan_from_copies(view, [row.remote.view for row in intact], everything=everything)
+        if new_start <= view.local_start:
             return []
+        copies = [row for row in intact if row.remote.base < new_start]
+
         await require_ranged_reads(context)
-        await self._integrity.confirm(view.id, rows, checked)
-        if any(row.lacks_records for row in rows) and not await self._publisher.ensure_head_current(view.id):
-            return []  # the head must first record empty segments, and any loss that the local indexes prove
+        await self._integrity.confirm(view.id, copies, listing)
+        if any(row.lacks_records for row in copies):
+            # The head must first record empty segments, and any loss that the local indexes prove.
+            is_head_current = await self._publisher.ensure_head_current(view.id)
+            if not is_head_current:
+                return []
         await require_ownership(context)
         if context.losses.ids(view.id):  # found by the confirmation, or by another check meanwhile
-            target = min(target, self.target(view, everything=everything))
-        confirmed = _below(view, target)
+            new_start = min(new_start, self.plan_local_start(view, everything=everything))
+
+        confirmed = _list_closed_below(view, new_start)
         return await self._delete(view, confirmed) if confirmed else []
+
+    def _is_outdated(self, listing: Listing) -> bool:
+        return self._context.clock.monotonic_ms() - listing.started_ms > _MAX_LISTING_AGE_MS
+
+    async def _list_and_check(self, view: PartitionView, start: int, stop: int) -> Listing:
+        """List the committed segments in [start, stop), and record the faulty ones as losses."""
+        listing = await list_segments(self._context, self._context.catalog.committed(view.id, start, stop))
+        await self._integrity.check(view, listing)
+        return listing
+
+    def _select_intact(self, view: PartitionView, listing: Listing) -> list[CatalogSegment]:
+        """Return the listed copies of local segments, without those that are lost or were replaced meanwhile."""
+        committed_ids = self._context.catalog.ids_in(view.id, view.closed[0].base, view.closed[-1].next_base)
+        intact_ids = committed_ids - self._context.losses.ids(view.id)
+        return [row for row in listing.rows if row.remote.segment_id in intact_ids]
+
+    async def _delete(self, view: PartitionView, confirmed: Sequence[SegmentView]) -> list[SegmentView]:
+        """Have the broker delete the *confirmed* segments, and return those that it did delete."""
+        local_start = await self._context.local.evict(view.id, confirmed[-1].next_base)
+        evicted = [segment for segment in confirmed if segment.next_base <= local_start]
+        size = sum(segment.size_bytes for segment in evicted)
+        fields = {"partition": str(view.name), "local_start": local_start, "segments": len(evicted), "bytes": size}
+        log.info("local segments evicted", extra=fields)
+        return evicted
 
     async def check_copies(self, view: PartitionView, start: int, stop: int) -> list[CatalogSegment]:
         """Return the segments in [start, stop) whose objects are all confirmed now. Raises RemoteUnavailable."""
-        listing = await list_segments(self._context, self._context.catalog.committed(view.id, start, stop))
-        await self._integrity.check(view, listing)
+        listing = await self._list_and_check(view, start, stop)
         await self._integrity.confirm(view.id, listing.rows, listing)
         self._integrity.schedule_repairs(view.id)
         lost = self._context.losses.ids(view.id)
@@ -84,39 +134,22 @@ class Evictor:
             if loss.next_base > view.local_start:
                 raise RemoteUnavailable(f"{view.name}: a segment must be uploaded again: {loss.fault}")
 
-    def _confirmed_target(
-        self, view: PartitionView, checked: Listing, *, everything: bool
-    ) -> tuple[int, list[CatalogSegment]]:
-        """Return the target that the *checked* segments allow, and the copies of the local segments below it."""
-        intact = self._context.catalog.ids_in(view.id, view.closed[0].base, view.closed[-1].next_base)
-        intact -= self._context.losses.ids(view.id)
-        rows = [row for row in checked.rows if row.remote.segment_id in intact]
-        target = self._target(view, [row.remote.view for row in rows], everything=everything)
-        return target, [row for row in rows if row.remote.base < target]
-
-    async def _delete(self, view: PartitionView, confirmed: Sequence[SegmentView]) -> list[SegmentView]:
-        local_start = await self._context.local.evict(view.id, confirmed[-1].next_base)
-        evicted = [segment for segment in confirmed if segment.next_base <= local_start]
-        size = sum(segment.size_bytes for segment in evicted)
-        fields = {"partition": str(view.name), "local_start": local_start, "segments": len(evicted), "bytes": size}
-        log.info("local segments evicted", extra=fields)
-        return evicted
-
     def plan(self, view: PartitionView, listing: Listing) -> tuple[list[SegmentView], str | None]:
         """Return the segments that `tierd evict` would delete, and the first fault in *listing*. Changes nothing."""
-        found = self._integrity.find_faults(view.id, listing)
-        evictable = _below(view, self._target(view, self.intact_copies(view, found.keys()), everything=True))
-        broken = next((row.remote for row in listing.rows if row.remote.segment_id in found), None)
-        if broken is None:
+        faults = self._integrity.find_faults(view.id, listing)
+        copies = self.intact_copies(view, lost=faults.keys())
+        evictable = _list_closed_below(view, self._plan_from_copies(view, copies, everything=True))
+        faulty = next((row.remote for row in listing.rows if row.remote.segment_id in faults), None)
+        if faulty is None:
             return evictable, None
-        return evictable, f"offsets {broken.base} to {broken.next_base - 1}: {found[broken.segment_id]}"
+        return evictable, f"offsets {faulty.base} to {faulty.next_base - 1}: {faults[faulty.segment_id]}"
 
     # --- according to the catalog, without a request -----------------------------------------------------------------
-    def target(self, view: PartitionView, *, everything: bool) -> int:
-        """Return the offset below which local segments may be evicted."""
-        return self._target(view, self.intact_copies(view), everything=everything)
+    def plan_local_start(self, view: PartitionView, *, everything: bool) -> int:
+        """Return the offset below which local segments may be evicted, if their copies are then confirmed."""
+        return self._plan_from_copies(view, self.intact_copies(view), everything=everything)
 
-    def _target(self, view: PartitionView, copies: Sequence[SegmentView], *, everything: bool) -> int:
+    def _plan_from_copies(self, view: PartitionView, copies: Sequence[SegmentView], *, everything: bool) -> int:
         ranges = [(copy.base, copy.next_base) for copy in copies]
         verdict = self._context.clock_guard.check()
         truncated_end = self.truncated_end(view, copies)
@@ -125,8 +158,8 @@ class Evictor:
         )
 
     def evictable_unchecked(self, view: PartitionView) -> list[SegmentView]:
-        """Return the segments that have an intact remote copy."""
-        return _below(view, self.target(view, everything=True))
+        """Return the oldest segments whose copies were intact at their last check."""
+        return _list_closed_below(view, self.plan_local_start(view, everything=True))
 
     def intact_copies(self, view: PartitionView, lost: Collection[Uuid] | None = None) -> list[SegmentView]:
         """Return the intact copies of the local closed segments. *lost* overrides the recorded losses."""
@@ -135,7 +168,8 @@ class Evictor:
     def truncated_end(self, view: PartitionView, copies: Sequence[SegmentView]) -> int:
         """Return the end of the local segments that lost records after upload. They are evicted regardless of age.
 
-        Sizes are compared only once the log is reconciled, because a diverged log must be quarantined instead.
+        Consumers then read the complete copies. Sizes are compared only once the log is *reconciled*, which means that
+        it has been compared with the bucket. A log that has diverged from the bucket must be quarantined instead.
         """
         is_reconciled = self._context.ownership.is_log_reconciled(view)
         return truncated_segments_end(view, copies) if is_reconciled else view.local_start
@@ -144,5 +178,5 @@ class Evictor:
         return self.truncated_end(view, self.intact_copies(view)) > view.local_start
 
 
-def _below(view: PartitionView, offset: int) -> list[SegmentView]:
+def _list_closed_below(view: PartitionView, offset: int) -> list[SegmentView]:
     return [segment for segment in view.closed if segment.next_base <= offset]

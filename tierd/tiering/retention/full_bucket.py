@@ -1,13 +1,16 @@
-"""Lets retention free space in a bucket that rejects all writes because it is full.
+"""Frees space in a full bucket, which rejects all writes. See `manager.py` for the whole rule and its terms.
 
-Normally a partition's head records the new log start before any segment is deleted, and startup claims the bucket
-before it deletes anything. Both need a write. While the bucket is full, segments are deleted without them if
+Normally a partition's head records the new log start offset before any segment is deleted, and startup claims the
+bucket before it deletes anything. Both need a write, so a full bucket would stay full. This module skips those two
+writes. It never deletes a segment that the limits retain, and deletes the others if all of the following holds:
 
-- the log start on disk has passed the segment and `tierd.delete.delay.ms` has elapsed,
-- the bucket's newest claim is this run's, or that of the previous run with this catalog, and
-- the bucket still records the partition's end offset afterwards, so that a recovery cannot reuse offsets.
+- The log start offset on disk has passed the segment, and `tierd.delete.delay.ms` has elapsed.
+- The bucket's newest claim is this run's, or that of the previous run with this catalog. Checking that needs no write.
+- The bucket still shows the partition's end offset afterwards, in a later segment or in the head. Otherwise the last
+  segment stays, because a recovery from the bucket would assign its offsets again.
 
-Until the head is written again, readers of the bucket alone see the deleted offsets as missing.
+Until the head is written again, readers of the bucket alone see the deleted offsets as missing. Watch mode does none of
+this, because the conditional write of the head is its only fencing.
 """
 
 import logging
@@ -44,16 +47,22 @@ class SpaceReclaimer:
 
     async def tick(self) -> None:
         """Delete expired segments if the bucket is full. Raises the errors of the ownership check."""
-        context, epoch = self._context, self._owner_epoch()
+        epoch = self._find_epoch_if_full()
         if epoch is None:
             return
-        if not context.held:  # regular retention is suspended
-            await self._for_each(list(context.views), partial(self._retention.move_log_start, verify=False))
-            await self._for_each(list(context.views), self._retention.canceller.expire_again)
-        now_ms = context.now_ms()
-        interrupted = (row.remote.part for row in self._retention.deleter.started_and_due())
-        parts = dict.fromkeys([*interrupted, *self._retention.deleter.due_partitions(now_ms)])
+        if not self._context.held:
+            await self._expire_without_claim()
+        deleter = self._retention.deleter
+        now_ms = self._context.now_ms()
+        with_started = [row.remote.part for row in deleter.started_and_due()]
+        parts = dict.fromkeys([*with_started, *deleter.due_partitions(now_ms)])
         await self._for_each(parts, partial(self._reclaim, epoch=epoch))
+
+    async def _expire_without_claim(self) -> None:
+        """Apply the limits in place of regular retention, which is suspended while the claim is pending."""
+        views = self._context.views
+        await self._for_each(list(views), partial(self._retention.move_log_start, verify_ownership=False))
+        await self._for_each(list(views), self._retention.canceller.expire_again)
 
     async def _for_each(self, parts: Iterable[PartitionId], work: Callable[[PartitionView], Awaitable[None]]) -> None:
         """Run *work* for the tiered *parts* in parallel, until the bucket is unreachable or has another owner."""
@@ -76,26 +85,26 @@ class SpaceReclaimer:
         with suppress(ClaimLost, RemoteUnavailable):
             await context.bucket.transfers.for_each(parts, run)
 
-    def _owner_epoch(self) -> int | None:
-        """The epoch that must still be the bucket's newest. None unless the bucket is known to be full."""
+    def _find_epoch_if_full(self) -> int | None:
+        """Return the epoch whose claim must still be the newest, or None unless the bucket is known to be full."""
         context = self._context
-        if context.node is not None:
-            return None  # in watch mode, the conditional write of the head is the only fencing
+        is_watch_mode = context.node is not None
+        if is_watch_mode:
+            return None
         if context.claim.state is ClaimState.PENDING:
-            return context.claim_status.full_bucket_epoch
-        return context.claim.epoch if context.held and isinstance(self._publisher.last_error, BucketFull) else None
+            return context.claim_status.full_bucket_epoch  # the previous run's, if a full bucket rejected the claim
+        if context.held and isinstance(self._publisher.last_error, BucketFull):
+            return context.claim.epoch
+        return None
 
     async def _reclaim(self, view: PartitionView, epoch: int) -> None:
-        context, part = self._context, view.id
+        context = self._context
+        part = view.id
         now_ms = context.now_ms()
-        expiry_ms = context.clock_guard.expiry_time_ms()
-        expired = [row for row in self._retention.deleter.deletable(part, now_ms) if row.remote.size_bytes]
-        interrupted = [
-            row
-            for row in context.catalog.segments(part, CopyState.DELETE_STARTED)
-            if row.released_ms is not None and (row.due_ms is None or row.due_ms <= expiry_ms)
-        ]
-        interrupted = self._retention.canceller.select_unretained(interrupted)
+        trusted_now_ms = context.clock_guard.expiry_time_ms()
+        deletable = self._retention.deleter.deletable(part, now_ms)
+        expired = [row for row in deletable if row.remote.size_bytes]  # an empty segment has no objects
+        interrupted = self._list_interrupted(part, trusted_now_ms)
         if not expired and not interrupted:
             return
         for row in expired:
@@ -107,6 +116,13 @@ class SpaceReclaimer:
             log.warning("the bucket is full: deleted expired segments before updating the head", extra=fields)
             context.notify_broker(part)
 
+    def _list_interrupted(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
+        """Return the released segments whose delete was interrupted, or was refused and is due again."""
+        started = self._context.catalog.segments(part, CopyState.DELETE_STARTED)
+        released = [row for row in started if row.released_ms is not None]
+        due = [row for row in released if row.due_ms is None or row.due_ms <= now_ms]
+        return self._retention.canceller.select_unretained(due)
+
     def _delete(
         self, part: PartitionId, epoch: int, expired: Sequence[CatalogSegment], interrupted: Sequence[CatalogSegment]
     ) -> int:
@@ -114,7 +130,8 @@ class SpaceReclaimer:
 
         Blocking. Returns the number of deleted segments.
         """
-        context, bucket = self._context, self._context.bucket
+        context = self._context
+        bucket = context.bucket
         if expired and not self._end_offset_survives(part, expired[-1]):
             expired = expired[:-1]
         claims.check_not_fenced(bucket.store, bucket.keys, epoch)
@@ -123,8 +140,10 @@ class SpaceReclaimer:
 
     def _end_offset_survives(self, part: PartitionId, segment: CatalogSegment) -> bool:
         """Whether a later segment or the head still proves that the log extends at least to the end of *segment*."""
-        bucket, remote = self._context.bucket, segment.remote
-        if any(later.size_bytes and later.base >= remote.next_base for later in self._context.catalog.views(part)):
+        bucket = self._context.bucket
+        remote = segment.remote
+        with_objects = (other for other in self._context.catalog.views(part) if other.size_bytes)
+        if any(other.base >= remote.next_base for other in with_objects):
             return True
         stored = read_head(bucket.store, bucket.keys, remote.topic, part.topic_id, part.partition)
         return stored is not None and (stored.head.copied_to or 0) >= remote.next_base

@@ -1,8 +1,79 @@
-"""Applies retention: evicts local segments that are safely uploaded, and advances the log start offset.
+"""Retention: what tierd deletes because of a limit, and what it checks first. This module explains the whole rule.
 
-`retention_policy` makes the decisions, `schedule` knows which partitions are due, and `evictor` deletes local
-segments. New offsets are persisted before any data is removed. Everything is suspended while the claim is not held.
-Time limits also depend on the clock guard.
+Two things must never happen:
+
+1. A record that the limits retain loses its last copy.
+2. A record is deleted although neither a limit nor a request asks for that.
+
+The only exception is `tierd.disk.drop.bytes`, with which an operator prefers a recorded loss to a full disk.
+
+Terms
+-----
+
+This code runs in the *tierer*, the child process that accesses the bucket. The broker process owns the local files, and
+sends a *view* of each partition: its closed segments, offsets and settings. The *catalog* is the tierer's SQLite
+database of remote segments. A remote segment has three objects: log, indexes and manifest. It is *committed* once its
+manifest is written. The *head* is the object that gives readers a partition's offsets. The *claim* is the object that
+names the instance that owns the bucket; a later claim *fences* that instance.
+
+    log start offset         local start offset                          log end offset
+    ... deleted | only in the bucket | on disk and in the bucket | only on disk |
+
+Retention moves the two start offsets forward, by whole segments.
+
+Eviction moves the local start offset
+-------------------------------------
+
+To *evict* a segment is to delete its local files, after which consumers read it from the bucket. `local.retention.*`,
+low disk space or `tierd evict` ask for it. It must lose nothing, so a segment without a confirmed copy stays, however
+old it is, and so do all later ones. `evictor.py` confirms the copies.
+
+Expiry moves the log start offset
+---------------------------------
+
+*Total retention* (`retention.ms`, `retention.bytes`) deletes records from both tiers. As in Kafka, it does not wait for
+an upload, so a segment can expire without ever having been in the bucket. The steps are:
+
+1. `move_log_start` computes the new offset, and confirms the cleanup policy and ownership.
+2. The catalog records that a limit is the cause. Only such a deletion can be taken back.
+3. The broker persists the offset, and deletes the local segments below it. Consumers can no longer read the records.
+4. `record_log_start` *releases* the remote segments below the offset, which starts `tierd.delete.delay.ms`.
+5. After that delay, `remote_deleter.py` writes the head, and then deletes the objects.
+
+A crash before step 3 has deleted nothing, and the next run decides again. After step 3, the broker's next view has the
+new offset, which repeats step 4. A DeleteRecords request joins at step 3, and cannot be taken back.
+
+In *watch mode*, the local files belong to a Kafka broker, and tierd only archives them. Nothing is evicted, and step 3
+is omitted: the archive has its own log start offset, which only the catalog and the head record.
+
+What threatens the rule
+-----------------------
+
+A remote copy is deleted or overwritten
+    Eviction does not trust the catalog, and lists the objects first. A fault is recorded as a *loss*, which keeps the
+    local segment and uploads it again. All live segments are also listed after startup and daily: the *full check*.
+The bucket is unreachable
+    Neither the claim nor a copy can be verified, so no local segment is evicted or expires, and the disk fills. The
+    partition stays due, and the next tick tries again.
+Another instance has taken the bucket over
+    Each eviction, expiry and batch of deletes first verifies the claim, or reuses a check of the last second. A fenced
+    instance keeps its files. Watch mode has no such claim object. There, the partition's leader applies retention, and
+    the conditional write of the head in step 5 fences a former leader.
+The clock is wrong
+    The *clock guard* (`tierd/base/clock_guard.py`) suspends time limits and the delete delay while the bucket's clock
+    contradicts the host's, and postpones them after a jump. Size limits do not depend on it.
+A limit is lowered by mistake
+    If it is raised within the delete delay, the objects stay (`cancelled_deletes.py`). The log start offset does not
+    move back.
+A default limit covers a compacted topic of a Kafka cluster
+    The limit applies only if Kafka confirms that it deletes from that topic too (`core/source_policies.py`).
+The bucket is full, and rejects the write of the head
+    `full_bucket.py` deletes released segments without it, so that retention can end the condition.
+The disk is nearly full
+    Confirmed segments are evicted regardless of the local limits. Only `emergency_drop.py` goes further.
+
+`storage/retention.py` and `core/retention_policy.py` decide which segments exceed a limit, and `schedule.py` tracks
+which partitions need a visit. ARCHITECTURE.md, "What deletes or hides records", lists the deletions outside this rule.
 """
 
 import asyncio
@@ -43,9 +114,9 @@ _PARTITIONS_PER_YIELD = 100
 
 
 class RetentionManager:
-    """Applies retention: evicts uploaded segments from the local disk, and advances the log start offset.
+    """Visits the partitions that are due, advances their log start offsets and starts their evictions.
 
-    Runs on the event loop; requests run in threads.
+    Runs on the event loop; requests run in threads. The tierer calls `deleter.tick` separately.
     """
 
     def __init__(
@@ -63,7 +134,7 @@ class RetentionManager:
         self.limit_changes = LimitChangeLog(context)
         self.canceller = DeleteCanceller(context)
         self.deleter = RemoteDeleter(context, publisher, self._may_delete, self.canceller)
-        self._compared: set[PartitionId] = set()
+        self._sizes_compared: set[PartitionId] = set()
         """The partitions whose local segment sizes have been compared with their remote copies in this run."""
         self._uploaded_again: dict[PartitionId, bool] = {}
         """For each partition that `after_upload` is evicting, whether another upload has finished meanwhile."""
@@ -76,6 +147,7 @@ class RetentionManager:
             self._context.failures.succeeded(Operation.RETENTION, before.id)
             self.canceller.forget(before.id)
 
+    # --- status ------------------------------------------------------------------------------------------------------
     def blocking_reason(self) -> str | None:
         """Return why deletions by time are suspended or delayed, or None. Size limits need only the claim."""
         return self._describe_missing_claim() or describe_clock(self._context.clock_guard.check())
@@ -94,17 +166,20 @@ class RetentionManager:
         claim = self._context.claim
         return f"the claim on the bucket is {claim.state.value}" + (f": {claim.detail}" if claim.detail else "")
 
+    # --- when a partition is visited ---------------------------------------------------------------------------------
     async def tick(self) -> None:
         """Apply retention to the partitions that are due. Without any, no request is sent."""
+        scheduled = self._schedule.due() if self._context.held else []
         due = []
-        for number, part in enumerate(self._schedule.due() if self._context.held else (), 1):
+        for number, part in enumerate(scheduled, 1):
             if not self._defer_if_idle(part):
                 due.append(part)
             if number % _PARTITIONS_PER_YIELD == 0:
                 await asyncio.sleep(0)
                 if self._context.stopping:
                     return
-        await self._apply_all([*due, *self._schedule.with_closed_segments(self._is_low_on_space)])
+        low_on_space = self._schedule.with_closed_segments(self._is_low_on_space)
+        await self._apply_all([*due, *low_on_space])
 
     async def tick_if_low_on_space(self) -> None:
         """Apply retention to the partitions that could free space in a data directory that is low on it."""
@@ -114,18 +189,29 @@ class RetentionManager:
         if not parts or not await self._may_delete():
             return
         fan_out = FanOut(self._context)
-        is_checked = {part: self._integrity.next_check_ms(part) is not None for part in parts}
+        needs_full_check = {part: self._is_full_check_due(part) for part in parts}
         full_checks = ListingPass(self._context, fan_out, self._apply, self._record_failure, Priority.BACKGROUND)
-        await fan_out.for_each((part for part in is_checked if is_checked[part]), self._apply, self._record_failure)
-        await full_checks.run(part for part in is_checked if not is_checked[part])
+        recently_checked = (part for part, is_needed in needs_full_check.items() if not is_needed)
+        unchecked = (part for part, is_needed in needs_full_check.items() if is_needed)
+        await fan_out.for_each(recently_checked, self._apply, self._record_failure)
+        await full_checks.run(unchecked)  # lists the partitions, and passes each listing to `_apply`
         if fan_out.aborted is not None and not self._context.stopping:
             log.warning("retention was interrupted and will be retried: %s", fan_out.aborted)
 
+    def _is_full_check_due(self, part: PartitionId) -> bool:
+        return self._integrity.next_check_ms(part) is None
+
     async def _may_delete(self) -> bool:
+        """Return whether this instance holds the claim, and a new check shows that it still owns the bucket."""
         if (reason := self._describe_missing_claim()) is not None:
             log.info("evictions and deletes are suspended: %s", reason)
             return False
         return await self._context.ownership.verify()
+
+    async def apply_now(self, part: PartitionId) -> None:
+        """Verify ownership, and apply retention to one partition without waiting for the next tick."""
+        if await self._may_delete():
+            await self.apply(part)
 
     async def apply(self, part: PartitionId) -> None:
         """Apply retention to one partition, and record a failure. The caller must have just verified ownership."""
@@ -141,50 +227,48 @@ class RetentionManager:
         """
         if (view := self._context.views.get(part)) is None:
             return
-        if view.is_external and not view.settings.lets_go and not is_permanent(error):
+        has_only_integrity_check = view.is_external and not view.settings.lets_go
+        if has_only_integrity_check and not is_permanent(error):
             log.info("the integrity check of %s is postponed: %s", view.name, error)
         else:
             log.warning("retention of %s failed and will be retried: %s", self._context.views.name_of(part), error)
             self._context.partition_failed(Operation.RETENTION, error, part)
         self._schedule.mark(part)
 
-    async def _apply(self, part: PartitionId, listing: Listing | None = None) -> None:
-        """Apply retention to one partition. A *listing* must cover all its live segments, and saves another one."""
-        context, view = self._context, self._context.views.get(part)
-        if view is None or not view.settings.remote_storage_enable or not self._context.held:
-            return
-        if listing is None and self._integrity.next_check_ms(part) is None:
-            listing = await list_segments(context, live_segments(context, part))
-        if listing is not None:
-            await self._integrity.check_fully(view, listing)
-            self.canceller.forget(part)
-        await self.move_log_start(context.views.get(part, view), verify=True)
-        await self.evictor.evict(part, everything=self._is_disk_low(view), checked=listing)
-        self._integrity.schedule_repairs(part)
-        await self.limit_changes.report()  # kept segments may expire again
-        await self.canceller.review(context.views.get(part, view))
-        context.failures.succeeded(Operation.RETENTION, part)
-        if not self._defer_if_idle(part):
-            self._schedule.mark(part)
-
     def _defer_if_idle(self, part: PartitionId) -> bool:
         """If the partition has no work now, skip it until its next deadline and return True."""
-        context, view, now_ms = self._context, self._context.views.get(part), self._context.clock.now_ms()
-        if view is None or not view.settings.remote_storage_enable:
+        context = self._context
+        view = self._find_tiered_view(part)
+        now_ms = context.clock.now_ms()
+        if view is None:
             self._schedule.defer(part, retention_ms=None, check_ms=None)
             return True
-        check_ms = self._integrity.next_check_ms(part)
-        if check_ms is None or context.losses.ids(part) or self.canceller.is_review_due(view):
+        full_check_ms = self._integrity.next_check_ms(part)
+        if full_check_ms is None:  # it is due
             return False
-        total_ms = total_deadline_ms(view, self._remote_segments(view, now_ms), now_ms=now_ms)
-        deadlines_ms = [at_ms for at_ms in (local_deadline_ms(view, now_ms=now_ms), total_ms) if at_ms is not None]
-        if any(at_ms <= now_ms for at_ms in deadlines_ms) or self.evictor.has_truncated_segments(view):
+        if context.losses.ids(part) or self.canceller.is_review_due(view):
             return False
-        if (kept_ms := self.canceller.find_deadline_ms(view)) is not None:
-            deadlines_ms.append(kept_ms)
-        self._schedule.defer(part, retention_ms=min(deadlines_ms, default=None), check_ms=check_ms)
+        deadlines_ms = self._list_limit_deadlines_ms(view, now_ms)
+        exceeds_limit = any(deadline_ms <= now_ms for deadline_ms in deadlines_ms)
+        if exceeds_limit or self.evictor.has_truncated_segments(view):
+            return False
+        kept_deadline_ms = self.canceller.find_deadline_ms(view)
+        if kept_deadline_ms is not None:
+            deadlines_ms.append(kept_deadline_ms)
+        self._schedule.defer(part, retention_ms=min(deadlines_ms, default=None), check_ms=full_check_ms)
         context.failures.succeeded(Operation.RETENTION, part)
         return True
+
+    def _list_limit_deadlines_ms(self, view: PartitionView, now_ms: int) -> list[int]:
+        """Return when local and total retention next remove a segment, if they do while the log is unchanged."""
+        total_ms = total_deadline_ms(view, self._read_remote_segments(view, now_ms), now_ms=now_ms)
+        local_ms = local_deadline_ms(view, now_ms=now_ms)
+        return [deadline_ms for deadline_ms in (local_ms, total_ms) if deadline_ms is not None]
+
+    def _find_tiered_view(self, part: PartitionId) -> PartitionView | None:
+        """Return the partition's view, or None if it is gone or its topic does not use the bucket."""
+        view = self._context.views.get(part)
+        return view if view is not None and view.settings.remote_storage_enable else None
 
     async def after_upload(self, part: PartitionId) -> None:
         """Evict a segment that only waited for its upload, or release one that expired during the upload.
@@ -194,9 +278,10 @@ class RetentionManager:
         row = self._context.catalog.partition(part)
         if row is not None and row.log_start:
             self.record_log_start(part, row.log_start)
-        is_running, self._uploaded_again[part] = part in self._uploaded_again, True
-        if is_running:
-            return
+        is_already_evicting = part in self._uploaded_again
+        self._uploaded_again[part] = True
+        if is_already_evicting:
+            return  # the loop of the earlier call runs once more
         try:
             while self._uploaded_again[part] and self._is_eviction_due(part):
                 self._uploaded_again[part] = False
@@ -209,24 +294,65 @@ class RetentionManager:
         view = self._context.views.get(part)
         if view is None or self._context.stopping or not self._context.held:
             return False
-        is_low, now_ms = self._is_disk_low(view), self._context.clock.now_ms()
-        deadline_ms = now_ms if is_low else local_deadline_ms(view, now_ms=now_ms)
+        is_disk_low = self._is_disk_low(view)
+        now_ms = self._context.clock.now_ms()
+        deadline_ms = now_ms if is_disk_low else local_deadline_ms(view, now_ms=now_ms)
         if deadline_ms is None or deadline_ms > now_ms:
             return False  # the common case, which needs no catalog rows
-        return self.evictor.target(view, everything=is_low) > view.local_start
+        return self.evictor.plan_local_start(view, everything=is_disk_low) > view.local_start
 
     def _is_disk_low(self, view: PartitionView) -> bool:
         return self._is_low_on_space(view.directory.parent)
+
+    def detect_local_truncation(self, view: PartitionView) -> bool:
+        """Return True, at most once per run, if local segments have lost records. The caller then calls `apply_now`."""
+        is_reconciled = self._context.ownership.is_log_reconciled(view)
+        if not is_reconciled or view.id in self._sizes_compared or not view.settings.remote_storage_enable:
+            return False
+        self._sizes_compared.add(view.id)
+        if not self.evictor.has_truncated_segments(view):
+            return False
+        log.warning("local segments are smaller than their remote copies", extra={"partition": str(view.name)})
+        return True
+
+    # --- what a visit does -------------------------------------------------------------------------------------------
+    async def _apply(self, part: PartitionId, listing: Listing | None = None) -> None:
+        """Check, expire and evict the segments of one partition.
+
+        A *listing* must cover all its live segments, and saves another one. The view can change during each `await`,
+        so the later steps read it again.
+        """
+        context = self._context
+        view = self._find_tiered_view(part)
+        if view is None or not context.held:
+            return
+        if listing is None and self._is_full_check_due(part):
+            listing = await list_segments(context, live_segments(context, part))
+        if listing is not None:
+            await self._integrity.check_fully(view, listing)
+            self.canceller.forget(part)  # the review below then searches for objects that were put back
+
+        await self.move_log_start(context.views.get(part, view), verify_ownership=True)
+        await self.evictor.evict(part, everything=self._is_disk_low(view), checked=listing)
+        self._integrity.schedule_repairs(part)
+
+        await self.limit_changes.report()  # kept segments may expire again
+        await self.canceller.review(context.views.get(part, view))
+
+        context.failures.succeeded(Operation.RETENTION, part)
+        if not self._defer_if_idle(part):
+            self._schedule.mark(part)
 
     async def evict_now(self, part: PartitionId, listing: Listing | None = None) -> Sequence[SegmentView]:
         """Evict and return every segment with an intact remote copy, for `tierd evict`. Raises RemoteUnavailable.
 
         A *listing* must cover all the partition's live segments, and saves another one.
         """
-        context, view = self._context, self._context.views.get(part)
-        if view is None or not view.settings.remote_storage_enable:
+        view = self._find_tiered_view(part)
+        if view is None:
             return ()
-        listing = listing or await list_segments(context, live_segments(context, part))
+        if listing is None:
+            listing = await list_segments(self._context, live_segments(self._context, part))
         await self._integrity.check(view, listing)
         evicted = await self.evictor.evict(part, everything=True, checked=listing)
         self._integrity.schedule_repairs(part)
@@ -242,28 +368,33 @@ class RetentionManager:
         rows = await self.evictor.check_copies(view, start, stop)
         return covers([(row.remote.base, row.remote.next_base) for row in rows], start, stop)
 
-    async def move_log_start(self, view: PartitionView, *, verify: bool) -> None:
-        """Advance the log start past the segments that total retention releases. With *verify*, only as the owner."""
-        verdict = self._context.clock_guard.check()
-        remote = self._remote_segments(view, verdict.now_ms)
+    async def move_log_start(self, view: PartitionView, *, verify_ownership: bool) -> None:
+        """Advance the log start offset past the segments that total retention deletes: steps 1 to 4 of an expiry.
+
+        Only `full_bucket.py` passes `verify_ownership=False`, because a full bucket cannot be claimed.
+        """
+        context = self._context
+        verdict = context.clock_guard.check()
+        remote = self._read_remote_segments(view, verdict.now_ms)
         target = log_start_target(view, remote, now_ms=verdict.now_ms, verdict=verdict)
         if target <= view.log_start:
             return
-        await self.limit_changes.report()
-        if not await self._context.policies.confirm(view):
+        await self.limit_changes.report()  # logs a changed limit before it deletes anything
+        if not await context.policies.confirm(view):
             return
-        if verify:
-            await require_ownership(self._context)
-        with suppress(DiskFull):  # retention must still free the disk; its cause is then unknown
-            self._context.catalog.expiries.begin(view.id, view.log_start, target)
-        log_start = await self._context.local.move_log_start(view.id, target)
+        if verify_ownership:
+            await require_ownership(context)
+        with suppress(DiskFull):  # retention must still free the disk; without this record, the deletion is final
+            context.catalog.expiries.begin(view.id, view.log_start, target)
+        log_start = await context.local.move_log_start(view.id, target)  # the broker declines an outdated plan
         if log_start != view.log_start:
             log.info("log start moved by retention", extra={"partition": str(view.name), "log_start": log_start})
             self.record_log_start(view.id, log_start)
 
-    def _remote_segments(self, view: PartitionView, now_ms: int) -> list[SegmentView]:
+    def _read_remote_segments(self, view: PartitionView, now_ms: int) -> list[SegmentView]:
         """Return the remote segments that total retention depends on: only the oldest, unless it may have expired."""
-        settings, catalog = view.settings, self._context.catalog
+        settings = view.settings
+        catalog = self._context.catalog
         if settings.retention_ms is None and settings.retention_bytes is None:
             return []
         remote_bytes = 0 if settings.retention_bytes is None else catalog.bytes_above(view.id, view.log_start)
@@ -274,53 +405,46 @@ class RetentionManager:
 
     def record_log_start(self, part: PartitionId, log_start: int) -> None:
         """Record an offset that the broker has persisted, and release the segments below it for deletion."""
-        self._record_harmless_move(part, log_start)
-        moved = self._context.catalog.set_log_start(part, log_start)
-        released = self._context.catalog.release(part, log_start, self._context.now_ms()) if log_start else 0
-        if moved or released:
+        catalog = self._context.catalog
+        self._extend_expiry_unless_requested(part, log_start)
+        has_moved = catalog.set_log_start(part, log_start)
+        released_count = catalog.release(part, log_start, self._context.now_ms()) if log_start else 0
+        if has_moved or released_count:
             self._context.notify_broker(part)
 
-    def _record_harmless_move(self, part: PartitionId, log_start: int) -> None:
-        """A log that is recreated starts after a gap at its start. That is no request to delete the kept segments."""
+    def _extend_expiry_unless_requested(self, part: PartitionId, log_start: int) -> None:
+        """Keep earlier expiries reversible after a move that `move_log_start` did not announce, if nobody asked for it.
+
+        Such a move normally means DeleteRecords, and makes all deletions below it final. There are two exceptions. A
+        log that is recreated starts after a gap at its start, and mirror and watch mode have no DeleteRecords.
+        """
         catalog = self._context.catalog
-        row, expiry = catalog.partition(part), catalog.expiries.get(part)
-        if row is None or expiry is None or log_start <= expiry.stop:
+        partition = catalog.partition(part)
+        expiry = catalog.expiries.get(part)
+        if partition is None or expiry is None or log_start <= expiry.stop:
             return
-        is_gap = log_start <= (row.copied_to or 0) and not catalog.ids_in(part, expiry.stop, log_start)
-        if is_gap or self._context.options.has_source:  # only own mode has DeleteRecords
-            catalog.expiries.begin(part, row.log_start or 0, log_start)
+        is_within_archive = log_start <= (partition.copied_to or 0)
+        skips_only_a_gap = is_within_archive and not catalog.ids_in(part, expiry.stop, log_start)
+        if skips_only_a_gap or self._context.options.has_source:
+            catalog.expiries.begin(part, partition.log_start or 0, log_start)
 
-    def detect_local_truncation(self, view: PartitionView) -> bool:
-        """Return True, at most once per run, if local segments have lost records. The caller then calls `apply_now`."""
-        is_reconciled = self._context.ownership.is_log_reconciled(view)
-        if not is_reconciled or view.id in self._compared or not view.settings.remote_storage_enable:
-            return False
-        self._compared.add(view.id)
-        if not self.evictor.has_truncated_segments(view):
-            return False
-        log.warning("local segments are smaller than their remote copies", extra={"partition": str(view.name)})
-        return True
-
-    async def apply_now(self, part: PartitionId) -> None:
-        if await self._may_delete():
-            await self.apply(part)
-
+    # --- previews, which change nothing ------------------------------------------------------------------------------
     async def preview(self, within_ms: int, topic: str | None = None) -> tuple[RetentionPreview, ...]:
         """Preview the deletions of the next *within_ms*, from the catalog alone."""
-        catalog, views = self._context.catalog, self._context.views
-        found: list[RetentionPreview] = []
+        catalog = self._context.catalog
+        previews: list[RetentionPreview] = []
         for row in catalog.partitions():
             if topic is not None and row.topic != topic:
                 continue
-            view = views.get(row.part)
+            view = self._context.views.get(row.part)
             if view is None or not view.settings.remote_storage_enable:
                 preview = preview_released(catalog, row, deleted=view is None)
             else:
                 preview = self._preview_partition(view, within_ms)
             if not preview.is_empty:
-                found.append(preview)
+                previews.append(preview)
             await asyncio.sleep(0)
-        return limit_rows(found)
+        return limit_rows(previews)
 
     async def preview_change(self, logs: Sequence[ChangedLog], *, delete_all: bool) -> tuple[ChangePreview, ...]:
         """Preview a change to a topic, from the catalog alone. Raises RemoteUnavailable if that may be out of date."""
@@ -328,22 +452,31 @@ class RetentionManager:
         if not all(context.ownership.is_log_reconciled(changed.view) for changed in logs):
             reason = "the logs have not been compared with it yet" if context.held else self._describe_missing_claim()
             raise RemoteUnavailable(f"the contents of the bucket are unknown: {reason}")
-        return await asyncio.to_thread(lambda: tuple(self._preview_change(changed, delete_all) for changed in logs))
+        return await asyncio.to_thread(
+            lambda: tuple(self._preview_change(changed, delete_all=delete_all) for changed in logs)
+        )
 
-    def _preview_change(self, changed: ChangedLog, delete_all: bool) -> ChangePreview:
-        catalog, part, now_ms = self._context.catalog, changed.view.id, self._context.clock.now_ms()
+    def _preview_change(self, changed: ChangedLog, *, delete_all: bool) -> ChangePreview:
+        part = changed.view.id
+        now_ms = self._context.clock.now_ms()
+        preview = preview_change(changed, self._context.catalog.views(part), now_ms=now_ms, delete_all=delete_all)
+        deleted = self._add_first_timestamp(part, preview.deleted)
+        evicted = self._add_first_timestamp(part, preview.evicted)
+        return ChangePreview(deleted, evicted)
 
-        def with_first_timestamp(removed: RemovedRange | None) -> RemovedRange | None:
-            first = () if removed is None else catalog.in_range(part, removed.start, removed.start + 1)
-            at_ms = first[0].smallest_timestamp_ms if first else None
-            return (
-                removed if removed is None or at_ms is None or at_ms < 0 else replace(removed, min_timestamp_ms=at_ms)
-            )
-
-        found = preview_change(changed, catalog.views(part), now_ms=now_ms, delete_all=delete_all)
-        return ChangePreview(with_first_timestamp(found.deleted), with_first_timestamp(found.evicted))
+    def _add_first_timestamp(self, part: PartitionId, removed: RemovedRange | None) -> RemovedRange | None:
+        """Return *removed* with the smallest timestamp of its first segment, if the catalog has that."""
+        if removed is None:
+            return None
+        first = self._context.catalog.in_range(part, removed.start, removed.start + 1)
+        timestamp_ms = first[0].smallest_timestamp_ms if first else None
+        if timestamp_ms is None or timestamp_ms < 0:
+            return removed
+        return replace(removed, min_timestamp_ms=timestamp_ms)
 
     def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
-        catalog, copies, now_ms = self._context.catalog, self.evictor.intact_copies(view), self._context.clock.now_ms()
+        catalog = self._context.catalog
+        copies = self.evictor.intact_copies(view)
+        now_ms = self._context.clock.now_ms()
         truncated_end = self.evictor.truncated_end(view, copies)
         return preview_partition(catalog, view, copies, now_ms=now_ms, within_ms=within_ms, truncated_end=truncated_end)

@@ -1,14 +1,34 @@
-"""Deletes expired segments and those of deleted topics from the bucket, once `tierd.delete.delay.ms` has elapsed.
+"""Deletes released segments from the bucket. See `manager.py` for the whole rule and its terms.
 
-A segment is released when the log start offset passes it or its topic is deleted. The steps survive a crash at any
-point: record DELETE_STARTED, delete the manifest in a separate request, delete the other objects, remove the row. A
-batch may span partitions, and batches run in parallel. See remote/LAYOUT.md, "Deleting".
+A segment is released when the log start offset passes it or its topic is deleted. It is deleted once
+`tierd.delete.delay.ms` has elapsed, unless the current limits retain it (`cancelled_deletes.py`).
+
+A reader of the bucket must never take a deletion for a loss, nor find a manifest without its data. The order is
+therefore (remote/LAYOUT.md, "Deleting"):
+
+1. Write the head with the new log start offset. A partition whose head cannot be written is skipped. The segments of a
+   deleted topic are released only after its tombstone is written.
+2. Verify ownership, and apply the current limits once more.
+3. Record DELETE_STARTED in the catalog.
+4. Delete the manifests. Then, in a second request, delete the other objects of the segments whose manifest is gone.
+5. Remove the catalog rows. The heads of a deleted topic are deleted when their partitions have no rows left.
+
+A row that stays DELETE_STARTED is deleted again from step 2, which is harmless. Its `due_ms` says when:
+
+    due_ms   Cause                                                  Next attempt
+    None     a crash or an outage interrupted the delete            the next tick
+    set      the bucket refused it (access denied, Object Lock)     a day later, or in a sweep
+    set      a failed or superseded upload is scheduled for it      at that time
+
+A superseded segment stays while it has the only copy of some records (`archive/catalog/kept_segments.py`).
+
+A batch may span partitions, and batches run in parallel.
 """
 
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from typing import TypeVar
@@ -36,7 +56,7 @@ from tierd.tiering.retention.cancelled_deletes import DeleteCanceller
 log = logging.getLogger(__name__)
 
 Row = TypeVar("Row")
-Errors = dict[PartitionId, TierdError | None]
+Results = dict[PartitionId, TierdError | None]
 """The partitions that a tick has worked on, each with its error or None."""
 
 _MAX_KEYS = 1_000
@@ -70,44 +90,57 @@ class RemoteDeleter:
         context = self._context
         context.catalog.release_deleted_topics()
         now_ms = context.now_ms()
-        released = []
-        for part in self.due_partitions(now_ms):
-            if context.held:
-                self._canceller.cancel(part)
-            if self.deletable(part, now_ms):
-                released.append(part)
-            await asyncio.sleep(0)
+        with_released = await self._find_partitions_with_deletable(now_ms)
         started = self.started_and_due()
-        pending = {*released, *(row.remote.part for row in started), *(row.part for row in self._emptied_partitions())}
-        context.failures.retain(Operation.DELETE, pending)
+        with_started = [row.remote.part for row in started]
+        emptied = [row.part for row in self._emptied_partitions()]
+        pending = {*with_released, *with_started, *emptied}
+        context.failures.retain(Operation.DELETE, pending)  # forgets the failures of the other partitions
         if not pending or not await self._may_delete():
             return
         fan_out = FanOut(context)
-        errors: Errors = {}
+        results: Results = {}
         try:
-            await self._delete_all(fan_out, started, now_ms, errors)
-            for rows in self._rounds(released, now_ms):
+            await self._delete_all(fan_out, started, now_ms, results)
+            for rows in self._read_rounds(with_released, now_ms):
                 if fan_out.aborted is not None or not await context.ownership.verify(COMMIT_WITHIN_MS):
                     return
-                # The head must record the new log start offset first.
-                current = await self._publisher.write_each(list(dict.fromkeys(row.remote.part for row in rows)))
-                await self._delete_all(fan_out, [row for row in rows if row.remote.part in current], now_ms, errors)
-            await self._delete_heads(fan_out, errors)
+                published = await self._write_heads(rows)
+                await self._delete_all(fan_out, published, now_ms, results)
+            await self._delete_heads(fan_out, results)
         finally:
-            self._record_results(errors)
+            self._record_results(results)
+
+    async def _find_partitions_with_deletable(self, now_ms: int) -> list[PartitionId]:
+        """Cancel the due deletes that the current limits retain, and return the partitions that still have some."""
+        parts = []
+        for part in self.due_partitions(now_ms):
+            if self._context.held:
+                self._canceller.cancel(part)
+            if self.deletable(part, now_ms):
+                parts.append(part)
+            await asyncio.sleep(0)
+        return parts
+
+    async def _write_heads(self, rows: Sequence[CatalogSegment]) -> list[CatalogSegment]:
+        """Write the heads of the partitions of *rows*, and return the rows whose head is now current."""
+        current = await self._publisher.write_each(_list_partitions(rows))
+        return [row for row in rows if row.remote.part in current]
 
     async def retry_refused(self) -> int:
         """Repeat the refused deletes now, and return how many segments remain. Raises the bucket's errors."""
         context = self._context
         rows = without_kept(context.catalog, context.refusals.list_segments())
-        await context.bucket.transfers.for_each(_chunks(rows, BATCH), partial(self._delete, now_ms=context.now_ms()))
+        delete = partial(self._delete, now_ms=context.now_ms())
+        await context.bucket.transfers.for_each(_chunks(rows, BATCH), delete)
         return len(without_kept(context.catalog, context.refusals.list_segments()))
 
     def started_and_due(self) -> list[CatalogSegment]:
         """Return the segments whose delete was interrupted, or was scheduled for a time that has come."""
         context = self._context
-        expiry_ms = context.clock_guard.expiry_time_ms(context.options.age_guard_ms)
-        return self._canceller.select_unretained(due_deletes(context.catalog, min(context.now_ms(), expiry_ms)))
+        trusted_now_ms = context.clock_guard.expiry_time_ms(context.options.age_guard_ms)
+        due = due_deletes(context.catalog, min(context.now_ms(), trusted_now_ms))
+        return self._canceller.select_unretained(due)
 
     def due_partitions(self, now_ms: int) -> list[PartitionId]:
         """Return the partitions that may have `deletable` segments."""
@@ -118,14 +151,18 @@ class RemoteDeleter:
         delay_ms = preview.delete_delay_ms(self._context.catalog.partition(part))
         verdict = self._context.clock_guard.check()
 
-        def is_due(row: CatalogSegment) -> bool:
-            deadline_ms = None if row.released_ms is None else verdict.deadline_ms(row.released_ms, delay_ms)
-            return not delay_ms or (deadline_ms is not None and deadline_ms <= now_ms)
+        def has_delay_elapsed(row: CatalogSegment) -> bool:
+            if not delay_ms:
+                return True  # this does not depend on the clock
+            if row.released_ms is None:
+                return False
+            deadline_ms = verdict.deadline_ms(row.released_ms, delay_ms)
+            return deadline_ms is not None and deadline_ms <= now_ms
 
         released = self._context.catalog.released_before(part, now_ms - delay_ms)
-        return self._canceller.select_unretained(filter(is_due, released))
+        return self._canceller.select_unretained(filter(has_delay_elapsed, released))
 
-    def _rounds(self, parts: Iterable[PartitionId], now_ms: int) -> Iterator[list[CatalogSegment]]:
+    def _read_rounds(self, parts: Iterable[PartitionId], now_ms: int) -> Iterator[list[CatalogSegment]]:
         rows: list[CatalogSegment] = []
         for part in parts:
             rows += self.deletable(part, now_ms)
@@ -135,41 +172,43 @@ class RemoteDeleter:
         if rows:
             yield rows
 
-    async def _delete_all(self, fan_out: FanOut, rows: Sequence[CatalogSegment], now_ms: int, errors: Errors) -> None:
-        await _run_batches(
-            fan_out, _chunks(rows, BATCH), lambda row: row.remote.part, partial(self._delete, now_ms=now_ms), errors
-        )
+    async def _delete_all(self, fan_out: FanOut, rows: Sequence[CatalogSegment], now_ms: int, results: Results) -> None:
+        delete = partial(self._delete, now_ms=now_ms)
+        await _run_batches(fan_out, _chunks(rows, BATCH), delete, results, part_of=lambda row: row.remote.part)
 
     async def _delete(self, batch: Sequence[CatalogSegment], *, now_ms: int) -> None:
         context = self._context
         await require_ownership(context)
-        if not (batch := self._canceller.select_unretained(batch)):  # a limit may have been raised meanwhile
+        batch = self._canceller.select_unretained(batch)  # a limit may have been raised meanwhile
+        if not batch:
             return
         for row in batch:
             context.drop_cached(row.remote.segment_id)
         delete = partial(_delete_batch, context.bucket, context.catalog, context.refusals, batch, now_ms=now_ms)
-        deleted = Counter(row.remote.part for row in await context.blocking(delete, Priority.BACKGROUND))
-        for part in dict.fromkeys(row.remote.part for row in batch):
-            fields = {"partition": context.views.name_of(part), "segments": deleted[part]}
+        deleted = await context.blocking(delete, Priority.BACKGROUND)
+        counts = Counter(row.remote.part for row in deleted)
+        for part in _list_partitions(batch):
+            fields = {"partition": context.views.name_of(part), "segments": counts[part]}
             log.info("remote segments deleted", extra=fields)
             context.notify_broker(part)
 
-    async def _delete_heads(self, fan_out: FanOut, errors: Errors) -> None:
+    async def _delete_heads(self, fan_out: FanOut, results: Results) -> None:
         async def delete(batch: Sequence[CatalogPartition]) -> None:
             await require_ownership(self._context)
             await self._publisher.delete_partitions(batch)
 
-        await _run_batches(
-            fan_out, _chunks(self._emptied_partitions(), _MAX_KEYS), lambda row: row.part, delete, errors
-        )
+        batches = _chunks(self._emptied_partitions(), _MAX_KEYS)
+        await _run_batches(fan_out, batches, delete, results, part_of=lambda row: row.part)
 
     def _emptied_partitions(self) -> list[CatalogPartition]:
         """Return the partitions of deleted topics that have no segments left and whose tombstone has been written."""
         return [row for row in self._context.catalog.emptied_partitions() if row.part not in self._context.views]
 
-    def _record_results(self, errors: Errors) -> None:
+    def _record_results(self, results: Results) -> None:
         context = self._context
-        for part, error in () if context.stopping else errors.items():
+        if context.stopping:
+            return
+        for part, error in results.items():
             if error is None:
                 context.failures.succeeded(Operation.DELETE, part)
             else:
@@ -181,35 +220,40 @@ class RemoteDeleter:
 async def _run_batches(
     fan_out: FanOut,
     batches: Iterable[Sequence[Row]],
-    part_of: Callable[[Row], PartitionId],
     delete: Callable[[Sequence[Row]], Awaitable[None]],
-    errors: Errors,
+    results: Results,
+    *,
+    part_of: Callable[[Row], PartitionId],
 ) -> None:
-    """Run *delete* for all *batches*, and add the result for each of their partitions to *errors*.
+    """Run *delete* for all *batches*, and add the result for each of their partitions to *results*.
 
     A batch that is rejected permanently is repeated for each partition alone, so that one cannot block the others.
     """
-    alone: dict[PartitionId, list[Row]] = {}
-    rejections: dict[PartitionId, TierdError] = {}
+    to_repeat: dict[PartitionId, list[Row]] = {}
+    shared_rejections: dict[PartitionId, TierdError] = {}
 
     async def run(batch: Sequence[Row]) -> None:
         await delete(batch)
         for row in batch:
-            errors.setdefault(part_of(row), None)
+            results.setdefault(part_of(row), None)  # the error of another batch stays
 
     def on_error(batch: Sequence[Row], error: TierdError) -> None:
-        parts = dict.fromkeys(map(part_of, batch), error)
-        if len(parts) == 1 or not is_permanent(error):
-            errors.update(parts)
+        errors = dict.fromkeys(map(part_of, batch), error)
+        if len(errors) == 1 or not is_permanent(error):
+            results.update(errors)
             return
-        rejections.update(parts)
+        shared_rejections.update(errors)
         for row in batch:
-            alone.setdefault(part_of(row), []).append(row)
+            to_repeat.setdefault(part_of(row), []).append(row)
 
     await fan_out.for_each(batches, run, on_error)
-    await fan_out.for_each(alone.values(), run, on_error)
-    if fan_out.aborted is not None:
-        errors.update(rejections)
+    await fan_out.for_each(to_repeat.values(), run, on_error)
+    if fan_out.aborted is not None:  # some were not repeated, so it is unknown which partition is at fault
+        results.update(shared_rejections)
+
+
+def _list_partitions(rows: Iterable[CatalogSegment]) -> list[PartitionId]:
+    return list(dict.fromkeys(row.remote.part for row in rows))
 
 
 def _chunks(rows: Sequence[Row], size: int) -> Iterator[Sequence[Row]]:
@@ -219,10 +263,10 @@ def _chunks(rows: Sequence[Row], size: int) -> Iterator[Sequence[Row]]:
 def delete_segments(
     bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, segments: Sequence[CatalogSegment], *, now_ms: int
 ) -> int:
-    """Delete the segments and return how many were deleted. Blocking.
+    """Delete the segments (steps 3 to 5), and return how many were deleted. Blocking.
 
-    A refused delete stays DELETE_STARTED and is due again in a day. After RemoteUnavailable, `due_deletes` returns the
-    unfinished ones.
+    The caller must have decided that they may be deleted. A refused delete stays DELETE_STARTED and is due again in a
+    day. After RemoteUnavailable, `due_deletes` returns the unfinished ones.
     """
     with bucket.transfers.group(Priority.BACKGROUND) as group:
         delete = partial(_delete_batch, bucket, catalog, refusals, now_ms=now_ms)
@@ -230,6 +274,7 @@ def delete_segments(
 
 
 def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
+    """Return the DELETE_STARTED segments that are due, except superseded ones that have the only copy of a record."""
     started = catalog.in_state(CopyState.DELETE_STARTED)
     return without_kept(catalog, (row for row in started if row.due_ms is None or row.due_ms <= now_ms))
 
@@ -238,38 +283,73 @@ def _delete_batch(
     bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, batch: Sequence[CatalogSegment], *, now_ms: int
 ) -> list[CatalogSegment]:
     """Delete the segments of one batch, and return those that were not refused. Blocking."""
+    _record_started(catalog, batch)
+    with_objects = [row for row in batch if row.remote.size_bytes]  # an empty segment is only an entry in the head
+    _abort_unfinished_uploads(bucket, with_objects)
+    refused = _delete_objects(bucket, with_objects)
+    return _record_outcomes(catalog, refusals, batch, refused, retry_ms=now_ms + REFUSED_RETRY_MS)
+
+
+def _record_started(catalog: Catalog, batch: Sequence[CatalogSegment]) -> None:
+    """Record the deletes, and remember the superseded segments, so that they are not adopted if they are put back."""
     catalog.mark_delete_started(*[row for row in batch if row.state is not CopyState.DELETE_STARTED])
-    for part, superseded in groupby((row for row in batch if row.is_superseded), lambda row: row.remote.part):
-        catalog.expiries.add_superseded(part, superseded)
-    with_objects = [row for row in batch if row.remote.size_bytes]
-    unfinished = [row for row in with_objects if row.remote.log_etag is None and row.records is None]
+    superseded = (row for row in batch if row.is_superseded)
+    for part, rows in groupby(superseded, lambda row: row.remote.part):
+        catalog.expiries.add_superseded(part, rows)
+
+
+def _abort_unfinished_uploads(bucket: Bucket, rows: Sequence[CatalogSegment]) -> None:
+    """Abort the multipart uploads that failed or interrupted attempts have left behind."""
+
+    def abort(row: CatalogSegment) -> None:
+        for upload in list(bucket.store.list_uploads(row.remote.log_key)):
+            bucket.store.abort_upload(upload.key, upload.upload_id)
+
+    unfinished = [row for row in rows if row.remote.log_etag is None and row.records is None]
     with bucket.transfers.group() as group:
-        list(group.imap_unordered(partial(_abort_uploads, bucket), unfinished))
-    refused = _refused(bucket.store.delete([row.remote.manifest_key for row in with_objects]))
-    ready = [row.remote for row in with_objects if row.remote.manifest_key not in refused]
-    refused |= _refused(bucket.store.delete([key for remote in ready for key in (remote.log_key, remote.indexes_key)]))
-    outcomes: dict[PartitionId, list[DeleteOutcome]] = {}
-    done: list[CatalogSegment] = []
-    kept: list[CatalogSegment] = []
+        list(group.imap_unordered(abort, unfinished))
+
+
+def _delete_objects(bucket: Bucket, rows: Sequence[CatalogSegment]) -> dict[str, DeleteOutcome]:
+    """Delete the manifests, and then the data of those that are gone. Return the refusals by key."""
+    refused = _index_refused(bucket.store.delete([row.remote.manifest_key for row in rows]))
+    without_manifest = [row.remote for row in rows if row.remote.manifest_key not in refused]
+    data_keys = [key for remote in without_manifest for key in (remote.log_key, remote.indexes_key)]
+    return refused | _index_refused(bucket.store.delete(data_keys))
+
+
+def _record_outcomes(
+    catalog: Catalog,
+    refusals: RefusedDeletes,
+    batch: Sequence[CatalogSegment],
+    refused: Mapping[str, DeleteOutcome],
+    *,
+    retry_ms: int,
+) -> list[CatalogSegment]:
+    """Schedule the segments that have a *refused* object for *retry_ms*. Remove the rows of the rest, and return it."""
+    refused_by_partition: dict[PartitionId, list[DeleteOutcome]] = {}
+    deleted: list[CatalogSegment] = []
+    remaining: list[CatalogSegment] = []
     for row in batch:
-        own = [refused[key] for kind in reversed(ObjectKind) if (key := row.remote.stem + kind) in refused]
-        outcomes.setdefault(row.remote.part, []).extend(own)
-        (kept if own else done).append(row)
-    if kept:
-        catalog.mark_delete_started(*kept, due_ms=now_ms + REFUSED_RETRY_MS)
-    catalog.mark_delete_finished(*done)
-    if (refusal := BatchRefusal.of(refused.values())) is not None:  # log once per batch
+        keys = [row.remote.stem + kind for kind in reversed(ObjectKind)]
+        refused_objects = [refused[key] for key in keys if key in refused]
+        refused_by_partition.setdefault(row.remote.part, []).extend(refused_objects)
+        if refused_objects:
+            remaining.append(row)
+        else:
+            deleted.append(row)
+    if remaining:
+        catalog.mark_delete_started(*remaining, due_ms=retry_ms)
+    catalog.mark_delete_finished(*deleted)
+
+    refusal = BatchRefusal.of(refused.values())
+    if refusal is not None:  # log once per batch
         fields = {"key": refusal.key, "reason": refusal.why, "locked_until_ms": refusal.until_ms}
-        log.error("the bucket refused a delete; retrying in one day", extra={"segments": len(kept), **fields})
-    refusals.record_batch({part: BatchRefusal.of(own) for part, own in outcomes.items()}, now_ms + REFUSED_RETRY_MS)
-    return done
+        log.error("the bucket refused a delete; retrying in one day", extra={"segments": len(remaining), **fields})
+    summaries = {part: BatchRefusal.of(outcomes) for part, outcomes in refused_by_partition.items()}
+    refusals.record_batch(summaries, retry_ms)
+    return deleted
 
 
-def _refused(outcomes: Sequence[DeleteOutcome]) -> dict[str, DeleteOutcome]:
+def _index_refused(outcomes: Sequence[DeleteOutcome]) -> dict[str, DeleteOutcome]:
     return {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
-
-
-def _abort_uploads(bucket: Bucket, row: CatalogSegment) -> None:
-    """Abort the multipart uploads that a failed or interrupted attempt left behind."""
-    for upload in list(bucket.store.list_uploads(row.remote.log_key)):
-        bucket.store.abort_upload(upload.key, upload.upload_id)

@@ -135,9 +135,7 @@ class _ScaleBenchmark:
         return OwnTierer(options, SystemClock(), bucket, Catalog.open(self._folder / CATALOG), FakeLocalTier())
 
     def _request(self, views: Mapping[PartitionId, PartitionView]) -> OpenRequest:
-        return OpenRequest(
-            views=tuple(views.values()), topics=(), local_epoch=0, identity=run_identity(), recover=False, claimed=None
-        )
+        return OpenRequest(views=tuple(views.values()), topics=(), local_epoch=0, identity=run_identity(), claimed=None)
 
     def _fill(self) -> None:
         catalog = Catalog.open(self._folder / CATALOG)

@@ -74,7 +74,7 @@ from tierd.tiering.model.erasure import (
 from tierd.tiering.model.gap_rows import GapRow
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState, SourceTopic
-from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions
+from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolicy, Role, RunIdentity, TiererOptions
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange
 from tierd.tiering.retention.preview import PreviewRow, RetentionPreview
@@ -168,7 +168,8 @@ def samples() -> list[tuple[Any, ...]]:
         topics=(TOPIC,),
         local_epoch=-1,
         identity=identity,
-        recover=True,
+        role=Role.PROMOTION,
+        other_owner=OtherOwnerPolicy.TAKE_OVER_IF_IDLE,
         claimed=CLAIM,
     )
     report = OpenReport(

@@ -4,8 +4,6 @@ import asyncio
 import logging
 import os
 import signal
-from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tierd.base.errors import TierdError
@@ -29,6 +27,7 @@ from tierd.daemon.stall_detector import EventLoopStallDetector
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
 from tierd.daemon.startup.data_directories import with_adopted_node_id
 from tierd.daemon.startup.early_start import EarlyStart
+from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
 from tierd.daemon.startup.host_repair import maintain_records, save_final_bounds
 from tierd.daemon.startup.progress import StartupProgress
 from tierd.daemon.status.excluded_topics import find_excluded_topics
@@ -55,23 +54,13 @@ _STATUS_INTERVAL_S = 5.0
 _STDERR = 2
 
 
-def run(
-    settings: Settings,
-    load_settings: SettingsLoader,
-    early_start: EarlyStart,
-    *,
-    take_over: bool = False,
-    recover: bool = False,
-    apply_retention: bool = False,
-    promote: bool = False,
-    lost: Sequence[Path] = (),
-) -> int:
+def run(settings: Settings, load_settings: SettingsLoader, early_start: EarlyStart, flags: StartFlags) -> int:
     """Serve until SIGTERM or SIGINT and return the exit code. A second signal stops without waiting for clients.
 
-    *load_settings* is called for each reload. The boolean arguments are the flags of `tierd serve`. *lost* has the
-    absolute paths of permanently lost data directories.
+    *load_settings* is called for each reload.
 
-    If a startup without the bucket later finds that the bucket is ahead of this host, the startup is repeated.
+    If a startup without the bucket later finds that the bucket is ahead of this host, the startup is repeated without
+    the *flags*.
 
     Raise StartRefused, or the error of a background task that failed, so that the service manager restarts tierd.
     """
@@ -79,34 +68,23 @@ def run(
     def reload() -> Settings:
         return with_adopted_node_id(load_settings())
 
-    daemon = _Daemon(with_adopted_node_id(settings), reload, take_over, recover, apply_retention, promote, lost)
+    daemon = _Daemon(with_adopted_node_id(settings), reload, flags)
     code = early_start.run(daemon.main)
     while daemon.restart_settings is not None:
-        daemon = _Daemon(daemon.restart_settings, reload, False, False, False, False, ())
+        daemon = _Daemon(daemon.restart_settings, reload, NO_FLAGS)
         code = asyncio.run(daemon.main())
     return code
 
 
 class _Daemon:
-    def __init__(
-        self,
-        settings: Settings,
-        load_settings: SettingsLoader,
-        take_over: bool,
-        recover: bool,
-        apply_retention: bool,
-        promote: bool,
-        lost: Sequence[Path],
-    ) -> None:
-        self._settings, self._load_settings = settings, load_settings
-        self._take_over, self._recover, self._apply_retention = take_over, recover, apply_retention
+    def __init__(self, settings: Settings, load_settings: SettingsLoader, flags: StartFlags) -> None:
+        self._settings = settings
+        self._load_settings = load_settings
         self._notifier = SystemdNotifier()
         self._progress = StartupProgress(self._notifier)
         self._state_health = StateDirectoryHealth(settings.state_dir)
         disk = MonitoredDisk(PosixDisk(), self._state_health)
-        self._storage = LocalStorage(
-            settings, disk=disk, on_progress=self._progress.update, lost=lost, promote=promote, recover=recover
-        )
+        self._storage = LocalStorage(settings, disk=disk, on_progress=self._progress.update, flags=flags)
         self._stop = asyncio.Event()
         self._force_stop = asyncio.Event()
         self._outdated = asyncio.Event()
@@ -217,9 +195,6 @@ class _Daemon:
         assembling = asyncio.ensure_future(
             assemble_own_mode(
                 self._storage,
-                take_over=self._take_over,
-                recover=self._recover,
-                apply_retention=self._apply_retention,
                 begin_phase=progress.begin_phase,
                 scan_context=progress.interruptible_scan,
                 on_outdated=self._outdated.set,

@@ -20,6 +20,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.tiering.model.options import Role
 from tierd.tiering.startup.owner_check import bind_source_cluster, check_mode
 
 STATE, ID = Path("/state"), Uuid(b"t" * 16)
@@ -67,7 +68,8 @@ def test_prefix_of_a_kafka_cluster(bucket, run, claims, refusal):
         holder = run_identity("other" if kind == "foreign" else "d").holder
         return OwnerClaim(epoch=0, incarnation=ID, holder=holder, host="h", claimed_ms=0, mirror=kind == "mirror")
 
-    request = SimpleNamespace(is_mirror=run == "mirror", promotes=run == "promote", identity=run_identity())
+    role = {"own": Role.BROKER, "mirror": Role.MIRROR, "promote": Role.PROMOTION}[run]
+    request = SimpleNamespace(role=role, identity=run_identity())
     with nullcontext() if refusal is None else pytest.raises(StartRefused, match=refusal):
         check_mode(bucket, Archive(archive_id=ID, created_ms=0, kafka_cluster="a"), list(map(claim, claims)), request)
 

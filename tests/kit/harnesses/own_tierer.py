@@ -24,7 +24,7 @@ from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import CommandProgress, CommandResult
 from tierd.tiering.model.mirror_options import MirrorOptions
-from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions
+from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolicy, Role, RunIdentity, TiererOptions
 
 SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
 KEYS = Keys("p/")
@@ -81,19 +81,19 @@ class TiererHarness:
         registry_epoch: int | None = None,
         promotes: bool = False,
     ) -> OpenReport:
+        role = Role.PROMOTION if promotes else Role.BROKER
+        takeover = OtherOwnerPolicy.TAKE_OVER_IF_IDLE if only_if_owner_idle else OtherOwnerPolicy.TAKE_OVER
         return await self.tierer.open(
             OpenRequest(
                 views=tuple(self.local.views.values()),
                 topics=topics,
                 local_epoch=local_epoch,
                 identity=identity,
-                recover=recover,
+                role=role if self.options.mirror is None else Role.MIRROR,
+                other_owner=takeover if recover else OtherOwnerPolicy.REFUSE,
                 claimed=claimed,
                 lost_host=lost_host,
-                only_if_owner_idle=only_if_owner_idle,
                 registry_epoch=registry_epoch,
-                is_mirror=self.options.mirror is not None,
-                promotes=promotes,
             )
         )
 

@@ -35,6 +35,7 @@ from tierd.config.state_files import CACHE, CATALOG, ERASURES, SET_ASIDE
 from tierd.daemon.commands.table import create_handlers
 from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode
+from tierd.daemon.startup.flags import StartFlags
 from tierd.storage.log.log import Log
 from tierd.tierer.client import TiererClient
 
@@ -143,7 +144,6 @@ class MachineRun:
         self.machine = machine
         self.disk = disk or PowerCutDisk(machine.root, foreign=machine.is_unmodeled)
         self.disk.power_on(dies_after, self._cut)
-        self.recover = recover
         self.broker: Broker | None = None
         self.tierer: TiererClient | None = None
         self.on_cut: list[Callable[[], None]] = []
@@ -154,7 +154,8 @@ class MachineRun:
         self._problems: list[BaseException | str] = []
         command = [sys.executable, "-m", _TIERER, "--unless", str(machine.power_off_file)]
         command += ["--dies", tierer_dies] if tierer_dies else []
-        self._opened = LocalStorage(machine.settings, machine.clock, self.disk, tierer_command=command)
+        flags = StartFlags(take_over=recover, recover=recover)
+        self._opened = LocalStorage(machine.settings, machine.clock, self.disk, tierer_command=command, flags=flags)
         self._watched: int | None = None
         self._starting: asyncio.Task[Any] | None = None
         self._loop = asyncio.new_event_loop()
@@ -209,7 +210,7 @@ class MachineRun:
 
     async def _start(self) -> tuple[str, int]:
         self._starting = asyncio.current_task()
-        self.broker, self.tierer = await assemble_own_mode(self._opened, take_over=self.recover, recover=self.recover)
+        self.broker, self.tierer = await assemble_own_mode(self._opened)
         assert self.tierer is not None
         assert self.tierer.pid is not None
         self._watched = os.pidfd_open(self.tierer.pid)

@@ -55,7 +55,7 @@ def test_lost_catalog_of_an_empty_archive_is_rebuilt(tmp_path: Path) -> None:
         await first.close()
         archive = read_archive(store, KEYS)
         assert archive is not None
-        request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=run_identity(), recover=False, claimed=None)
+        request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=run_identity(), claimed=None)
         for known in (None, archive.archive_id):
             again = TiererHarness(tmp_path, store, clock, f"lost {known}")
             opening = again.tierer.open(replace(request, archive_id=known))
@@ -167,7 +167,7 @@ def test_empty_range_survives_the_loss_of_the_catalog(tmp_path: Path, all_copied
         again = TiererHarness(tmp_path, store, clock, "lost")
         await again.tierer.open(
             OpenRequest(
-                views=(view,), topics=(), local_epoch=4, identity=run_identity(), recover=False, claimed=None,
+                views=(view,), topics=(), local_epoch=4, identity=run_identity(), claimed=None,
                 archive_id=archive.archive_id,
             )
         )  # fmt: skip

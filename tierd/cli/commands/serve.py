@@ -21,6 +21,7 @@ from tierd.config.problems import list_variables
 from tierd.config.serving import load_for_serving
 from tierd.config.summary import explain
 from tierd.daemon.startup.early_start import EarlyStart
+from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
 
 log = logging.getLogger(__name__)
 
@@ -90,15 +91,14 @@ def serve(
         raise click.UsageError(
             f"--take-over, --recover and --lost do not apply to {settings.mode} mode, which does not own the logs"
         )
-    return run_until_stopped(
-        report,
-        options,
+    flags = StartFlags(
         take_over=take_over,
         recover=recover,
-        apply_retention=apply_retention,
         promote=promote,
-        lost=lost,
+        apply_retention=apply_retention,
+        lost=tuple(path.absolute() for path in lost),
     )
+    return run_until_stopped(report, options, flags)
 
 
 def load_and_configure_logging(options: CommandLineOptions) -> SettingsReport:
@@ -109,16 +109,7 @@ def load_and_configure_logging(options: CommandLineOptions) -> SettingsReport:
     return report
 
 
-def run_until_stopped(
-    report: SettingsReport,
-    options: CommandLineOptions,
-    *,
-    take_over: bool = False,
-    recover: bool = False,
-    apply_retention: bool = False,
-    promote: bool = False,
-    lost: tuple[Path, ...] = (),
-) -> int:
+def run_until_stopped(report: SettingsReport, options: CommandLineOptions, flags: StartFlags = NO_FLAGS) -> int:
     """Log a summary of the settings, run the daemon, and return its exit code. A reload reads *options* again."""
     settings = report.require_settings()
     act_as_daemon_user(settings, options.config)
@@ -135,16 +126,7 @@ def run_until_stopped(
         effective = _with_stored_connection(settings)
         _log_stored_connection(settings, effective)
         with advising_on_damage(effective):
-            return run_daemon(
-                effective,
-                lambda: _reload_settings(options),
-                early_start,
-                take_over=take_over,
-                recover=recover,
-                apply_retention=apply_retention,
-                promote=promote,
-                lost=[path.absolute() for path in lost],
-            )
+            return run_daemon(effective, lambda: _reload_settings(options), early_start, flags)
 
 
 def _log_stored_connection(settings: Settings, effective: Settings) -> None:

@@ -34,6 +34,7 @@ from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
 from tierd.daemon.startup.durability_check import check_store, check_stored_topics
+from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
 from tierd.daemon.startup.host_repair import HostRepair, delete_replaced_topics, list_corrections
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.lost_directories import LostDirectories
@@ -63,7 +64,7 @@ from tierd.tierer.command_line import select_command
 from tierd.tierer.own_session import OwnSession
 from tierd.tierer.watch_session import WatchSession
 from tierd.tiering.model.mirror_options import mirror_options
-from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
+from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolicy, Role, TiererOptions
 from tierd.tiering.model.watch_options import watch_options
 from tierd.tiering.startup.comparison import list_added_logs
 from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
@@ -87,11 +88,9 @@ class LocalStorage:
     spawned_tierer: SpawnedChild | None = None
     """The first tierer, if it is running already."""
     on_progress: OnProgress = no_progress
-    lost: Sequence[Path] = ()
-    """Data directories that the operator declared permanently lost."""
-    promote: bool = False
-    """Whether a mirror's directories are opened in own mode. `open` clears it if they are promoted already."""
-    recover: bool = False
+    flags: StartFlags = NO_FLAGS
+    needs_promotion: bool = field(default=False, init=False)
+    """Whether `open` found that `--promote` has work left. It has none if the directories are promoted already."""
     startup_marker: ExitStack = field(default_factory=ExitStack, init=False)
     """From `open` until this is closed, `tierd status` reports that the daemon is starting."""
     is_clean: bool = field(default=False, init=False)
@@ -102,7 +101,7 @@ class LocalStorage:
     _registry: Registry | None = None
 
     def __post_init__(self) -> None:
-        self._directories = DataDirectories(self.settings.data_dirs, frozenset(self.lost))
+        self._directories = DataDirectories(self.settings.data_dirs, frozenset(self.flags.lost))
 
     @property
     def directories(self) -> list[LogDirectory]:
@@ -175,9 +174,10 @@ class LocalStorage:
 
     def _check_mode(self) -> None:
         settings, registry, paths = self.settings, self.registry, [directory.path for directory in self.directories]
-        if self.promote:
-            self.promote = registry_state.needs_promotion(registry, settings.state_dir, recover=self.recover)
-        if self.promote:
+        if self.flags.promote:
+            recover = self.flags.recover
+            self.needs_promotion = registry_state.needs_promotion(registry, settings.state_dir, recover=recover)
+        if self.needs_promotion:
             return
         registry_state.require_mode(registry, settings.mode, settings.state_dir)
         mirror_marker.check_markers(settings, paths)
@@ -231,9 +231,6 @@ class LocalStorage:
 async def assemble_own_mode(
     storage: LocalStorage,
     *,
-    take_over: bool = False,
-    recover: bool = False,
-    apply_retention: bool = False,
     begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
     scan_context: ScanContext = nullcontext,
     on_outdated: Callable[[], None] = lambda: None,
@@ -244,22 +241,23 @@ async def assemble_own_mode(
     claim that is pending on return finds that the startup must be repeated. Raise StartRefused.
     """
     settings, registry, clock = storage.settings, storage.registry, storage.clock
+    flags = storage.flags
     is_mirror = mode_of(settings).mirrors_cluster
-    promotion = Promotion(storage.disk, apply_retention) if storage.promote else None
+    promotion = Promotion(storage.disk, flags.apply_retention) if storage.needs_promotion else None
     recovering = disaster_recovery.begin_recovery(
         registry,
         storage.directories,
         settings.remote.url,
-        requested=recover,
-        apply_retention=apply_retention,
-        is_mirror=is_mirror or storage.promote,
+        requested=flags.recover,
+        apply_retention=flags.apply_retention,
+        is_mirror=is_mirror or storage.needs_promotion,
     )
     is_replaced = recovering is not None or promotion is not None  # they restore the groups themselves
-    lost_directories = LostDirectories(registry, is_expected=is_mirror or is_replaced or take_over)
+    lost_directories = LostDirectories(registry, is_expected=is_mirror or is_replaced or flags.take_over)
     partitions = _load_partitions(storage, lost_directories.add)
     if promotion is not None:
         require_all_online(partitions)
-    if take_over and recovering is None:
+    if flags.take_over and recovering is None:
         _require_partitions(settings, partitions)
     local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
     repair = HostRepair(partitions, storage.log_bounds, local_epoch, has_groups=not (is_mirror or is_replaced))
@@ -280,14 +278,12 @@ async def assemble_own_mode(
         claimed=None,
         local_epoch=local_epoch,
         identity=new_identity(*registry_state.claim_holder(registry, storage.directories)),
-        recover=take_over or recover,
+        role=_choose_role(storage),
+        other_owner=_choose_other_owner_policy(flags),
         registry_epoch=registry_state.last_epoch(registry),
         archive_id=registry_state.archive_id(registry),
         offline=tuple(part for part, _ in partitions.offline_partitions),
         lost_host=recovering is not None,
-        only_if_owner_idle=not take_over,
-        is_mirror=is_mirror,
-        promotes=storage.promote,
         host=repair.describe_host(is_clean=storage.is_clean),
     )
     report = await _start_tierer(tierer, OwnSession(tierer, callbacks, request, repair.report_later), scan_context)
@@ -332,6 +328,20 @@ async def assemble_own_mode(
         raise
     callbacks.begin_waiting()
     return broker, tierer
+
+
+def _choose_role(storage: LocalStorage) -> Role:
+    if mode_of(storage.settings).mirrors_cluster:
+        return Role.MIRROR
+    return Role.PROMOTION if storage.needs_promotion else Role.BROKER
+
+
+def _choose_other_owner_policy(flags: StartFlags) -> OtherOwnerPolicy:
+    if flags.take_over:
+        return OtherOwnerPolicy.TAKE_OVER
+    if flags.recover:
+        return OtherOwnerPolicy.TAKE_OVER_IF_IDLE
+    return OtherOwnerPolicy.REFUSE
 
 
 def _create_tierer_client(storage: LocalStorage) -> TiererClient:

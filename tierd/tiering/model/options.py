@@ -1,6 +1,7 @@
 """The options and startup messages of the tierer, the child process that accesses the bucket."""
 
 from dataclasses import dataclass, field
+from enum import Enum
 from pathlib import Path
 
 from tierd.archive.catalog.topic_state import TopicState
@@ -103,32 +104,71 @@ class RunIdentity:
     """Random for each start of the daemon. A restart of the tierer process alone keeps it."""
 
 
+class Role(Enum):
+    """Where the records of a run come from. `owner_check.check_mode` decides which buckets each role may claim."""
+
+    BROKER = "broker"
+    """Own mode: clients produce them."""
+    MIRROR = "mirror"
+    """Mirror mode: they are fetched from a Kafka cluster."""
+    PROMOTION = "promotion"
+    """Own mode, in the run that continues a mirror's archive (`--promote`)."""
+    IMPORT = "import"
+    """`tierd import`, which never appends. Its claim has no first appends, so it supersedes no older records."""
+
+
+class OtherOwnerPolicy(Enum):
+    """What a startup does if another data directory or host has the bucket's newest claim."""
+
+    REFUSE = "refuse"
+    TAKE_OVER_IF_IDLE = "take over if idle"
+    """Refuse only if that owner has written to the bucket recently."""
+    TAKE_OVER = "take over"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenRequest:
+    """The broker's request to claim the bucket, with the local state that the bucket is compared with.
+
+    The flags of `tierd serve` become `other_owner` and `lost_host`, whatever the role:
+
+        Flags                    other_owner          lost_host
+        none                     REFUSE               only if an interrupted recovery is continued
+        --take-over              TAKE_OVER            only if an interrupted recovery is continued
+        --recover                TAKE_OVER_IF_IDLE    True
+        --recover --take-over    TAKE_OVER            True
+
+    An import always has REFUSE and False.
+    """
+
     views: tuple[PartitionView, ...]
     topics: tuple[TopicState, ...]
     local_epoch: int
     """The largest leader epoch in any local checkpoint, or -1."""
     identity: RunIdentity
-    recover: bool
     claimed: Claim | None
     """This run's claim if only the tierer process is restarting; None when the daemon starts."""
+    role: Role = Role.BROKER
+    other_owner: OtherOwnerPolicy = OtherOwnerPolicy.REFUSE
+    lost_host: bool = False
+    """Whether this is a recovery from the bucket alone, without local data."""
     registry_epoch: int | None = None
     """The epoch of the last run that the registry recorded. None if the registry is new, possibly after a loss."""
     archive_id: Uuid | None = None
     """The archive id in the registry, which is needed if the catalog was lost."""
     offline: tuple[PartitionId, ...] = ()
     """Partitions in offline data directories. This run appends nothing to them."""
-    lost_host: bool = False
-    """Recovery without local data (`--recover`). The bucket must be reachable."""
-    is_import: bool = False
-    """This run never appends. Its claim records no first appends, so it supersedes no records of older epochs."""
-    only_if_owner_idle: bool = False
-    """Take over only if the current owner has not written to the bucket recently."""
-    is_mirror: bool = False
-    promotes: bool = False
-    """This run continues a mirror's archive in own mode (`--promote`)."""
     host: HostState = field(default_factory=HostState)
+
+    @property
+    def may_take_over(self) -> bool:
+        """Whether the operator allows the run to replace another owner. The bucket then wins over the local logs."""
+        return self.other_owner is not OtherOwnerPolicy.REFUSE
+
+    @property
+    def continues_from_bucket(self) -> bool:
+        """Whether this is a takeover or a recovery. Neither can begin while the bucket is unreachable."""
+        return self.may_take_over or self.lost_host
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -52,7 +52,7 @@ from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.host_state import LogBounds
-from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.comparison import compare, correct_head, find_retired
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
@@ -197,7 +197,8 @@ class BucketReconciler:
             listing_folders = group.submit(lambda: {topic_id for _, topic_id in list_topics(self.bucket)})
             reading_groups = group.submit(self.read_group_backup) if request.host.groups else None
             reading_access = group.submit(self.read_access_backup) if request.host.access else None
-            files = self._load_topics(local={topic.topic_id for topic in request.topics}, promotes=request.promotes)
+            local_topics = {topic.topic_id for topic in request.topics}
+            files = self._load_topics(local_topics, promotes=request.role is Role.PROMOTION)
             listing = listing_heads.result()
             is_known = _knows_partitions(self.catalog, request, listing_folders.result(), files)
             groups = None if reading_groups is None else reading_groups.result()
@@ -258,7 +259,7 @@ class BucketReconciler:
             return self.recovered.wal.tail
         tail = read_wal_tail(self.bucket, claims)
         self.timer.reset()
-        if request.is_import and (tail.objects or tail.state):
+        if request.role is Role.IMPORT and (tail.objects or tail.state):
             raise StartRefused(f"{self.bucket.url} has a write-ahead log; import into another prefix (--remote)")
         return tail
 
@@ -294,7 +295,7 @@ class BucketReconciler:
         return self._compare(request, None)
 
     def _compare(self, request: OpenRequest, bucket: BucketWitness | None) -> tuple[Repair, ...]:
-        if request.is_import:
+        if request.role is Role.IMPORT:
             return ()
         catalog, host = self.catalog, request.host
         is_resumed = _is_resumed(request)
@@ -321,8 +322,8 @@ class BucketReconciler:
         start = StartKind(
             defaults=self.topic_defaults,
             holder=request.identity.holder,
-            is_mirror=request.is_mirror,
-            is_takeover=request.recover or request.lost_host,
+            is_mirror=request.role is Role.MIRROR,
+            is_takeover=request.continues_from_bucket,
         )
         return tuple(compare(data, state, bucket, start))
 
@@ -346,10 +347,10 @@ class BucketReconciler:
         current = (view for view in request.views if view.id.topic_id not in self._retired)
         unchecked = [view for view in current if view.leader_epoch != held_epoch]
         found = find_diverged(self.catalog, unchecked)
-        if not (request.is_import or request.is_mirror):
+        if request.role not in (Role.IMPORT, Role.MIRROR):
             found = find_lost_markers(self.bucket, self.catalog, unchecked) | found
         names = {view.id: f"{view.name} from offset {found[view.id]}" for view in request.views if view.id in found}
-        if found and request.is_import:
+        if found and request.role is Role.IMPORT:
             raise StartRefused(
                 f"{self.bucket.url} has different records than these directories at the same offsets: "
                 f"{', '.join(names.values())}. Import them under another prefix (--remote), with another --state"
@@ -358,14 +359,14 @@ class BucketReconciler:
         unclaimed = unclaimed_first_appends(self.catalog)
         ends = {view.id: view.log_end for view in request.views if view.id in found}
         is_explained = all(unclaimed.get(part, end) < end for part, end in ends.items())
-        if not (is_explained or request.is_mirror or request.recover):
+        if not (is_explained or request.role is Role.MIRROR or request.may_take_over):
             raise StartRefused(
                 f"{self.bucket.url} has different records than the local log at the same offsets: "
                 f"{', '.join(names.values())}. A run that never claimed the bucket accepted these writes, and only "
                 "one version can be kept. `tierd serve --take-over` keeps the bucket's records and quarantines the "
                 "local files"
             )
-        for view in request.views if request.recover and held_epoch is None else ():
+        for view in request.views if request.may_take_over and held_epoch is None else ():
             if (reused := find_reused_below_log_start(self.catalog, view)) is not None:
                 raise StartRefused(
                     f"cannot take over {self.bucket.url}: the local log of {view.name} starts at offset "
@@ -440,7 +441,7 @@ class BucketReconciler:
             parts = self._load_all_segments(claims, listing)
             must_fence = bool(claims or listing.heads)
         self._lower_end_offsets(parts)
-        if not request.is_mirror:
+        if request.role is not Role.MIRROR:
             self._continue_after_purges(tiered)
         # This must follow the load, because a partition's row implies that its remote end offset is known.
         catalog.ensure_partitions((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)

@@ -40,7 +40,7 @@ from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavail
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.record import WAL_RECORD, WalRecord
-from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import (
     HEADS_EPOCH,
@@ -220,7 +220,7 @@ class ClaimAcquirer:
     async def _start_pending(self, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
         """Begin a run without the bucket, unless this is a takeover."""
         catalog = self._reconciler.catalog
-        if not (self._request.recover or self._request.lost_host):
+        if not self._request.continues_from_bucket:
             self._local_repairs = self._reconciler.compare_locally(self._request)
             waiting = set(partitions_with_unknown_end(catalog, self._request))
             waiting |= {view.id for view in self._request.views if view.id in self._lacking}
@@ -316,7 +316,7 @@ class ClaimAcquirer:
 
     def _build_claim(self, run: Run, found: Reconciliation, is_fence: bool = False) -> claims.OwnerClaim:
         claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
-        if is_fence or self._request.is_import:
+        if is_fence or self._request.role is Role.IMPORT:
             return replace(claim, writes_wal=False)
         return replace(claim, wal_last=found.wal.tail.last, writes_wal=self._writes_wal)
 

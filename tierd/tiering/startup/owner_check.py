@@ -11,7 +11,7 @@ from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.options import OpenRequest, OtherOwnerPolicy, Role
 
 log = logging.getLogger(__name__)
 
@@ -32,9 +32,9 @@ _RECOVERY_HINT = "if that host and its disks are lost, recover from the bucket w
 
 def check_mode(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim], request: OpenRequest) -> None:
     """Raise StartRefused if the run would mix a mirror's records with others. *made* are the claims, oldest first."""
-    if request.is_mirror:
+    if request.role is Role.MIRROR:
         require_mirror_archive(bucket, found, made)
-    elif not request.promotes:
+    elif request.role is not Role.PROMOTION:
         require_no_mirror(bucket, made)
     elif not any(claim.mirror for claim in made):
         raise StartRefused(f"no mirror has claimed {bucket.url}, so there is nothing to promote; check --remote")
@@ -86,16 +86,16 @@ def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest,
     """Raise StartRefused if another data directory has claimed the bucket, unless a takeover was requested."""
     if newest is None or not claims.is_foreign(newest, request.identity.holder):
         return
-    if not request.recover and request.lost_host:
+    if not request.may_take_over and request.lost_host:
         raise StartRefused(
             f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: continue with "
             "`tierd serve --recover`, or remove the state directory to start over"
         )
-    if request.is_import:
+    if request.role is Role.IMPORT:
         raise StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
-    if not request.recover:
+    if not request.may_take_over:
         raise foreign_claim_error(bucket, newest, request.identity.holder, has_partitions=bool(request.views))
-    if request.only_if_owner_idle:
+    if request.other_owner is OtherOwnerPolicy.TAKE_OVER_IF_IDLE:
         _refuse_if_alive(bucket, newest, server_ms)
     log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
 
@@ -137,7 +137,7 @@ def check_empty(bucket: Bucket, found: Archive | None, request: OpenRequest) -> 
             "state directory to start over. To read a bucket written by Aiven's plugin, use `tierd archive` or "
             "`tierd restore`"
         )
-    if not (request.views or request.recover or request.lost_host):
+    if not (request.views or request.continues_from_bucket):
         require_no_archive(bucket, found)
 
 

@@ -13,7 +13,7 @@ from tierd.base.text import printable
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim, TopicStart, is_foreign, next_epoch
 from tierd.remote.status.failures import error_text
-from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.bucket_reconciler import Reconciliation, is_own_fence
 from tierd.tiering.startup.comparison import NEVER
@@ -129,7 +129,7 @@ def record_unclaimed(catalog: Catalog, run: Run) -> None:
 
 
 def _first_appends(catalog: Catalog, request: OpenRequest, repairs: Sequence[Repair]) -> tuple[TopicStart, ...]:
-    if request.is_import:
+    if request.role is Role.IMPORT:
         return ()
     topics: dict[Uuid, str] = {state.topic_id: state.topic for state in request.topics if state.deleted_ms is None}
     firsts: dict[PartitionId, int] = {}
@@ -197,7 +197,7 @@ def needs_fence(epoch: int, claims: Sequence[OwnerClaim], request: OpenRequest) 
     First appends exclude every segment that the listing has missed, so no other writer may be active during it. The
     claim must also directly follow the newest one, so that its conditional write fails if another has come in between.
     """
-    if request.is_import or not claims:
+    if request.role is Role.IMPORT or not claims:
         return request.lost_host
     if epoch > claims[-1].epoch + 1:
         return True
@@ -230,8 +230,8 @@ def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
         host=identity.host,
         claimed_ms=now_ms,
         topics=run.topics,
-        mirror=request.is_mirror,
-        records_unverified=request.is_mirror,
+        mirror=request.role is Role.MIRROR,
+        records_unverified=request.role is Role.MIRROR,
     )
 
 
@@ -240,7 +240,7 @@ def find_claim_conflict(run: Run, reconciliation: Reconciliation, catalog: Catal
     newest = reconciliation.newest
     if newest is not None and newest.incarnation != run.incarnation:
         foreign = is_foreign(newest, request.identity.holder)
-        if newest.epoch >= run.epoch or (foreign and not request.recover):
+        if newest.epoch >= run.epoch or (foreign and not request.may_take_over):
             return f"the bucket is claimed by {newest.describe()}"
     if run.held:
         return None

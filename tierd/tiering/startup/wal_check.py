@@ -17,7 +17,7 @@ from tierd.remote.metadata.heads import Gap
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.wal.tables import PartitionState
 from tierd.storage.view import PartitionView
-from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.startup.log_divergence import local_epochs, unclaimed_first_appends
 
 
@@ -66,7 +66,7 @@ def check_wal(
     lacking = {item.part: item.stored for item in items if is_lacking(item)}
     assigned = {item.part: item.unlogged[1] if item.unlogged else item.end for item in items}
     unverified = list(_find_reused(plan))
-    if plan.has_unknown_end and not request.is_mirror:  # a mirror asks its source
+    if plan.has_unknown_end and request.role is not Role.MIRROR:  # a mirror asks its source
         known = (offline | _list_writers_logs(request, plan)) - lacking.keys()
         live = [topic for topic in topics if topic.topic_id not in ended]
         unverified += (end for end in _list_ends(catalog, live, assigned) if end.part not in known)

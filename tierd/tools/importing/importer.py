@@ -47,7 +47,7 @@ from tierd.tiering.model.command_results import (
     result_if_unclaimed,
 )
 from tierd.tiering.model.local_tier import ExternalLocalTier
-from tierd.tiering.model.options import OpenRequest, RunIdentity, TiererOptions
+from tierd.tiering.model.options import OpenRequest, Role, RunIdentity, TiererOptions
 from tierd.tiering.retention import remote_deleter
 from tierd.tiering.startup.log_divergence import local_epochs
 from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
@@ -213,9 +213,8 @@ class _Importer:
                 topics=(),
                 local_epoch=max((entry.epoch for view in views for entry in local_epochs(view)), default=-1),
                 identity=identity,
-                recover=False,
                 claimed=None,
-                is_import=True,
+                role=Role.IMPORT,
             )
         )
 

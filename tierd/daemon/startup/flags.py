@@ -1,0 +1,21 @@
+"""The flags of `tierd serve` that apply to one startup. Unlike settings, they are neither stored nor reloaded."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartFlags:
+    take_over: bool = False
+    """Take the bucket over from another owner, even if that one is still running."""
+    recover: bool = False
+    """Start from the bucket alone, because the host that wrote it was lost."""
+    promote: bool = False
+    """Continue a mirror in own mode."""
+    apply_retention: bool = False
+    """In a recovery or promotion, give topics from Kafka its retention limits."""
+    lost: tuple[Path, ...] = ()
+    """The absolute paths of the data directories that are permanently lost."""
+
+
+NO_FLAGS = StartFlags()

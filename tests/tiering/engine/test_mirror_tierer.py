@@ -28,7 +28,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.tierer.mirror_reporter import describe_source
 from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
-from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.tiering.model.mirror_options import MirrorOptions, SourceState
 from tierd.tools.restore.cut.consistent.recovery_point import choose_time
 from tierd.tools.restore.journal import RestoreRequest
@@ -100,11 +100,11 @@ class Mirror:
 
     async def upload_all(self):
         self.harness.local.roll(self.part)
-        assert (await self.harness.copy()).outcome is Outcome.DONE
+        assert (await self.harness.copy()).outcome is CommandOutcome.DONE
 
     async def archive_metadata(self):
         self.tierer.kafka_metadata._is_started = True
-        return await self.tierer.complete_copy(CommandResult(outcome=Outcome.DONE), None, required=True)
+        return await self.tierer.complete_copy(CommandResult(outcome=CommandOutcome.DONE), None, required=True)
 
     async def report(self):
         await self.tierer.reporter.write()
@@ -198,7 +198,7 @@ def test_topic_file_follows_the_cleanup_policy_of_the_source(run):
         mirror.fetched()
         for policy, config in [("delete", {}), ("compact,delete", {"cleanup.policy": "compact"}), ("delete", {})]:
             mirror.source.overrides = {"cleanup.policy": policy}
-            assert (await mirror.archive_metadata()).outcome is Outcome.DONE
+            assert (await mirror.archive_metadata()).outcome is CommandOutcome.DONE
             assert (mirror.file().config, mirror.file().adopted) == (config, True)
 
     run(work)
@@ -217,7 +217,7 @@ def test_promoted_recovery_gets_no_retention_from_the_mirror(run):
 def test_groups_and_settings_are_archived_under_the_local_id(run, source_id):
     async def work(mirror):
         mirror.source.topics[NAME] = source_id
-        assert (await mirror.archive_metadata()).outcome is Outcome.PINNED  # the cluster is not known yet
+        assert (await mirror.archive_metadata()).outcome is CommandOutcome.PINNED  # the cluster is not known yet
         mirror.fetched()
         await mirror.archive_metadata()
         archived = ArchivedMetadata(mirror.bucket)

@@ -328,7 +328,7 @@ def _read_headers(records: memoryview) -> tuple[list[BatchHeader], CorruptBatch 
         if (magic := records[at + MAGIC_AT]) < MAGIC and check_crc(records, at, size_bytes):
             return headers, UnsupportedBatch(
                 f"the source has message format v{magic} at offset {offset}, and a mirror needs v2; archive this topic "
-                "in watch mode, or exclude it until these messages have expired"
+                "with `tierd import`, or exclude it until these messages have expired"
             )
         if magic != MAGIC or size_bytes < HEADER_BYTES or not check_crc(records, at, size_bytes):
             return headers, CorruptBatch(f"the source's batch at offset {offset} is corrupt or has an unknown format")

@@ -1,4 +1,24 @@
-"""Keeps transactions atomic in the bucket when there is a write-ahead log ("Durability" in storage/ENGINE.md)."""
+"""Keeps transactions atomic in the bucket when there is a write-ahead log (WAL).
+
+`tiering/wal/writer.py` explains cuts. The bucket does not have the transaction coordinator's state, so a recovery
+treats a transaction as committed in each partition where it finds a COMMIT marker, and aborts it in the others. It
+must therefore never find only some of a transaction's COMMIT markers without noticing. These events threaten that:
+
+1. A cut falls between two markers. `marker_writer.py` prevents this by appending all of them in one turn of the event
+   loop.
+2. A marker cannot be appended, or the previous run has ended between two markers. The first cut waits for an attempt
+   to complete the decided transactions. Each cut then lists the partitions that still lack a marker as *incomplete*.
+   Their state has a `log_end` above `logged_end`, so a recovery reports that offsets had not reached the bucket.
+3. A segment with one of the markers is uploaded before any cut has the others. Each marker therefore sets its log's
+   `uncut_start`, which holds back the segments from there on until a cut that follows the marker is confirmed.
+4. A cut leaves out a participant's batches as a backlog. This is allowed by default, and reported as in case 2.
+
+`CommitMarkerTracker` handles cases 2 and 3. `BucketTransactions` adds the promise for a transaction in which any
+partition has `tierd.acks.durability=bucket`. Its commit is decided only when no participant has a backlog, the next cut
+must include all its markers, and EndTxn succeeds only when they are confirmed.
+
+See also "Durability" in storage/ENGINE.md.
+"""
 
 import asyncio
 import logging
@@ -38,14 +58,20 @@ class CommitMarkerTracker(CutListener):
         self._bucket = bucket
         self._resume = resume
         self._has_resumed = False
+        """Whether the coordinator has loaded all transactions of earlier runs, and tried to write their markers."""
         self._missing: dict[int, Collection[TopicPartition]] = {}
         """The partitions that lack the COMMIT marker of a decided transaction, by producer id."""
         self._held = {partition: None for partition in partitions if partition.log.uncut_start is not None}
+        """The partitions whose `uncut_start` is set."""
         self._starts_since_cut: dict[Partition, int] = {}
+        """For each partition with a marker after the last cut, its `uncut_start` once that cut is confirmed."""
 
     def add_marker(self, partition: Partition, stable_before: int, *, is_required: bool) -> None:
-        """Record a COMMIT marker. Its transaction starts at or after the offset *stable_before*."""
-        if is_required and (partition.internal or partition.tiered):
+        """Record a COMMIT marker. Its transaction starts at or after the offset *stable_before*.
+
+        With *is_required*, the next cut must include the marker, even if the partition has a backlog.
+        """
+        if is_required and _is_in_cuts(partition):
             self._bucket.request(partition, is_required=True)
         if not partition.tiered:
             return
@@ -55,6 +81,7 @@ class CommitMarkerTracker(CutListener):
             partition.log.uncut_start = stable_before
 
     def set_missing(self, producer_id: int, names: Collection[TopicPartition]) -> None:
+        """Record which partitions still lack the producer's COMMIT marker after an attempt to write it."""
         if names:
             self._missing[producer_id] = names
         else:
@@ -66,20 +93,26 @@ class CommitMarkerTracker(CutListener):
 
     def on_cut(self, *, is_full: bool) -> CutDemands:
         self._starts_since_cut = {}
-        return CutDemands(incomplete=frozenset(self._list_incomplete()))
+        incomplete = [*self._list_missing_markers(), *self._list_unknown_outcomes()]
+        return CutDemands(incomplete=frozenset(incomplete))
 
-    def _list_incomplete(self) -> Iterator[PartitionId]:
+    def _list_missing_markers(self) -> Iterator[PartitionId]:
         for names in self._missing.values():
             for name in names:
                 topic = self._partitions.topic(name.topic)
                 if topic is not None and topic.settings.remote_storage_enable:
                     yield PartitionId(topic.id, name.partition)
-        if not self._has_resumed:  # A transaction of an earlier run may be committed without the coordinator knowing.
-            for partition in self._partitions:
-                if partition.tiered and partition.log.decided_end < partition.log.loaded_end:
-                    yield partition.id
+
+    def _list_unknown_outcomes(self) -> Iterator[PartitionId]:
+        """Until the coordinator has resumed, a transaction that an earlier run has left open may be committed."""
+        if self._has_resumed:
+            return
+        for partition in self._partitions:
+            if partition.tiered and partition.log.decided_end < partition.log.loaded_end:
+                yield partition.id
 
     def on_confirmed(self, logged_end: Callable[[PartitionId], int], position: object) -> None:
+        """Let the segments be uploaded, except for those with a transaction whose marker came after the cut."""
         for partition in self._held:
             partition.log.uncut_start = self._starts_since_cut.get(partition)
             if partition.needs_notification:
@@ -88,7 +121,10 @@ class CommitMarkerTracker(CutListener):
 
 
 class BucketTransactions:
-    """The `BucketGate`: a transaction waits for the bucket if a participant does. Event loop thread only."""
+    """The coordinator's `BucketGate`: a transaction waits for the bucket if any of its partitions does.
+
+    Its methods raise TransactionError. Event loop thread only.
+    """
 
     def __init__(self, partitions: PartitionManager, commits: GroupCommitter, bucket: BucketCommitter) -> None:
         self._partitions = partitions
@@ -100,26 +136,29 @@ class BucketTransactions:
         return any(topic is not None and topic.settings.waits_for_bucket for topic in topics)
 
     async def prepare_commit(self, names: Collection[TopicPartition]) -> None:
+        """Make sure that one cut can have the whole transaction. Called before the decision, which is irrevocable."""
         participants = self._find_participants(names)
-        for partition in participants:
-            if not partition.internal and not partition.tiered:
-                reason = f"{partition} is not archived, but another participant has tierd.acks.durability=bucket"
-                log.warning("refusing to commit a transaction: %s; set remote.storage.enable=true", reason)
-                raise TransactionError(ErrorCode.POLICY_VIOLATION, reason)
-        await self._wait_for_cut(filter(self._bucket.is_behind, participants))
-        # The decision is fsynced, so a power failure must not leave it without some of the records.
+        _require_archived(participants)
+        with_backlog = [partition for partition in participants if self._bucket.is_behind(partition)]
+        await self._wait_for_cut(with_backlog)
+        await self._flush(participants)
+
+    async def confirm(self, names: Collection[TopicPartition], *, is_commit: bool) -> None:
+        """Wait until the markers, which are appended by now, are confirmed in the bucket."""
+        participants = self._find_participants(names)
+        if is_commit:
+            awaited = [partition for partition in participants if _is_in_cuts(partition)]
+        else:  # A recovery aborts the transaction wherever its marker is missing.
+            awaited = [partition for partition in participants if partition.log.waits_for_bucket]
+        await self._wait_for_cut(awaited)
+
+    async def _flush(self, participants: Iterable[Partition]) -> None:
+        """The decision is fsynced, so a power failure must not leave it without some of the records."""
         unflushed = (partition for partition in participants if partition.log.recovery_point < partition.log.log_end)
         try:
             await asyncio.gather(*map(self._commits.wait, unflushed))
         except StorageFailed as error:
             raise TransactionError(ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) from error
-
-    async def confirm(self, names: Collection[TopicPartition], *, is_commit: bool) -> None:
-        participants = self._find_participants(names)
-        if is_commit:
-            await self._wait_for_cut(partition for partition in participants if partition.internal or partition.tiered)
-        else:  # A recovery aborts the transaction wherever its marker is missing.
-            await self._wait_for_cut(partition for partition in participants if partition.log.waits_for_bucket)
 
     def _find_participants(self, names: Iterable[TopicPartition]) -> list[Partition]:
         """Return the partitions that are not deleted. Raise TransactionError if one is offline."""
@@ -132,7 +171,22 @@ class BucketTransactions:
         return found
 
     async def _wait_for_cut(self, partitions: Iterable[Partition]) -> None:
+        """Wait until *partitions* are confirmed up to their current ends. A deleted one does not matter."""
         ends = {partition: self._bucket.request(partition) for partition in partitions}
-        for partition, error in (await self._bucket.wait(ends, BUCKET_WAIT_S)).items():
+        failures = await self._bucket.wait(ends, BUCKET_WAIT_S)
+        for partition, error in failures.items():
             if not partition.deleted:
                 raise TransactionError(ErrorCode.COORDINATOR_NOT_AVAILABLE, f"{partition}: {error}")
+
+
+def _is_in_cuts(partition: Partition) -> bool:
+    """A cut has the batches of archived partitions, and the group offsets of the internal `__consumer_offsets`."""
+    return partition.internal or partition.tiered
+
+
+def _require_archived(participants: Iterable[Partition]) -> None:
+    for partition in participants:
+        if not _is_in_cuts(partition):
+            reason = f"{partition} is not archived, but another participant has tierd.acks.durability=bucket"
+            log.warning("refusing to commit a transaction: %s; set remote.storage.enable=true", reason)
+            raise TransactionError(ErrorCode.POLICY_VIOLATION, reason)

@@ -1,4 +1,25 @@
-"""Takes a cut of the logs once per interval, flushes it, and has the tierer upload it. Event loop thread only."""
+"""Takes the cuts of the write-ahead log (WAL), flushes them, and has the tierer upload them. Event loop thread only.
+
+`tiering/wal/writer.py` explains the whole rule and its terms. This module keeps three invariants:
+
+- A cut is one instant. The log ends and the contributions of all `CutListener`s are read without an `await` between
+  them. Otherwise a cut could have a group's offset without the records that were produced before it.
+- The tierer gets only flushed batches, so a power failure cannot free an offset that the WAL has.
+- Progress is recorded only when the tierer has confirmed the cut. Each cut is planned from the last confirmed one, so
+  the cut after a failure starts at the same offsets as the failed one.
+
+A `Cursor` (`cursor.py`) is that progress for one partition. A cut may leave out a *backlog*: batches that have piled
+up, for example during an outage, and that reach the bucket in segments or in later cuts (`backlog.py`).
+
+A sequence number is used up as soon as the tierer may have received it, because an upload that has failed or timed out
+can still arrive. It is used again only if the tierer confirms that it has written nothing:
+
+    Sequence  Batches     Result
+    7         100 to 119  confirmed
+    8         120 to 129  timeout; the object may or may not exist
+    9         120 to 134  confirmed
+    10        none        confirmed without an object, so the next cut is 10 again
+"""
 
 import asyncio
 import logging
@@ -36,7 +57,7 @@ class WalPaused(TierdError):
 
 
 class WalCutter:
-    """One cut is in progress at a time. After a failure, the next one repeats it under a new sequence number."""
+    """Takes a cut once per interval, or sooner on request. One cut is in progress at a time."""
 
     def __init__(
         self, partitions: PartitionManager, housekeeping: Housekeeping, tier: RemoteTier, interval_ms: int
@@ -50,34 +71,52 @@ class WalCutter:
         self._clock = partitions.clock
         self._backlog = Backlog(self._wal_tier, housekeeping.roll, self._clock)
         self._cursors: CursorTable | None = None
+        """None until the tierer has reported where the WAL ends, and again after the tierer has restarted."""
         self._lock = asyncio.Lock()
+        """Held from the preparation of a cut until its result is applied."""
         self._requested = asyncio.Event()
         self._to_repeat: dict[PartitionId, None] = {}
+        """The partitions that the next cut begins to log again."""
         self._sequence = 1
-        """That of the next object. The tierer does not keep it, because it may restart during an upload."""
-        self._is_full = True
-        self._is_forced = False
-        self._started_ms = self._attempted_ms = self._clock.monotonic_ms()
+        """The sequence number of the next object. The tierer does not keep it, because it may restart in an upload."""
+        self._needs_full_sections = True
+        """Whether the next object must have all group offsets, and not only the changes."""
+        self._needs_object = False
+        """Whether the next cut must be written even if nothing has changed."""
+        self._started_ms = self._clock.monotonic_ms()
+        self._attempted_ms = self._started_ms
+        """The monotonic time at which the last cut was taken."""
         self._confirmed_ms: int | None = None
         """The monotonic time at which the last confirmed cut was taken."""
         self._last_cut_ms: int | None = None
+        """The wall clock time of the last confirmed cut that has an object."""
         self._failures = 0
+        """The number of attempts that have failed since the last confirmed cut."""
         self._last_result = CutResult()
 
+    # --- when cuts are taken -----------------------------------------------------------------------------------------
     async def run(self) -> None:
         """Run until cancelled."""
-        for partition in self._partitions if self._cursors is None else ():
-            if partition.id not in self._partitions.waiting:
-                partition.logged_end = partition.log.log_end  # an upper bound until its cursor opens
+        if self._cursors is None:
+            self._assume_logs_are_logged()
         while True:
             await self._attempt_cut(needs_record=False)
             if self._failures:
                 await asyncio.sleep(_BACKOFF.delay_ms(self._failures) / 1000)
-                continue
-            wait_ms = self._attempted_ms + self._interval_ms - self._clock.monotonic_ms()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_ms / 1000):
-                    await self._requested.wait()
+            else:
+                await self._wait_for_interval_or_request()
+
+    def _assume_logs_are_logged(self) -> None:
+        """Until its cursor opens, the WAL may have any offset of a log, so a local gap must not be declared lost."""
+        for partition in self._partitions:
+            if partition.id not in self._partitions.waiting:
+                partition.logged_end = partition.log.log_end
+
+    async def _wait_for_interval_or_request(self) -> None:
+        wait_ms = self._attempted_ms + self._interval_ms - self._clock.monotonic_ms()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_ms / 1000):
+                await self._requested.wait()
 
     def request_cut(self) -> None:
         """Take the next cut as soon as the current one has ended."""
@@ -86,19 +125,24 @@ class WalCutter:
     async def sync(self) -> TierdError | None:
         """Write a cut and the WAL record. Return the error that prevents it."""
         result = await self._attempt_cut(needs_record=True)
-        if result.error is not None and not result.awaits_bucket:  # the tierer has restarted, or a file has changed
+        if result.error is not None and not result.awaits_bucket:  # The tierer has restarted, or a file has changed.
             result = await self._attempt_cut(needs_record=True)
         if result.error is None:
             return None
         if result.is_paused:
             return WalPaused(result.error)
-        return (RemoteUnavailable if result.awaits_bucket else TierdError)(result.error)
+        if result.awaits_bucket:
+            return RemoteUnavailable(result.error)
+        return TierdError(result.error)
 
     async def catch_up(self) -> TierdError | None:
         """Like `sync`, but also wait until the backlog of that cut is in the bucket."""
         error = await self.sync()
-        ends = self._backlog.list_ends()
-        while error is None and (ends := self._backlog.select_deferred(ends)):
+        backlog_ends = self._backlog.list_ends()
+        while error is None:
+            backlog_ends = self._backlog.select_deferred(backlog_ends)
+            if not backlog_ends:
+                break
             await asyncio.sleep(_BACKLOG_POLL_S)
             error = await self.sync()
         return error
@@ -114,6 +158,7 @@ class WalCutter:
             log.warning("the WAL may lack the newest records until the next startup: %s", error)
 
     def log_again(self, parts: Iterable[PartitionId]) -> None:
+        """See `WalWriter.log_again` in the tierer."""
         self._to_repeat.update(dict.fromkeys(parts))
         self.request_cut()
 
@@ -122,33 +167,43 @@ class WalCutter:
         async with self._lock:
             if self._cursors is not None:
                 self._cursors.restart_repetitions(self._sequence)
-            self._is_full = self._is_forced = True
+            self._needs_full_sections = True
+            self._needs_object = True
             self.request_cut()
             return self._sequence
 
+    # --- status ------------------------------------------------------------------------------------------------------
     def is_behind(self, part: PartitionId) -> bool:
         """Return whether the last confirmed cut has left out offsets of the partition."""
         return self._cursors is not None and part in self._cursors.behind
 
     def status(self) -> WalStatus:
-        cursors, confirmed_ms = self._cursors, self._confirmed_ms
-        is_pending = cursors is None or confirmed_ms is None or cursors.has_changes or self._lock.locked()
-        age_ms = self._clock.monotonic_ms() - (self._started_ms if confirmed_ms is None else confirmed_ms)
-        failed = self._last_result if self._failures >= _REPORT_AFTER_FAILURES else CutResult()
+        reported = self._last_result if self._failures >= _REPORT_AFTER_FAILURES else CutResult()
         return WalStatus(
             interval_ms=self._interval_ms,
             last_cut_ms=self._last_cut_ms,
-            is_confirmed=confirmed_ms is not None,
-            pending_ms=age_ms if is_pending or self._failures else 0,
-            behind=() if cursors is None else cursors.behind,
-            error=failed.error,
-            awaits_bucket=failed.awaits_bucket,
+            is_confirmed=self._confirmed_ms is not None,
+            pending_ms=self._measure_pending_ms(),
+            behind=() if self._cursors is None else self._cursors.behind,
+            error=reported.error,
+            awaits_bucket=reported.awaits_bucket,
         )
 
+    def _measure_pending_ms(self) -> int:
+        """Return the age of the last confirmed cut, or 0 if nothing has changed since it."""
+        now_ms = self._clock.monotonic_ms()
+        if self._confirmed_ms is None:
+            return now_ms - self._started_ms
+        may_have_changes = self._cursors is None or self._cursors.has_changes
+        if may_have_changes or self._lock.locked() or self._failures:
+            return now_ms - self._confirmed_ms
+        return 0
+
+    # --- one cut -----------------------------------------------------------------------------------------------------
     async def _attempt_cut(self, *, needs_record: bool) -> CutResult:
         async with self._lock:
             try:
-                result = await self._cut(needs_record)
+                result = await self._take_and_write_cut(needs_record=needs_record)
             except (TierdError, OSError) as error:
                 result = CutResult(error=str(error), awaits_bucket=is_unavailability(error))
             self._last_result = result
@@ -157,42 +212,56 @@ class WalCutter:
                 log.warning("cannot write the WAL: %s", result.error)
             return result
 
-    async def _cut(self, needs_record: bool) -> CutResult:
+    async def _take_and_write_cut(self, *, needs_record: bool) -> CutResult:
         claim = self._tier.claim
         if claim.state is not ClaimState.HELD:
             return CutResult(error=f"the claim on the bucket is {claim.state}", awaits_bucket=claim.awaits_bucket)
-        if self._cursors is None:
-            self._cursors = CursorTable(self._partitions, await self._wal_tier.open(), self._sequence)
-            self._is_full = True
+        cursors = await self._open_cursors()
         for listener in self.listeners:
             await listener.prepare_cut()
+
+        # Step 1, the cut. Nothing may be awaited in this block.
         cut_ms = self._clock.now_ms()
-        # This is the cut. Nothing may be awaited until it is planned.
-        of_listeners = [listener.on_cut(is_full=self._is_full) for listener in self.listeners]
-        demands = reduce(CutDemands.merge, of_listeners, CutDemands())
-        plan = self._plan(self._cursors, demands)
+        listener_demands = [listener.on_cut(is_full=self._needs_full_sections) for listener in self.listeners]
+        demands = reduce(CutDemands.merge, listener_demands, CutDemands())
+        plan = self._plan(cursors, demands)
+
+        # Step 2. Clients may append again from here on, but the plan no longer grows.
         await self._flush(plan)
+
+        # Steps 3 and 4, the upload and the claim check, run in the tierer.
         cut = Cut(
             sequence=self._sequence,
             cut_ms=cut_ms,
             partitions=tuple(step.update for step in plan.steps.values()),
             removed=plan.removed,
             incomplete=tuple(demands.incomplete),
-            sections=await _collect_sections(of_listeners),
-            is_full=self._is_full,
-            is_forced=self._is_forced,
+            sections=await _collect_sections(listener_demands),
+            is_full=self._needs_full_sections,
+            is_forced=self._needs_object,
             needs_claim_check=demands.needs_claim_check,
             needs_record=needs_record,
         )
         self._sequence += 1
         result = await self._wal_tier.write(cut)
+
+        # Step 5.
         if result.needs_open:
             self._cursors = None
         elif result.error is None:
-            await self._confirm(self._cursors, plan, cut, result)
+            await self._confirm(cursors, plan, cut, result)
         return result
 
+    async def _open_cursors(self) -> CursorTable:
+        """Return the cursors. For the first cut that a tierer process gets, they start at the ends in the bucket."""
+        if self._cursors is None:
+            stored_ends = await self._wal_tier.open()
+            self._cursors = CursorTable(self._partitions, stored_ends, self._sequence)
+            self._needs_full_sections = True
+        return self._cursors
+
     def _plan(self, cursors: CursorTable, demands: CutDemands) -> CutPlan:
+        """Select the batches of the cut. It satisfies all requests for a cut so far."""
         self._requested.clear()
         now_ms = self._clock.monotonic_ms()
         is_late = now_ms > self._attempted_ms + self._interval_ms + _LATE_MS
@@ -202,36 +271,45 @@ class WalCutter:
         return cursors.plan(self._sequence, demands, self._backlog, is_late=is_late)
 
     async def _flush(self, plan: CutPlan) -> None:
-        """Make the cut durable, and drop the ranges of failed logs. Raise FlushDeferred if another one is not."""
+        """Make the batches of *plan* durable on the local disks.
+
+        A log that can no longer be flushed loses its ranges in the plan, so that it does not stop the others. If a
+        healthy log is not flushed, raise FlushDeferred, which fails the whole cut.
+        """
         await self._flusher.flush_together(plan.flush_ends)
         unflushed = {partition for partition, end in plan.flush_ends.items() if partition.log.recovery_point < end}
         for partition in unflushed:
-            if not (partition.log.failed or partition.deleted or partition.offline):
+            is_out_of_service = partition.log.failed or partition.deleted or partition.offline
+            if not is_out_of_service:
                 raise FlushDeferred(f"the flush of {partition.log.directory} is deferred")
         for cursor, step in plan.steps.items():
             if cursor.partition in unflushed:
                 plan.steps[cursor] = cursor.plan_failure(cursor.partition.log.failed or "it is deleted or offline")
-            elif step.update.passes_gap:
+            elif step.update.passes_gap:  # The tierer must publish the gap before it logs later offsets.
                 cursor.partition.notify_tierer(self._tier)
 
     async def _confirm(self, cursors: CursorTable, plan: CutPlan, cut: Cut, result: CutResult) -> None:
+        """Advance the cursors, and then notify the listeners, which acknowledge the waiting requests."""
         left_out = set(result.left_out)
         cursors.confirm(plan, left_out)
         self._confirmed_ms = self._attempted_ms
-        if result.position is None:
+        if result.position is None:  # No object was written, so its number is still free.
             self._sequence = cut.sequence
         else:
             self._last_cut_ms = cut.cut_ms
-            self._is_full = self._is_forced = False
+            self._needs_full_sections = False
+            self._needs_object = False
         for listener in self.listeners:
             listener.on_confirmed(cursors.find_logged_end, result.position)
-        if await self._backlog.upload_deferred(left_out):
+        has_backlog_to_log = await self._backlog.upload_deferred(left_out)
+        if has_backlog_to_log:
             self.request_cut()
 
 
-async def _collect_sections(of_listeners: Iterable[CutDemands]) -> tuple[WalSection, ...]:
+async def _collect_sections(listener_demands: Iterable[CutDemands]) -> tuple[WalSection, ...]:
+    """Encode what the listeners have captured at the instant of the cut."""
     sections: list[WalSection] = []
-    for demands in of_listeners:
+    for demands in listener_demands:
         sections += demands.sections
         if demands.encode_sections is not None:
             sections += await asyncio.to_thread(demands.encode_sections)

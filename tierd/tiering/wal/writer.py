@@ -1,4 +1,71 @@
-"""Turns the broker's cuts into WAL objects (remote/LAYOUT.md, "Writing an object"). Event loop thread only."""
+"""The write-ahead log (WAL) in the bucket: the whole rule, and the step that turns a cut into an object.
+
+A segment is uploaded only after it closes, so the newest records would be lost with the host. With
+`remote.wal.interval.ms`, tierd therefore also uploads the new batches of all archived partitions in one object per
+interval. remote/LAYOUT.md ("Write-ahead log") specifies the formats. Three things must never happen:
+
+1. A write is acknowledged as being in the bucket, but the next owner of the bucket does not find it.
+2. An object is deleted while it has the bucket's only copy of a record that is still wanted.
+3. A recovery lacks offsets that the WAL is known to have had, and does not report them.
+
+Terms
+-----
+The *broker* process serves the clients, and the *tierer* process, in which this module runs, accesses the bucket.
+
+A *run* lasts from a startup of the daemon to its end. It owns the bucket through a *claim*, an object whose key has an
+*epoch* above all earlier ones. A later claim *fences* the run. A *fence* is a claim that is written only for that
+purpose.
+
+A *cut* is the end offsets of the logs, and the group offsets, at one instant. Its object has the *position* (epoch,
+sequence number) and contains *ranges*, which are the batches since the last confirmed cut. It also has the *state*, a
+row for every logged partition, changed or not. A row promises that the segments, together with the objects from the
+position `since` on, have all undeleted offsets below `logged_end`.
+
+Part 1: what is promised to a client, and when
+----------------------------------------------
+By default, the WAL only limits what a lost host takes with it, and no request waits for it. With
+`tierd.acks.durability=bucket`, an acks=all write is acknowledged, and a record is shown to consumers, only after these
+steps, in this order:
+
+1. Cut. The broker reads all log ends in one turn of its event loop (`broker/wal/cutter.py`), so a cut is consistent
+   across partitions. `broker/transactions/cut_rules.py` keeps transactions atomic in it.
+2. Flush. The broker fsyncs the logs up to the cut. Otherwise a power failure could shorten a log, which would then
+   assign offsets that the WAL has to other records.
+3. Write. This module uploads the object.
+4. Claim check. This module lists the claims, with a request that begins after the upload has ended.
+5. Acknowledgment. The cut is now *confirmed*, and `broker/partitions/bucket_commit.py` completes the waiting requests.
+
+Step 4 is needed because the bucket accepts the uploads of a fenced run, whose keys collide with no others. A successor
+works in the opposite order: it first writes its fence, and then lists the WAL. If step 4 finds no fence, the object
+was therefore complete before the successor's listing, which includes it. The argument uses no clock, and claims are
+never deleted, so it holds however long this process pauses. Step 4 is skipped if no record waits for it.
+
+    Event                   Outcome
+    The upload fails or     The cut is not confirmed. The next cut starts at the same offsets, but under the next
+    times out               sequence number, so no key is written twice. If the object arrives anyway, it has the same
+                            batches at the same offsets, and a recovery takes them once.
+    Step 4 fails            The same, although the object is in the bucket.
+    Step 4 finds a fence    Nothing more is acknowledged or uploaded. The successor recovers the object if its listing
+                            has it, and otherwise ignores it forever.
+    The tierer restarts     The broker calls `open` again, and continues from the state in the bucket.
+    A local file is         The upload fails. The partition is then left out (`admission.py`) and its `logged_end` stays
+    unreadable              where it is, so that the other partitions can continue.
+
+An error therefore does not tell a client that its records are absent. As in Kafka, the outcome is unknown.
+
+Part 2: when an object may be deleted
+-------------------------------------
+An object is *released* once its records are in segments, deleted or in later objects, and its group offsets are stored
+elsewhere too. Age alone never releases it. `release_policy.py` decides this, `releaser.py` notes the decision in the
+*WAL record* (`record_keeper.py`), and `cleaner.py` deletes the object 15 minutes later, after a claim check.
+
+Part 3: what a recovery takes
+-----------------------------
+`archive/wal/tail.py` finds the newest readable state, and ignores the late objects of fenced runs. From that state and
+the segments, `archive/wal/plan.py` derives which offsets the objects must have, before any batch is read. Those that
+cannot be read are reported as lost, and the later ones are kept. The result is ordinary segments, which `restore` and
+`replay` read, and which a daemon uploads at startup (`tiering/repair/wal_recovery.py`).
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -13,7 +80,7 @@ from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd, WalSection
 from tierd.remote.wal.tables import PartitionState
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.wal.admission import CutAdmission
+from tierd.tiering.wal.admission import Admitted, CutAdmission
 from tierd.tiering.wal.object_uploader import ObjectContent, WalObjectUploader, require_writable
 from tierd.tiering.wal.range_reader import UnreadableRange
 from tierd.tiering.wal.record_keeper import WalEnd, WalRecordKeeper
@@ -21,15 +88,19 @@ from tierd.tiering.wal.resumption import list_logged_ends
 from tierd.tiering.wal.state_table import State, StateTable
 
 RECORD_POLL_MS = 5_000
+"""The interval at which to call `update_record`."""
 _RECORD_INTERVAL_MS = 60_000
+"""A busy writer updates the WAL record at this interval."""
 _IDLE_INTERVALS = 2
 """The writer is idle after this many intervals without an object."""
 _OPEN_TIMEOUT_S = 30.0
 
 
 class SectionProvider(Protocol):
+    """Adds *sections* to each object: named data other than batches, such as a mirror's group offsets."""
+
     async def build_sections(self, cut: Cut, state: State) -> Sequence[WalSection]:
-        """Called for every cut, with the state that its object would have. These sections replace the broker's."""
+        """Called for each cut, with the state that its object would have. A section replaces one of the same name."""
 
     def on_confirmed(self, position: WalPosition | None) -> None:
         """The last cut is confirmed. *position* is None if it needed no object."""
@@ -44,11 +115,14 @@ class CutSource(Protocol):
 
 
 class WalWriter:
+    """Writes the broker's cuts, one at a time. Event loop thread only."""
+
     def __init__(self, context: TiererContext, publisher: MetadataPublisher, keeper: WalRecordKeeper) -> None:
         self.providers: list[SectionProvider] = []
         self.keeps_row: Callable[[PartitionState], bool] = lambda row: True
         """Whether the state keeps the row of a partition that the broker no longer logs."""
         self.on_written: Callable[[WalPosition, int], None] = lambda position, size_bytes: None
+        """Called after each successful upload."""
         self.last_failed_ms: int | None = None
         """The bucket's time of the last failed upload, whose object may still arrive."""
         self._context = context
@@ -57,23 +131,29 @@ class WalWriter:
         self._uploader = WalObjectUploader(context)
         self._table = StateTable()
         self._source: CutSource | None = None
+        """None until `open` has succeeded."""
         self._opened = asyncio.Event()
-        self._early_repeats: dict[PartitionId, None] = {}
+        self._repeat_after_open: dict[PartitionId, None] = {}
+        """The partitions that were passed to `log_again` before `open`."""
         self._lock = asyncio.Lock()
         """The broker can abandon a cut, and send the next one before that has ended here."""
-        self._written_ms = self._recorded_ms = context.clock.monotonic_ms()
+        self._written_ms = context.clock.monotonic_ms()
+        self._recorded_ms = self._written_ms
 
     async def open(self, source: CutSource) -> dict[PartitionId, LoggedEnd]:
         """Return the offsets after which the broker may continue. Call it before the first cut. Raise TierdError."""
         tail = await self._keeper.load()
         ends = await self._context.blocking(partial(list_logged_ends, self._context.bucket.store, tail))
-        if self._source is None:  # the broker may have abandoned this call and repeated it
-            self._source, self._table = source, StateTable(tail.state, frozenset(tail.state))
+        if self._source is None:  # The broker may have abandoned this call and repeated it.
+            self._source = source
+            self._table = StateTable(rows=tail.state, unlogged=frozenset(tail.state))
             self._opened.set()
-            self.log_again(self._early_repeats)
+            self.log_again(self._repeat_after_open)
         return ends
 
+    # --- writing a cut -----------------------------------------------------------------------------------------------
     async def write(self, cut: Cut) -> CutResult:
+        """Perform steps 3 and 4 for a flushed cut. A result without an error confirms it."""
         if self._source is None:
             return CutResult(error="the tierer has restarted", needs_open=True)
         try:
@@ -83,18 +163,92 @@ class WalWriter:
             is_paused = self._context.paused is not None
             return CutResult(error=error_text(error), awaits_bucket=is_unavailability(error), is_paused=is_paused)
 
+    async def _write(self, cut: Cut) -> CutResult:
+        previous = self._keeper.newest
+        require_writable(self._context)
+        admitted = await self._admission.admit(cut)
+        table = self._table.apply(cut, self._context.claim.epoch, admitted.names, admitted.left_out)
+        table = table.prune(self.keeps_row)
+        state = table.build_state(cut)
+        sections = await self._collect_sections(cut, state)
+        content = self._build_content(cut, admitted, state, sections, previous.position)
+
+        has_batches = bool(content.partitions)
+        has_changed_section = any(section.is_change for section in sections)
+        needs_object = cut.is_forced or has_batches or has_changed_section or state != previous.state
+        if needs_object:
+            await self._upload(content)
+        self._table = table
+
+        # A cut without an object needs the check too, because its records may be in an earlier, unchecked one.
+        if cut.needs_claim_check:
+            await self._require_not_fenced()
+        if cut.needs_record and not self._keeper.is_current:
+            await self._keeper.save()
+
+        position = content.position if needs_object else None
+        for provider in self.providers:
+            provider.on_confirmed(position)
+        return CutResult(position=position, left_out=tuple(admitted.left_out))
+
+    async def _collect_sections(self, cut: Cut, state: State) -> list[WalSection]:
+        by_name = {section.name: section for section in cut.sections}
+        for provider in self.providers:
+            for section in await provider.build_sections(cut, state):
+                by_name[section.name] = section
+        return list(by_name.values())
+
+    def _build_content(
+        self, cut: Cut, admitted: Admitted, state: State, sections: Sequence[WalSection], previous: WalPosition
+    ) -> ObjectContent:
+        """Each object names the *previous* one, so that a reader can tell a lost object from a failed upload."""
+        return ObjectContent(
+            position=WalPosition(self._context.claim.epoch, cut.sequence),
+            previous=None if previous == WAL_START else previous,
+            cut_ms=cut.cut_ms,
+            state=state,
+            partitions=[update for update in cut.partitions if update.ranges and update.part not in admitted.left_out],
+            sections={section.name: section.data for section in sections},
+        )
+
+    async def _upload(self, content: ObjectContent) -> None:
+        context = self._context
+        if self._keeper.record is None:
+            await self._keeper.save()
+        try:
+            size_bytes = await context.blocking(partial(self._uploader.upload, content))
+        except UnreadableRange:  # A local file is at fault, and no object can arrive.
+            await self._admission.find_unreadable(content.partitions)
+            raise
+        except BaseException:
+            self.last_failed_ms = context.now_ms()
+            raise
+        self._keeper.newest = WalEnd(content.position, content.cut_ms, content.state)
+        self._written_ms = context.clock.monotonic_ms()
+        self.on_written(content.position, size_bytes)
+
+    async def _require_not_fenced(self) -> None:
+        """Step 4. Raise RemoteUnavailable unless a listing that begins during this call shows no later claim."""
+        if not await self._context.ownership.verify(max_age_ms=0):
+            raise RemoteUnavailable(self._context.claim_status.why_not_owned)
+
+    # --- moving records out of earlier objects -----------------------------------------------------------------------
     def log_again(self, parts: Iterable[PartitionId]) -> None:
-        """Have *parts* logged again from their uploaded end, unless that has begun. Their `since` rises afterwards."""
+        """Have the records of *parts* that are in no segment written to new objects, unless that has begun.
+
+        When a partition has caught up, its `since` rises, and it no longer needs the earlier objects.
+        """
         if self._source is None:
-            self._early_repeats.update(dict.fromkeys(parts))
-        elif selected := tuple(parts):
+            self._repeat_after_open.update(dict.fromkeys(parts))
+            return
+        if selected := tuple(parts):
             self._source.log_again(selected)
 
     async def barrier(self) -> WalPosition:
         """Wait for the cut in progress, and return the position from which objects are planned after this call.
 
-        An object with complete sections follows. Each `since` that rises from now on is at least this position.
-        Raise RemoteUnavailable.
+        An erasure uses it to bound the objects that may have the erased records. An object with complete sections
+        follows. Each `since` that rises from now on is at least this position. Raise RemoteUnavailable.
         """
         try:
             async with asyncio.timeout(_OPEN_TIMEOUT_S):
@@ -106,61 +260,14 @@ class WalWriter:
         async with self._lock:
             return WalPosition(self._context.claim.epoch, sequence)
 
+    # --- the WAL record ----------------------------------------------------------------------------------------------
     async def update_record(self) -> None:
-        """Write the WAL record if it is due. A periodic job, so that no cut waits for it."""
-        context, now_ms = self._context, self._context.clock.monotonic_ms()
-        is_idle = now_ms - self._written_ms >= _IDLE_INTERVALS * (context.options.remote.wal_interval_ms or 0)
+        """Note the newest object in the WAL record if that is due. A periodic job, so that no cut waits for it."""
+        context = self._context
+        now_ms = context.clock.monotonic_ms()
+        interval_ms = context.options.remote.wal_interval_ms or 0
+        is_idle = now_ms - self._written_ms >= _IDLE_INTERVALS * interval_ms
         is_due = is_idle or now_ms - self._recorded_ms >= _RECORD_INTERVAL_MS
         if is_due and context.held and not self._keeper.is_current:
             await self._keeper.save()
             self._recorded_ms = now_ms
-
-    async def _write(self, cut: Cut) -> CutResult:
-        context, newest = self._context, self._keeper.newest
-        require_writable(context)
-        admitted = await self._admission.admit(cut)
-        table = self._table.apply(cut, context.claim.epoch, admitted.names, admitted.left_out).prune(self.keeps_row)
-        state = table.build_state(cut)
-        sections = await self._collect_sections(cut, state)
-        content = ObjectContent(
-            position=WalPosition(context.claim.epoch, cut.sequence),
-            previous=None if newest.position == WAL_START else newest.position,
-            cut_ms=cut.cut_ms,
-            state=state,
-            partitions=[item for item in cut.partitions if item.ranges and item.part not in admitted.left_out],
-            sections={section.name: section.data for section in sections},
-        )
-        has_news = cut.is_forced or bool(content.partitions) or any(section.is_change for section in sections)
-        position = content.position if has_news or state != newest.state else None
-        if position is not None:
-            await self._upload(content)
-        self._table = table
-        if cut.needs_claim_check and not await context.ownership.verify():
-            raise RemoteUnavailable(context.claim_status.why_not_owned)
-        if cut.needs_record and not self._keeper.is_current:
-            await self._keeper.save()
-        for provider in self.providers:
-            provider.on_confirmed(position)
-        return CutResult(position=position, left_out=tuple(admitted.left_out))
-
-    async def _collect_sections(self, cut: Cut, state: State) -> list[WalSection]:
-        sections = list(cut.sections)
-        for provider in self.providers:
-            sections += await provider.build_sections(cut, state)
-        return list({section.name: section for section in sections}.values())
-
-    async def _upload(self, content: ObjectContent) -> None:
-        context = self._context
-        if self._keeper.record is None:
-            await self._keeper.save()
-        try:
-            size_bytes = await context.blocking(partial(self._uploader.upload, content))
-        except UnreadableRange:
-            await self._admission.find_unreadable(content.partitions)
-            raise
-        except BaseException:
-            self.last_failed_ms = context.now_ms()
-            raise
-        self._keeper.newest = WalEnd(content.position, content.cut_ms, content.state)
-        self._written_ms = context.clock.monotonic_ms()
-        self.on_written(content.position, size_bytes)

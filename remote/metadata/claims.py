@@ -1,8 +1,12 @@
-"""Claims: the fencing records that decide which run of the daemon may write to the bucket (LAYOUT.md, "Claims and
-fencing").
+"""Claims: the objects `tierd/owner/<epoch>.json` that decide which run of the daemon may write to the bucket.
 
-An epoch is claimed once, by creating `tierd/owner/<epoch>.json`. A claim of a higher epoch fences the run. A new run
-may succeed a claim of the same holder, but refuses to start if the newest claim has another holder.
+`tierd/tiering/core/ownership.py` explains the whole rule and defines its terms. LAYOUT.md has the format.
+
+Two runs must never both believe that they have claimed one epoch. `put_claim` therefore creates the object only if it
+does not exist. That write also fails if its own earlier attempt has succeeded and the response was lost, so the
+incarnation in the stored claim decides who has won.
+
+Keys sort by epoch, so one LIST that starts at a run's own claim shows whether that still exists and is the newest.
 """
 
 from collections.abc import Iterable, Mapping
@@ -39,6 +43,8 @@ class TopicStart:
 
 @dataclass(frozen=True, kw_only=True)
 class OwnerClaim:
+    """A claim as it is stored. The field names are part of the format."""
+
     epoch: int
     incarnation: Id
     """A random id for each start of the daemon."""
@@ -46,7 +52,7 @@ class OwnerClaim:
     host: str
     claimed_ms: int
     topics: tuple[TopicStart, ...] = field(default=())
-    """Every topic in the registry or the bucket, including offline ones."""
+    """Every topic in the registry or the bucket, including offline ones. Empty in a fence and from an import."""
     mirror: bool = False
     """Whether the run is in mirror mode. A claim without it after one with it is a promotion."""
     records_unverified: bool = False
@@ -58,8 +64,10 @@ class OwnerClaim:
 
     def first_append(self, part: PartitionId) -> int | None:
         """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""
-        firsts = self._first_appends_by_topic.get(part.topic_id)
-        return None if firsts is None else firsts.get(part.partition, 0)
+        offsets = self._first_appends_by_topic.get(part.topic_id)
+        if offsets is None:
+            return None
+        return offsets.get(part.partition, 0)
 
     @cached_property
     def _first_appends_by_topic(self) -> Mapping[Uuid, Mapping[int, int]]:
@@ -78,12 +86,12 @@ CLAIM = DocumentCodec(OwnerClaim)
 
 def next_epoch(claimed: Iterable[int], own_last: int | None, local: Iterable[int]) -> int:
     """Return the epoch after all those in the bucket's claims, this state directory and the local checkpoints."""
-    known = [*claimed, *local, -1 if own_last is None else own_last]
-    return 1 + max(known)
+    last_saved = -1 if own_last is None else own_last
+    return 1 + max([*claimed, *local, last_saved])
 
 
 def is_foreign(claim: OwnerClaim, holder: ClaimHolder) -> bool:
-    """Return whether *claim* was made by another data directory, which includes a copy of this one."""
+    """Return whether *claim* was made by another data directory or machine, which includes a copy of this one."""
     return claim.holder != holder
 
 
@@ -92,20 +100,29 @@ def list_runs_ignoring_wal(claims: Iterable[OwnerClaim]) -> list[OwnerClaim]:
 
     Its recovery lists only the topics that have a segment or a head, and so possibly none.
     """
-    runs, fenced_by = [], None
+    runs = []
+    previous_incarnation = None
     for claim in claims:
         is_earlier_release = claim.wal_last is None and claim.writes_wal is None
-        if is_earlier_release and (claim.topics or claim.incarnation == fenced_by):
+        follows_own_fence = claim.incarnation == previous_incarnation
+        is_fence = not claim.topics and not follows_own_fence
+        if is_earlier_release and not is_fence:
             runs.append(claim)
-        fenced_by = claim.incarnation
+        previous_incarnation = claim.incarnation
     return runs
 
 
 def list_claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None) -> list[int]:
     """Return the claimed epochs above *after*, in ascending order."""
     start_after = None if after is None else keys.owner(after)
-    parsed = (keys.parse(info.key) for info in store.list(keys.owner_folder, start_after=start_after))
-    return sorted(key.epoch for key in parsed if isinstance(key, OwnerKey) and (after is None or key.epoch > after))
+    epochs = []
+    for info in store.list(keys.owner_folder, start_after=start_after):
+        key = keys.parse(info.key)
+        if not isinstance(key, OwnerKey):
+            continue
+        if after is None or key.epoch > after:
+            epochs.append(key.epoch)
+    return sorted(epochs)
 
 
 def read_claim(store: ObjectStore, keys: Keys, epoch: int) -> OwnerClaim | None:
@@ -128,14 +145,19 @@ def read_newest_claim(store: ObjectStore, keys: Keys) -> OwnerClaim | None:
 def check_not_fenced(store: ObjectStore, keys: Keys, epoch: int, *, must_exist: bool = False) -> None:
     """Raise ClaimLost if a later epoch is claimed. With *must_exist*, raise ClaimMissing if *epoch* is not claimed.
 
-    This costs one LIST. Call it before each batch of evictions or deletions, and before each compare-and-swap.
+    This is the ownership check. It costs one LIST if it passes.
     """
-    found = list_claimed_epochs(store, keys, after=epoch - 1 if epoch else None)
-    if must_exist and not found and read_claim(store, keys, epoch) is None:
-        raise ClaimMissing(f"the claim {keys.owner(epoch)} has been deleted from the bucket")
-    if later := [claimed for claimed in found if claimed > epoch]:
-        claim = read_claim(store, keys, later[-1])
-        raise ClaimLost(f"the bucket is claimed by {claim.describe() if claim else f'epoch {later[-1]}'}")
+    epoch_before = None if epoch == 0 else epoch - 1
+    own_and_later = list_claimed_epochs(store, keys, after=epoch_before)
+    if must_exist and not own_and_later:
+        is_deleted = read_claim(store, keys, epoch) is None  # an empty listing alone does not suspend the run
+        if is_deleted:
+            raise ClaimMissing(f"the claim {keys.owner(epoch)} has been deleted from the bucket")
+    newest_epoch = max(own_and_later, default=epoch)
+    if newest_epoch > epoch:
+        newest = read_claim(store, keys, newest_epoch)
+        owner = f"epoch {newest_epoch}" if newest is None else newest.describe()
+        raise ClaimLost(f"the bucket is claimed by {owner}")
 
 
 def put_claim(store: ObjectStore, keys: Keys, claim: OwnerClaim) -> None:
@@ -148,8 +170,9 @@ def put_claim(store: ObjectStore, keys: Keys, claim: OwnerClaim) -> None:
     try:
         CLAIM.put(store, key, claim, if_none_match=True)
     except PreconditionFailed as taken:
-        other = read_claim(store, keys, claim.epoch)
-        if other is None or other.incarnation != claim.incarnation:
-            raise EpochTaken(
-                claim.epoch, "its claim was just deleted" if other is None else other.describe()
-            ) from taken
+        stored = read_claim(store, keys, claim.epoch)
+        if stored is None:
+            raise EpochTaken(claim.epoch, "its claim was just deleted") from taken
+        is_own_earlier_attempt = stored.incarnation == claim.incarnation
+        if not is_own_earlier_attempt:
+            raise EpochTaken(claim.epoch, stored.describe()) from taken

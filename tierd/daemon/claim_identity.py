@@ -1,6 +1,19 @@
-"""The identity that this process writes into its claim, the object that fences earlier writers (remote/LAYOUT.md).
+"""The identity that a run writes into its claim. `tiering/core/ownership.py` explains the whole rule.
 
-A daemon that runs on a copy of the data directory has a different identity.
+A startup continues the newest claim without a takeover only if it is the same *holder*. So a restart must be the same
+holder, and a copy of the data directory, which could run beside the original, must be another:
+
+    Event                                                     directory_id   inode       machine_id
+    Restart, or a rename within the file system               same           same        same
+    New data directory                                        differs
+    Copy or restored backup in a new directory                same           differs
+    The disk is moved to another machine                      same           same        differs
+    Clone of the whole machine, with its /etc/machine-id      same           same        same
+
+The last one cannot be told from a restart. The clone claims the next epoch, which stops the original. But unless there
+is a write-ahead log, no fence precedes that claim, so it can hide a segment that the original uploads at that moment.
+
+The *incarnation* is random, and tells the runs of one holder apart.
 """
 
 import os
@@ -19,7 +32,10 @@ def new_identity(directory_id: Uuid, inode: int) -> RunIdentity:
 
     The host name substitutes for a missing machine id, as in containers.
     """
-    machine = _MACHINE_ID.read_text().strip() if _MACHINE_ID.exists() else ""
     host = socket.gethostname()
-    holder = ClaimHolder(directory_id=str(directory_id), machine_id=machine or host, inode=inode)
+    holder = ClaimHolder(directory_id=str(directory_id), machine_id=_read_machine_id() or host, inode=inode)
     return RunIdentity(holder=holder, host=host, incarnation=Uuid(os.urandom(ID_BYTES)))
+
+
+def _read_machine_id() -> str:
+    return _MACHINE_ID.read_text().strip() if _MACHINE_ID.exists() else ""

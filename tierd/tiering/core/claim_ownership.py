@@ -1,4 +1,16 @@
-"""Fencing when tierd is the broker: each run writes a claim object, and the newest claim owns the whole bucket."""
+"""The ownership checks of a run that has claimed the bucket. `ownership.py` explains the whole rule and its terms.
+
+A write must never proceed on a check that did not pass. The result of a check decides as follows:
+
+    The check finds                       `verify` returns    The claim becomes
+    this run's claim and no later one     True                unchanged
+    a later claim                         False               lost
+    neither of them                       False               pending, until the objects are back
+    an error, or an unreadable claim      False               unchanged, so the next call checks again
+
+The two checks around a manifest run in an upload's thread. They only raise, and after ClaimLost the upload calls
+`mark_fenced`.
+"""
 
 import logging
 from dataclasses import dataclass, field, replace
@@ -47,39 +59,54 @@ class BucketClaimOwnership(Ownership):
         except ClaimLost as lost:
             self._mark_claim_lost(str(lost))
         except ClaimMissing:
-            context.claim_status.suspend(context.bucket.url, context.bucket.keys.owner(context.claim.epoch))
-        except TierdError as error:  # includes a newer claim that cannot be read: nothing is written meanwhile
-            if not isinstance(error, RemoteUnavailable):
-                log.error("cannot verify bucket ownership: %s", error)
-            context.claim_status.verify_error = f"cannot read the claim: {printable(str(error))}"
-            context.failures.failed(Operation.CLAIM, error)
+            claim_key = context.bucket.keys.owner(context.claim.epoch)
+            context.claim_status.suspend(context.bucket.url, claim_key)
+        except TierdError as error:
+            self._record_failed_check(error)
             return False
+        # The bucket has responded, whether or not this run still owns it.
         context.claim_status.verify_error = None
         context.failures.succeeded(Operation.CLAIM)
         return context.held
 
+    def _record_failed_check(self, error: TierdError) -> None:
+        if not isinstance(error, RemoteUnavailable):
+            log.error("cannot verify bucket ownership: %s", error)
+        self.context.claim_status.verify_error = f"cannot read the claim: {printable(str(error))}"
+        self.context.failures.failed(Operation.CLAIM, error)
+
     def require_can_commit(self, part: PartitionId, epoch: int) -> None:
-        self.check.require(COMMIT_WITHIN_MS)
+        """A recent check suffices, because `confirm_commit` follows."""
+        self.check.require(max_age_ms=COMMIT_WITHIN_MS)
 
     def confirm_commit(self) -> None:
-        self.check.require(0)
+        """Only a check that starts after the manifest was written proves that no fence preceded the manifest."""
+        self.check.require(max_age_ms=0)
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
-        """Do not pass on a log start offset that was altered in the bucket."""
+        """Do not pass on a log start offset that was altered in the bucket, because it would delete records.
+
+        *new* has taken over the log start offset of *old* if that is higher than the catalog's.
+        """
         row = self.context.catalog.partition(part)
-        log_start = 0 if row is None else row.log_start or 0
-        if old is None or new.log_start <= log_start:
+        catalog_start = 0
+        if row is not None and row.log_start is not None:
+            catalog_start = row.log_start
+        if old is None or new.log_start <= catalog_start:
             return new
-        written = self.context.catalog.heads.written().get(part)
-        corrected = correct_head(old, None if written is None else written.head, None)
-        if corrected.log_start == old.log_start:
+        last_write = self.context.catalog.heads.written().get(part)
+        written_head = None if last_write is None else last_write.head
+        corrected = correct_head(old, written_head, latest_start=None)
+        was_altered = corrected.log_start != old.log_start
+        if not was_altered:
             return new
         log.error(
             "a head had a log start offset that tierd did not write", extra={"of": f"{old.topic}-{old.partition}"}
         )
-        return replace(new, log_start=max(log_start, corrected.log_start))
+        return replace(new, log_start=max(catalog_start, corrected.log_start))
 
     def mark_fenced(self, part: PartitionId, detail: str) -> None:
+        """One claim covers all partitions, so all are lost."""
         self._mark_claim_lost(detail)
 
     def owns(self, part: PartitionId) -> bool:
@@ -93,6 +120,7 @@ class BucketClaimOwnership(Ownership):
         return False
 
     def is_log_reconciled(self, view: PartitionView) -> bool:
+        """The broker gives a log this run's epoch only after it has applied the startup's repairs to it."""
         return self.context.held and view.leader_epoch == self.context.claim.epoch
 
     def _mark_claim_lost(self, detail: str) -> None:

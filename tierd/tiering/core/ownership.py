@@ -1,6 +1,93 @@
-"""Fencing: the interface that decides whether this instance may write to the bucket, and the state of its claim.
+"""Fencing: the rule that decides which tierd may write to a bucket. This module explains all of it.
 
-A claim is the object in the bucket by which an instance fences earlier writers.
+Two daemons can point at one bucket prefix: by mistake, from a copied data directory, or because an operator has
+replaced a host that was only frozen or cut off. There is no lock service and no lease, so the old daemon may wake up at
+any time. Even so, these must never happen:
+
+- Readers of the bucket see two different records at one offset.
+- A daemon deletes a local segment as uploaded, although the next owner's history does not include the upload.
+- A replaced daemon keeps deleting the objects of its successor, or overwriting its metadata.
+
+The rule needs two things from the bucket: a write that fails if the key exists, and listings that show every completed
+write.
+
+Terms
+-----
+A *run* is one lifetime of the daemon. It has a random id, its *incarnation*, and an *epoch*, a number above all earlier
+ones that it knows. The epoch is the Kafka leader epoch of the run's batches. The *tierer* is the daemon's child process
+that accesses the bucket. If only that restarts, the run continues.
+
+A *claim* is the object `tierd/owner/<epoch>.json`, which only one run can create. The claim with the highest epoch owns
+the whole prefix, and the runs of all others are *fenced*. A claim never expires, and tierd never deletes one. It names:
+
+- its *holder*, the data directory and machine of the run. A restart is the same holder, and a copy is another.
+- the run's *first appends*: for each partition, the offset from which the run writes its own records. Readers ignore a
+  segment of an earlier run that extends past that offset, so a fenced run's late upload does no harm.
+
+A *fence* is a claim without first appends. It stops the earlier runs, and hides none of their segments. A segment is
+committed by its *manifest*, the object that is written last. A *head* is the metadata object of a partition.
+
+Becoming the owner
+------------------
+A startup reads the claims and lists the segments. If the newest claim has another holder, it refuses to start, unless
+the operator has asked for a takeover. Otherwise it claims the next epoch. Each first append is the end of the local log
+or of the bucket's, whichever is higher, so the claim hides nothing that the listing has found.
+
+After a restart, nothing else can have uploaded during that listing, because the data directory is locked. In a
+takeover, the old owner may have. So the new one writes a fence, waits 1.5 s, lists again, and only then writes its
+claim.
+
+Remaining the owner
+-------------------
+An *ownership check* is one LIST request for the run's own claim and later ones. The owner checks:
+
+- before each batch of evictions (deletions of local segments), deletes, heads or topic files, and before each manifest.
+  Many of these reuse a check that began within the last second. The wait after a fence outlasts that.
+- after each manifest, with a new request. Only then does the segment count as uploaded, which eviction requires.
+- every 10 s, so that an idle daemon also learns that it is fenced.
+
+The check after the manifest makes an upload safe however long a process pauses. Suppose that A has epoch 5, and writes
+the manifest of offsets 100 to 199 while B takes over with the fence 6 and the claim 7:
+
+- If A's check passes, the manifest preceded the fence. B's second listing finds it, and B's first append is at least
+  200.
+- If A's check finds the fence, A keeps its local segment. B either finds the manifest or claims 100 as its first
+  append, which hides the segment. In both cases, readers see one history.
+
+The checks before a write are weaker, because a process can pause between a check and its request. A late segment is
+hidden as above. A late head fails its conditional write if the successor has rewritten that head; otherwise its offsets
+count only up to the successor's first append. A late delete is not prevented, but was decided by the owner of its time.
+
+The states of a claim
+---------------------
+    State      When                                              Produce     Uploads, evictions and deletes
+    held       The claim is written, and no later one was seen   accepted    yes, but not while checks fail
+    pending    The bucket was unavailable at startup             accepted*   no**
+    pending    The claim has disappeared from the bucket         accepted    no, until it is back
+    lost       A later claim or another owner was found          rejected    no; the local files are kept
+
+    *  Except for partitions whose end offset only the bucket knows.
+    ** If the bucket is merely full, expired segments are deleted under the previous run's claim.
+
+A lost claim stays lost until the daemon starts again. The rule protects the bucket, not the clients of a replaced
+daemon: until its next check, and throughout an outage, that daemon acknowledges records that the new owner will never
+have. They stay on its disk. Only acks=all with `tierd.acks.durability=bucket` prevents this: the response then waits
+for the write-ahead log in the bucket, and for an ownership check after it (remote/LAYOUT.md, "Fencing a writer").
+
+Where the parts are
+-------------------
+    remote/metadata/claims.py           The claim object, its conditional write, and the ownership check
+    daemon/claim_identity.py            The holder and incarnation of a run
+    tiering/startup/owner_check.py      Which buckets a startup refuses
+    tiering/startup/run_record.py       The choice of the epoch and the first appends
+    tiering/startup/claim_acquirer.py   The startup's steps, and how a pending claim is decided
+    tiering/startup/claim_policy.py     Its conditions: when to fence, and when a pending claim is lost
+    tiering/startup/claim_retries.py    When the startup stops waiting for the bucket
+    tiering/core/claim_ownership.py     The checks of a running daemon, which share requests through `claim_check.py`
+    watch/leader/leader_ownership.py    Watch mode, which has no claims: Kafka's leader owns each partition
+
+remote/LAYOUT.md has the requests in "Claims and fencing", and the readers' rules in "Overlapping segments". The code
+below is the interface through which every writer asks, and the state of the claim.
 """
 
 import logging
@@ -15,7 +102,8 @@ from tierd.remote.status.views import Claim, ClaimState
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.model.initial_claim import UNCLAIMED
-from tierd.tiering.startup.run_record import Run, pending_detail
+from tierd.tiering.startup.claim_retries import pending_detail
+from tierd.tiering.startup.run_record import Run
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +111,7 @@ log = logging.getLogger(__name__)
 class Ownership(Protocol):
     """Decides which partitions this tierer may write. Methods run on the event loop unless they say otherwise.
 
-    Own mode uses `BucketClaimOwnership` and watch mode uses `LeaderOwnership`.
+    Own mode, mirror mode and `tierd import` use `BucketClaimOwnership`. Watch mode uses `LeaderOwnership`.
     """
 
     @property
@@ -31,7 +119,7 @@ class Ownership(Protocol):
         """The random id of this writer in heads and object metadata. None in own mode until a claim was attempted."""
 
     async def verify(self, max_age_ms: int = 0) -> bool:
-        """Return whether the tierer may write now; False if it is fenced or the bucket is unreachable.
+        """Return whether the tierer may write now; False if the claim is pending or lost, or the check fails.
 
         Call it before each batch of evictions, deletes, heads or topic files. A successful check that started less
         than *max_age_ms* ago is reused.
@@ -95,6 +183,7 @@ class ClaimStatus:
         return self.claim.detail or self.verify_error or "the bucket is unreachable"
 
     def update(self, claim: Claim) -> None:
+        """Change the state, and notify the broker if it differs."""
         if claim.state is not ClaimState.PENDING:
             self.is_emptied = False
             self.failures.succeeded(Operation.CLAIM)
@@ -116,6 +205,7 @@ class ClaimStatus:
         self.update(replace(self.claim, state=ClaimState.PENDING, detail=detail))
 
     def resume(self) -> None:
+        """Undo `suspend`. The caller has found the objects again, and no later claim (`presence_check.py`)."""
         if self.is_emptied:
             log.warning("the archive is back in the bucket; run `tierd verify` to check that it is complete")
             self.update(replace(self.claim, state=ClaimState.HELD, detail=""))
@@ -124,4 +214,5 @@ class ClaimStatus:
         """Record a failed attempt to claim or join the bucket. A pending claim shows *error* as its detail."""
         self.failures.failed(Operation.CLAIM, error)
         if self.claim.state is ClaimState.PENDING:
-            self.update(replace(self.claim, detail=pending_detail(url, error), awaits_bucket=is_unavailability(error)))
+            detail = pending_detail(url, error)
+            self.update(replace(self.claim, detail=detail, awaits_bucket=is_unavailability(error)))

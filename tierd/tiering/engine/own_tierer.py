@@ -45,9 +45,10 @@ from tierd.tiering.metadata.wal_group_tracker import WalGroupTracker
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
-from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
+from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.encryption_key_check import require_key_ids
+from tierd.tiering.startup.response_timer import ResponseTimer
 from tierd.tiering.wal.cleaner import WalCleaner
 from tierd.tiering.wal.coverage import CoverageReader
 from tierd.tiering.wal.record_keeper import WalRecordKeeper

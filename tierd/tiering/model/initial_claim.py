@@ -1,4 +1,7 @@
-"""The claim that both processes assume until the tierer has opened the bucket."""
+"""The state of the claim that the broker and the tierer assume until the tierer has opened the bucket.
+
+It is pending, so that nothing is uploaded, evicted or deleted before then. `tiering/core/ownership.py` has the rule.
+"""
 
 from tierd.remote.status.views import Claim, ClaimState
 

@@ -167,7 +167,7 @@ class OpenRequest:
 
     @property
     def continues_from_bucket(self) -> bool:
-        """Whether this is a takeover or a recovery. Neither can begin while the bucket is unreachable."""
+        """Whether this is a takeover or a recovery. Neither can begin without reading the bucket."""
         return self.may_take_over or self.lost_host
 
 

@@ -66,6 +66,8 @@ from tierd.tiering.startup.log_divergence import (
 )
 from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
+from tierd.tiering.startup.response_timer import ResponseTimer
+from tierd.tiering.startup.run_record import is_own_fence
 from tierd.tiering.startup.wal_check import WalFindings, check_wal
 from tierd.tiering.startup.witnesses import (
     BucketWitness,
@@ -92,21 +94,6 @@ _LATEST_HEADS = 8
 
 class ArchiveMissing(WrongBucket):
     """The bucket holds no archive although it should, for example because a file system is not mounted yet."""
-
-
-class ResponseTimer:
-    """Measures the time since the bucket last responded. Threads reset it and the event loop reads it."""
-
-    def __init__(self, clock: Clock) -> None:
-        self.clock = clock
-        self.reset()
-
-    def reset(self) -> None:
-        self.responded_ms = self.clock.monotonic_ms()
-
-    @property
-    def elapsed_ms(self) -> int:
-        return self.clock.monotonic_ms() - self.responded_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -693,10 +680,6 @@ def _knows_partitions(
     known = {*counts, *(row.part.topic_id for row in catalog.partitions())}
     is_grown = (file.state.partitions > counts[topic_id] for topic_id, file in files.items() if topic_id in counts)
     return with_folders <= known and not any(is_grown)
-
-
-def is_own_fence(claim: OwnerClaim | None, request: OpenRequest) -> bool:
-    return claim is not None and claim.incarnation == request.identity.incarnation and claim.wal_last is None
 
 
 def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:

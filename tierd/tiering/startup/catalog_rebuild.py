@@ -16,7 +16,8 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import StoredHead
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
-from tierd.tiering.startup.bucket_reconciler import BucketReconciler, ResponseTimer
+from tierd.tiering.startup.bucket_reconciler import BucketReconciler
+from tierd.tiering.startup.response_timer import ResponseTimer
 
 Key = tuple[PartitionId, Uuid]
 

@@ -1,31 +1,46 @@
-"""Claims the bucket at startup: writes a record with a new leader epoch, which fences every earlier writer.
+"""Writes this run's claim at startup. `tiering/core/ownership.py` explains the whole rule and defines its terms.
 
-The claim is normally held at once. It is pending, and retried in the background, while the bucket is unreachable or
-returns errors. It is lost if the bucket turns out to belong to another owner or another archive, or to have later state
-than this host. The daemon then starts again, because such repairs must precede serving clients.
+A claim publishes the run's first appends, and readers then ignore every segment of an earlier run that extends past
+them. So this must never happen: an earlier owner counts a segment as uploaded and deletes its local copy, while the new
+claim hides that segment because the listing missed it. Each attempt therefore has these steps:
 
-A takeover claims twice. The first claim, the fence, lists no topics and only stops the previous owner. The bucket is
-then listed again, and the second claim records the offsets. What the write-ahead log has and this host lacks is
-uploaded between the two.
+1. Reconcile (`bucket_reconciler.py`): read the claims, refuse a bucket that this run may not have (`owner_check.py`),
+   and list the segments.
+2. Choose the epoch and the first appends, and save them in the catalog (`run_record.py`).
+3. If another writer may have been active during the listing, or the write-ahead log (WAL) needs it, write a fence and
+   return to step 1 (`claim_policy.py` decides). Records that only the WAL has are uploaded under the fence's epoch.
+4. Otherwise write the claim. If another run has taken the epoch, return to step 1.
+
+A normal restart passes these steps once, and a takeover twice. If the process dies between a fence and its claim, the
+fence has hidden nothing, and the next startup writes another.
+
+If the bucket stays unavailable (`claim_retries.py`), the run starts with a *pending* claim and serves clients. From
+then on, its epoch and first appends are fixed, because its logs have records with them. The exception is the waiting
+partitions, which have accepted nothing. The attempts continue in the background until one of these applies:
+
+    The bucket turns out to have                         The claim is        The daemon
+    another holder, or anything that a startup refuses   lost                rejects writes
+    this holder's claim, with this epoch or a later one  lost and outdated   repeats its startup
+    this holder's records beyond a first append          lost and outdated   repeats its startup
+    other state that is later than this host's           lost and outdated   repeats its startup
+    none of these                                        held                begins to upload
+
+The startup is repeated because an outdated host must be repaired before clients connect.
 """
 
 import asyncio
 import logging
-import random
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
-from tierd.archive.catalog.catalog import HELD_EPOCH
 from tierd.archive.catalog.interrupted_uploads import server_time_ms
-from tierd.base.backoff import Backoff
-from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
+from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId
 from tierd.base.text import printable
 from tierd.remote.errors import (
-    BucketFull,
     ClaimLost,
     ConditionalWritesRejected,
     EpochTaken,
@@ -36,32 +51,32 @@ from tierd.remote.errors import (
 )
 from tierd.remote.metadata import claims
 from tierd.remote.object_keys import WAL_START
-from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavailability
+from tierd.remote.status.failures import BUCKET_ERRORS, is_unavailability
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.record import WAL_RECORD, WalRecord
 from tierd.tiering.model.options import OpenRequest, Role
-from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tiering.startup.bucket_reconciler import (
-    HEADS_EPOCH,
-    ArchiveMissing,
-    BucketReconciler,
-    Reconciliation,
-    is_own_fence,
+from tierd.tiering.model.repairs import Repair
+from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation
+from tierd.tiering.startup.claim_policy import (
+    find_claim_conflict,
+    find_epoch_still_owned,
+    find_late_repair,
+    needs_fence,
+    needs_wal_fence,
+    skips_epochs,
 )
+from tierd.tiering.startup.claim_retries import ClaimRetries, OnClaimError, pending_detail
 from tierd.tiering.startup.identity_objects import save_claim, was_wal_enabled
 from tierd.tiering.startup.mirror_documents import store_mirror_documents
 from tierd.tiering.startup.run_record import (
     Run,
     build_claim,
-    find_claim_conflict,
+    is_own_fence,
     list_damaged_logs,
     load_run,
-    needs_fence,
-    needs_wal_fence,
     new_run,
     partitions_with_unknown_end,
-    pending_detail,
     record_unclaimed,
     remember_unclaimed,
     resolve_waiting_partitions,
@@ -72,19 +87,11 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-_POLL_S = 0.1
 _MAX_CLAIM_WRITES = 6
 _MAX_WAL_FAILURES = 5
 _TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
 _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
 """Errors after which a pending claim stays pending. After EpochTaken, the next attempt finds the other owner."""
-_APPLIED_WHILE_SERVING = (
-    RepairKind.TAKE_SETTINGS,
-    RepairKind.REWRITE_TOPIC_FILE,
-    RepairKind.REWRITE_HEAD,
-    RepairKind.REWRITE_OBJECT,
-)
-_APPLIED_WHILE_WAITING = (RepairKind.ADVANCE_LOG, RepairKind.RAISE_LOG_START)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,12 +99,13 @@ class ClaimResult:
     claim: Claim
     run: Run
     reconciliation: Reconciliation | None
+    """What the bucket contains. None unless the claim is held."""
     repairs: tuple[Repair, ...] = ()
-    """While the claim is pending, those that need no bucket."""
+    """The corrections from comparing the local state with the bucket. While pending, those that need no bucket."""
 
 
 class ClaimAcquirer:
-    """Writes this run's claim, the record in the bucket that fences every earlier writer.
+    """Writes this run's claim. Event loop only; requests run in threads.
 
     `acquire` returns the initial result. If that is pending, *on_result* receives the final one later.
     """
@@ -114,276 +122,299 @@ class ClaimAcquirer:
         writes_wal: bool,
         recover_wal: Callable[[Reconciliation], None],
         on_result: Callable[[ClaimResult], None],
-        on_error: Callable[[TierdError, int | None], None] = lambda error, epoch: None,
+        on_error: OnClaimError,
     ) -> None:
-        """*on_error* receives each error. If a full bucket is all that prevents the claim, it also receives the epoch
-        of this catalog's previous run, which still owns the bucket."""
-        self._on_error = on_error
-        self._error: TierdError | None = None
-        self._permanent_since_ms: int | None = None
-        self._local_repairs: tuple[Repair, ...] = ()
-        """The repairs that the broker applies if the claim is pending."""
-        self._blocked = False
-        """Whether to start with a pending claim now, because waiting longer is pointless."""
+        """*blocking* runs a function in a thread. *recover_wal* uploads what only the WAL has as segments."""
         self._reconciler = reconciler
+        self._bucket = reconciler.bucket
+        self._catalog = reconciler.catalog
         self._request = request
-        self._timeout_ms = timeout_ms
+        self._retries = ClaimRetries(
+            reconciler.timer, timeout_ms=timeout_ms, retry_ms=retry_ms, blocking=blocking, on_error=on_error
+        )
         self._retry_ms = retry_ms
         self._fence_wait_ms = fence_wait_ms
         self._blocking = blocking
         self._writes_wal = writes_wal
         self._recover_wal = recover_wal
-        self._lacking: Collection[PartitionId] = ()
-        """The local logs that are known to be behind the write-ahead log."""
         self._on_result = on_result
+        self._local_repairs: tuple[Repair, ...] = ()
+        """The repairs that the broker applies if the claim is pending."""
+        self._logs_behind_wal: set[PartitionId] = set()
+        """The local logs that a reconciliation has found to lack or contradict the WAL."""
         self._background: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
 
+    # --- at startup ---------------------------------------------------------------------------------------------------
     async def acquire(self) -> ClaimResult:
-        """Claim the bucket, or return a pending claim if it has not responded for *timeout_ms*. Raises StartRefused.
+        """Claim the bucket, or return a pending claim if it stays unavailable. Raises StartRefused.
 
         A takeover or recovery cannot proceed without reading the bucket, so it raises RemoteUnavailable instead.
         """
-        catalog = self._reconciler.catalog
         if self._request.claimed is not None:
             return await self._resume(self._request.claimed)
-        remember_unclaimed(catalog, self._request.identity.incarnation, self._request.local_epoch)
+        remember_unclaimed(self._catalog, self._request.identity.incarnation, self._request.local_epoch)
         for _ in range(_MAX_CLAIM_WRITES):
-            reconciling = await self._reconcile_and_recover()
-            if not reconciling.done():
-                return await self._start_pending(reconciling)
-            reconciliation = reconciling.result()
-            run = new_run(catalog, self._request, reconciliation.claims, repairs=reconciliation.repairs)
-            is_takeover = needs_fence(run.epoch, reconciliation.claims, self._request)
-            is_fence = is_takeover or needs_wal_fence(reconciliation, catalog, self._request)
-            put_task = self._spawn(self._put(replace(run, topics=()) if is_fence else run, reconciliation, is_fence))
-            if not await self._wait_for(put_task):
-                put_task.cancel()
-                self._local_repairs = self._reconciler.compare_locally(self._request)
-                if is_fence or _find_late_repair(reconciliation, self._local_repairs, ()) is not None:
-                    return await self._start_pending(self._start_reconciling())
-                return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
-            try:
-                put_task.result()
-            except EpochTaken as conflict:
-                log.warning("another tierd claimed the same epoch; retrying", extra={"detail": str(conflict)})
-                continue
-            if not is_fence:
-                return self._record_held(run, reconciliation)
-            if is_takeover:
-                await self._wait_after_fence()
+            result = await self._attempt_at_startup()
+            if result is not None:
+                return result
         raise StartRefused(
-            f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it; stop them, or use "
+            f"cannot claim {self._bucket.url}: other tierd instances keep claiming it; stop them, or use "
             "another prefix in --remote"
         )
 
-    async def _reconcile_and_recover(self) -> "asyncio.Task[Reconciliation]":
-        """Reconcile, and recover the write-ahead log if this run has fenced. The task is done unless it timed out."""
-        url, backoff, failures = self._reconciler.bucket.url, self._backoff(), 0
-        while await self._wait_for(reconciling := self._start_reconciling()):
+    async def _attempt_at_startup(self) -> ClaimResult | None:
+        """Reconcile, and write one fence or claim. Return None if another attempt must follow."""
+        reconciling = await self._reconcile_and_recover_wal()
+        if not reconciling.done():
+            return await self._start_without_bucket(reconciling)
+        found = reconciling.result()
+
+        run = new_run(self._catalog, self._request, found.claims, repairs=found.repairs)
+        may_have_other_writer = needs_fence(run.epoch, found.claims, self._request)
+        is_fence = may_have_other_writer or needs_wal_fence(found, self._catalog, self._request)
+
+        write = self._write_fence if is_fence else self._write_claim
+        writing = self._spawn(write(run, found))
+        if not await self._retries.wait_for(writing):
+            writing.cancel()  # its request may still take effect
+            self._local_repairs = self._reconciler.compare_locally(self._request)
+            # The broker gets only the local repairs with a pending claim, so the first appends must need no others.
+            can_keep_run = not is_fence and find_late_repair(found, applied=self._local_repairs) is None
+            if can_keep_run:
+                return self._return_pending(run, self._start_deciding(run, reconciling))
+            return await self._start_without_bucket(self._start_reconciling())
+        try:
+            writing.result()
+        except EpochTaken as conflict:
+            log.warning("another tierd claimed the same epoch; retrying", extra={"detail": str(conflict)})
+            return None
+
+        if not is_fence:
+            return self._record_held(run, found)
+        if may_have_other_writer:
+            await self._wait_after_fence()
+        return None
+
+    async def _reconcile_and_recover_wal(self) -> "asyncio.Task[Reconciliation]":
+        """Return the task of a reconciliation. It is done, unless the bucket is unavailable.
+
+        If the WAL has more than this host and this run's fence has stopped its writer, recover it and reconcile again.
+        """
+        delays_s = self._retries.iter_delays_s()
+        failures = 0
+        while True:
+            reconciling = self._start_reconciling()
+            if not await self._retries.wait_for(reconciling):
+                return reconciling
             found = reconciling.result()
-            self._lacking = {*self._lacking, *found.wal.lacking}
-            if not (found.wal.needs_recovery and is_own_fence(found.newest, self._request)):
-                break
+            self._logs_behind_wal.update(found.wal.lacking)
+            can_recover_now = found.wal.needs_recovery and is_own_fence(found.newest, self._request)
+            if not can_recover_now:
+                return reconciling
             try:
                 await self._blocking(partial(self._recover_wal, found))  # its requests have their own timeouts
-                self._reconciler.recovered = found
             except ClaimLost as error:
-                raise StartRefused(f"another tierd took over {url} during the recovery: {error}") from error
+                message = f"another tierd took over {self._bucket.url} during the recovery: {error}"
+                raise StartRefused(message) from error
             except _TRANSIENT as error:
-                if (failures := failures + 1) == _MAX_WAL_FAILURES or isinstance(error, KeyMissing):
+                failures += 1
+                if failures == _MAX_WAL_FAILURES or isinstance(error, KeyMissing):
                     cause = f"{printable(str(error))}; start again to continue"
-                    raise RemoteUnavailable(f"cannot recover the write-ahead log of {url}: {cause}") from error
-                self._record_failure(error)
-                await asyncio.sleep(next(backoff))
+                    message = f"cannot recover the write-ahead log of {self._bucket.url}: {cause}"
+                    raise RemoteUnavailable(message) from error
+                self._retries.record_failure(error)
+                await asyncio.sleep(next(delays_s))
+            else:
+                self._reconciler.recovered = found
             self._reconciler.timer.reset()
-        return reconciling
-
-    async def _resume(self, claimed: Claim) -> ClaimResult:
-        """Resume after the tierer process was restarted within one run, with the same epoch and first appends."""
-        run = load_run(self._reconciler.catalog, self._request.identity.incarnation)
-        if run is None:
-            held = claimed.state is ClaimState.HELD
-            run = replace(new_run(self._reconciler.catalog, self._request, ()), epoch=claimed.epoch, held=held)
-            save_run(self._reconciler.catalog, run)
-        if claimed.state is ClaimState.LOST:
-            return ClaimResult(claimed, run, None)
-        if not run.held:
-            record_unclaimed(self._reconciler.catalog, run)  # the request has the logs as this run has extended them
-            self._local_repairs = self._reconciler.compare_locally(self._request)
-        deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
-        return deciding.result() if await self._wait_for(deciding) else self._return_pending(run, deciding)
-
-    def _start_reconciling(self) -> "asyncio.Task[Reconciliation]":
-        return self._spawn(self._retry(lambda: self._reconciler.run(self._request), _TRANSIENT))
-
-    async def _start_pending(self, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
-        """Begin a run without the bucket, unless this is a takeover."""
-        catalog = self._reconciler.catalog
-        if not self._request.continues_from_bucket:
-            self._local_repairs = self._reconciler.compare_locally(self._request)
-            waiting = set(partitions_with_unknown_end(catalog, self._request))
-            waiting |= {view.id for view in self._request.views if view.id in self._lacking}
-            if has_wal := was_wal_enabled(catalog):
-                waiting |= list_damaged_logs(self._request, self._local_repairs)
-            run = new_run(
-                catalog, self._request, (), waiting=sorted(waiting), repairs=self._local_repairs, reserves_fence=has_wal
-            )
-            return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
-        reconciling.cancel()
-        await asyncio.gather(reconciling, return_exceptions=True)
-        cause = "" if self._error is None else f": {printable(str(self._error))}"
-        raise RemoteUnavailable(f"cannot take over {self._reconciler.bucket.url}: the bucket is unreachable{cause}")
 
     async def _wait_after_fence(self) -> None:
-        """Wait until the fenced owner can no longer evict or delete on the strength of an earlier ownership check."""
+        """Wait until the fenced owner can no longer reuse an ownership check that passed before the fence."""
         await asyncio.sleep(self._fence_wait_ms / 1000)
         self._reconciler.timer.reset()
 
-    def _record_held(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
-        held = replace(run, held=True)
-        catalog = self._reconciler.catalog
-        catalog.heads.mark_dirty(reconciliation.heads.outdated)  # first: the next startup trusts a run that is held
-        catalog.put(HEADS_EPOCH, str(run.epoch))
+    async def _start_without_bucket(self, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
+        """Begin a run from the local state alone. Raise RemoteUnavailable for a takeover or recovery."""
+        if self._request.continues_from_bucket:
+            reconciling.cancel()
+            await asyncio.gather(reconciling, return_exceptions=True)
+            error = self._retries.last_error
+            cause = "" if error is None else f": {printable(str(error))}"
+            raise RemoteUnavailable(f"cannot take over {self._bucket.url}: the bucket is unreachable{cause}")
+
+        self._local_repairs = self._reconciler.compare_locally(self._request)
+        waiting = set(partitions_with_unknown_end(self._catalog, self._request))
+        waiting |= {view.id for view in self._request.views if view.id in self._logs_behind_wal}
+        had_wal = was_wal_enabled(self._catalog)
+        if had_wal:
+            waiting |= list_damaged_logs(self._request, self._local_repairs)
+        run = new_run(
+            self._catalog,
+            self._request,
+            claims=(),
+            waiting=sorted(waiting),
+            repairs=self._local_repairs,
+            reserves_fence=had_wal,
+        )
+        return self._return_pending(run, self._start_deciding(run, reconciling))
+
+    async def _resume(self, claimed: Claim) -> ClaimResult:
+        """Continue the same run after only the tierer process was restarted. *claimed* is the broker's last state."""
+        run = load_run(self._catalog, self._request.identity.incarnation)
+        if run is None:  # the catalog was lost meanwhile
+            run = new_run(self._catalog, self._request, claims=())
+            run = replace(run, epoch=claimed.epoch, held=claimed.state is ClaimState.HELD)
+            save_run(self._catalog, run)
+        if claimed.state is ClaimState.LOST:
+            return ClaimResult(claimed, run, reconciliation=None)
         if not run.held:
-            save_claim(catalog, self._build_claim(run, reconciliation))
-        save_run(catalog, held)
-        return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation, reconciliation.repairs)
+            record_unclaimed(self._catalog, run)  # the request has the logs as this run has extended them
+            self._local_repairs = self._reconciler.compare_locally(self._request)
+        deciding = self._start_deciding(run, self._start_reconciling())
+        if await self._retries.wait_for(deciding):
+            return deciding.result()
+        return self._return_pending(run, deciding)
 
+    # --- for a run that already serves clients ------------------------------------------------------------------------
     def _return_pending(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> ClaimResult:
-        self._background = asyncio.ensure_future(self._finish(run, deciding))
+        """Return a pending claim now, and report the result of *deciding* later."""
+        self._background = asyncio.ensure_future(self._report_when_decided(run, deciding))
         self._background.add_done_callback(_raise_unexpected)
-        url = self._reconciler.bucket.url
-        detail = f"{url} has not responded yet" if self._error is None else pending_detail(url, self._error)
-        awaits_bucket = self._error is None or is_unavailability(self._error)
+        error = self._retries.last_error
+        if error is None:
+            detail = f"{self._bucket.url} has not responded yet"
+            awaits_bucket = True
+        else:
+            detail = pending_detail(self._bucket.url, error)
+            awaits_bucket = is_unavailability(error)
         claim = Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail, awaits_bucket=awaits_bucket)
-        return ClaimResult(claim, run, None, self._local_repairs)
+        return ClaimResult(claim, run, reconciliation=None, repairs=self._local_repairs)
 
-    async def _finish(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> None:
-        """Report the decided claim. Starts over if the disk is too full to record it."""
+    async def _report_when_decided(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> None:
+        """Starts over if the disk is too full to record the result."""
         while True:
             try:
                 self._on_result(await deciding)
             except DiskFull as error:
-                self._record_failure(error)
+                self._retries.record_failure(error)
             else:
                 return
             await asyncio.sleep(self._retry_ms / 1000)
-            deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
+            deciding = self._start_deciding(run, self._start_reconciling())
 
     async def _retry_until_decided(self, run: Run, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
-        """Retry until the claim is held or lost. Every attempt uses this run's epoch and first append offsets."""
-        backoff = self._backoff()
+        """Retry until the claim is held or lost. Every attempt uses this run's epoch and first appends."""
+        delays_s = self._retries.iter_delays_s()
         while True:
             try:
                 return await self._decide(run, await reconciling)
-            except _NO_EVIDENCE_OF_OWNER as error:
-                self._record_failure(error)
+            except _NO_EVIDENCE_OF_OWNER as error:  # first, because two of these are kinds of StartRefused
+                self._retries.record_failure(error)
             except StartRefused as refused:
                 return _lost(run, str(refused))
-            await asyncio.sleep(next(backoff))
+            await asyncio.sleep(next(delays_s))
             reconciling = self._start_reconciling()
 
-    async def _decide(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
+    async def _decide(self, run: Run, found: Reconciliation) -> ClaimResult:
+        """Claim the run's epoch if nothing in the bucket contradicts what the run has served."""
         if run.waiting:
-            run = resolve_waiting_partitions(run, self._reconciler.catalog, self._request, reconciliation.repairs)
-        lost = find_claim_conflict(run, reconciliation, self._reconciler.catalog, self._request)
-        if lost is not None:
-            newest = reconciliation.newest
-            is_own = newest is not None and not claims.is_foreign(newest, self._request.identity.holder)
-            return _lost(run, lost, is_outdated=is_own and not run.held)
-        if not run.held and (why := self._explain_restart(run, reconciliation)):
-            # Without this write, a bucket that can only be read would cause one restart after another.
-            await self._put(replace(run, topics=()), reconciliation, is_fence=True)
-            return _lost(run, why, is_outdated=True)
-        if reconciliation.newest is not None and run.epoch > reconciliation.newest.epoch + 1:  # see `needs_fence`
-            await self._put(replace(run, epoch=run.epoch - 1, topics=()), reconciliation, is_fence=True)
+            run = resolve_waiting_partitions(run, self._catalog, self._request, found.repairs)
+
+        newest = found.newest
+        conflict = find_claim_conflict(run, found, self._catalog, self._request)
+        if conflict is not None:
+            has_same_holder = newest is not None and not claims.is_foreign(newest, self._request.identity.holder)
+            # A run that has held its claim was fenced since. One that has not was started from outdated directories.
+            return _lost(run, conflict, is_outdated=has_same_holder and not run.held)
+
+        if not run.held:
+            restart_reason = self._explain_restart(run, found)
+            if restart_reason is not None:
+                # Without this write, a bucket that can only be read would cause one restart after another.
+                await self._write_fence(run, found)
+                return _lost(run, restart_reason, is_outdated=True)
+
+        if newest is not None and skips_epochs(run.epoch, newest):
+            await self._write_fence(replace(run, epoch=run.epoch - 1), found)
             await self._wait_after_fence()
             return await self._decide(run, await self._start_reconciling())
-        await self._put(run, reconciliation)
-        return self._record_held(run, reconciliation)
+
+        await self._write_claim(run, found)
+        return self._record_held(run, found)
 
     def _explain_restart(self, run: Run, found: Reconciliation) -> str | None:
-        """Return why a run that already serves must start again before it can claim the bucket, or None."""
+        """Return why the daemon must repeat its startup before it can claim the bucket, or None."""
         if found.wal.needs_recovery:
             return "the write-ahead log has later records than this host"
-        if late := _find_late_repair(found, self._local_repairs, run.waiting):
-            return f"the bucket has later state of {late.topic or 'the ACLs and quotas'}"
-        has_free_epoch = found.newest is None or run.epoch > found.newest.epoch + 1
-        if not has_free_epoch and needs_wal_fence(found, self._reconciler.catalog, self._request):
+        late_repair = find_late_repair(found, applied=self._local_repairs, waiting=run.waiting)
+        if late_repair is not None:
+            return f"the bucket has later state of {late_repair.topic or 'the ACLs and quotas'}"
+        has_epoch_for_fence = found.newest is None or skips_epochs(run.epoch, found.newest)
+        if not has_epoch_for_fence and needs_wal_fence(found, self._catalog, self._request):
             return "a run that this host does not know has written a write-ahead log"
         return None
 
-    def _build_claim(self, run: Run, found: Reconciliation, is_fence: bool = False) -> claims.OwnerClaim:
+    # --- writing ------------------------------------------------------------------------------------------------------
+    async def _write_fence(self, run: Run, found: Reconciliation) -> None:
+        """Claim the run's epoch without first appends. Raise EpochTaken if another claim has followed *found*."""
+        if _is_written(run, found):
+            return
+        fence = build_claim(replace(run, topics=()), self._request, self._reconciler.clock.now_ms())
+        fence = replace(fence, writes_wal=False)
+
+        def write() -> None:
+            # A fence can skip epochs, and its conditional write detects only a claim of its own epoch.
+            _require_no_later_claim(self._bucket, found, run.epoch)
+            claims.put_claim(self._bucket.store, self._bucket.keys, fence)
+
+        await self._retry_write(write, found)
+
+    async def _write_claim(self, run: Run, found: Reconciliation) -> None:
+        """Claim the run's epoch with its first appends. Raise EpochTaken if another run has claimed that epoch."""
+        if _is_written(run, found):
+            return
+        claim = self._build_claim(run, found)
+
+        def write() -> None:
+            may_have_waited = self._retries.last_error is not None
+            if may_have_waited:  # meanwhile, another run's fence may have skipped this epoch
+                _require_no_later_claim(self._bucket, found, run.epoch)
+            store_mirror_documents(self._bucket, found.wal.tail)
+            if claim.writes_wal and found.wal.tail.record is None:
+                _create_wal_record(self._bucket, server_time_ms(self._bucket.store, self._reconciler.clock))
+            claims.put_claim(self._bucket.store, self._bucket.keys, claim)
+
+        await self._retry_write(write, found)
+
+    def _build_claim(self, run: Run, found: Reconciliation) -> claims.OwnerClaim:
         claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
-        if is_fence or self._request.role is Role.IMPORT:
+        if self._request.role is Role.IMPORT:
             return replace(claim, writes_wal=False)
         return replace(claim, wal_last=found.wal.tail.last, writes_wal=self._writes_wal)
 
-    async def _put(self, run: Run, reconciliation: Reconciliation, is_fence: bool = False) -> None:
-        """Write the claim unless it exists. Raise EpochTaken if another claim has appeared since the reconciliation."""
-        bucket, newest = self._reconciler.bucket, reconciliation.newest
-        if newest is not None and (newest.epoch, newest.incarnation) == (run.epoch, run.incarnation):
-            return
-        claim = self._build_claim(run, reconciliation, is_fence)
-
-        def put() -> None:
-            if is_fence or self._error is not None:  # a fence can skip epochs, so its condition may not detect others
-                after = None if newest is None else newest.epoch
-                later = claims.list_claimed_epochs(bucket.store, bucket.keys, after=after)
-                if others := [epoch for epoch in later if epoch != run.epoch]:
-                    raise EpochTaken(others[-1], "claimed while this run was waiting")
-            if not is_fence:
-                store_mirror_documents(bucket, reconciliation.wal.tail)
-            if claim.writes_wal and reconciliation.wal.tail.record is None:
-                _create_wal_record(bucket, server_time_ms(bucket.store, self._reconciler.clock))
-            claims.put_claim(bucket.store, bucket.keys, claim)
-
-        await self._retry(put, (*_TRANSIENT, RequestRefused), self._previous_epoch(reconciliation))
+    async def _retry_write(self, write: Callable[[], None], found: Reconciliation) -> None:
+        owned_epoch = find_epoch_still_owned(found, self._catalog, self._request)
+        await self._retries.run(write, retried=(*_TRANSIENT, RequestRefused), owned_epoch=owned_epoch)
         self._reconciler.timer.reset()
 
-    def _previous_epoch(self, reconciliation: Reconciliation) -> int | None:
-        """The epoch of the newest claim, if it is this catalog's and the local state is as recent as the bucket's."""
-        newest = reconciliation.newest
-        if newest is None or any(repair.kind is not RepairKind.REWRITE_HEAD for repair in reconciliation.repairs):
-            return None
-        ours = not claims.is_foreign(newest, self._request.identity.holder)
-        return newest.epoch if ours and self._reconciler.catalog.get(HELD_EPOCH) == str(newest.epoch) else None
+    def _record_held(self, run: Run, found: Reconciliation) -> ClaimResult:
+        """Record in the catalog that the claim is in the bucket."""
+        self._catalog.heads.mark_dirty(found.heads.outdated)  # first: the next startup trusts a run that is held
+        self._catalog.put(HEADS_EPOCH, str(run.epoch))
+        if not run.held:
+            save_claim(self._catalog, self._build_claim(run, found))
+        held_run = replace(run, held=True)
+        save_run(self._catalog, held_run)
+        claim = Claim(state=ClaimState.HELD, epoch=run.epoch)
+        return ClaimResult(claim, held_run, reconciliation=found, repairs=found.repairs)
 
-    async def _retry(
-        self, work: Callable[[], Result], retried: tuple[type[TierdError], ...], previous_epoch: int | None = None
-    ) -> Result:
-        """Run *work* in a thread until it raises none of the *retried* errors."""
-        backoff = self._backoff()
-        while True:
-            try:
-                return await self._blocking(work)  # type: ignore[return-value]
-            except retried as error:
-                self._record_failure(error, previous_epoch)
-            await asyncio.sleep(next(backoff))
+    # --- tasks --------------------------------------------------------------------------------------------------------
+    def _start_reconciling(self) -> "asyncio.Task[Reconciliation]":
+        return self._spawn(self._retries.run(lambda: self._reconciler.run(self._request), retried=_TRANSIENT))
 
-    def _backoff(self) -> Iterator[float]:
-        for delay_s in Backoff(self._retry_ms, 30 * self._retry_ms).delays_s():
-            yield delay_s * random.uniform(0.5, 1)  # noqa: S311 (jitter)
-
-    def _record_failure(self, error: TierdError, previous_epoch: int | None = None) -> None:
-        log.warning("cannot claim the bucket yet", extra={"detail": error})
-        self._error, now_ms, full = error, self._reconciler.clock.monotonic_ms(), isinstance(error, BucketFull)
-        if not is_permanent(error):
-            self._permanent_since_ms = None
-        elif self._permanent_since_ms is None:
-            self._permanent_since_ms = now_ms
-        since_ms = now_ms if self._permanent_since_ms is None else self._permanent_since_ms
-        self._blocked = full or now_ms - since_ms > self._timeout_ms
-        self._on_error(error, previous_epoch if full else None)
-
-    async def _wait_for(self, work: "asyncio.Future[Result]") -> bool:
-        """Wait for *work* and return True, or False once the bucket has been unresponsive or failing for too long."""
-        while not work.done():
-            await asyncio.wait({work}, timeout=_POLL_S)
-            if not work.done() and (self._blocked or self._reconciler.timer.elapsed_ms > self._timeout_ms):
-                return False
-        return True
+    def _start_deciding(self, run: Run, reconciling: "asyncio.Future[Reconciliation]") -> "asyncio.Task[ClaimResult]":
+        return self._spawn(self._retry_until_decided(run, reconciling))
 
     def _spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
         task = asyncio.create_task(work)
@@ -398,6 +429,21 @@ class ClaimAcquirer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+def _is_written(run: Run, found: Reconciliation) -> bool:
+    """Return whether the newest claim is this one, as after a lost response or a restart of the tierer."""
+    newest = found.newest
+    return newest is not None and newest.epoch == run.epoch and newest.incarnation == run.incarnation
+
+
+def _require_no_later_claim(bucket: Bucket, found: Reconciliation, own_epoch: int) -> None:
+    """Raise EpochTaken if an epoch other than *own_epoch* has been claimed since the reconciliation."""
+    newest_epoch = None if found.newest is None else found.newest.epoch
+    later_epochs = claims.list_claimed_epochs(bucket.store, bucket.keys, after=newest_epoch)
+    other_epochs = [epoch for epoch in later_epochs if epoch != own_epoch]
+    if other_epochs:
+        raise EpochTaken(other_epochs[-1], "claimed while this run was waiting")
+
+
 def _create_wal_record(bucket: Bucket, now_ms: int) -> None:
     """It precedes the claim, so that readers notice a WAL that has disappeared. The writer replaces a corrupt one."""
     record = WalRecord(first=WAL_START, created_ms=now_ms)
@@ -405,21 +451,9 @@ def _create_wal_record(bucket: Bucket, now_ms: int) -> None:
         WAL_RECORD.put(bucket.store, bucket.keys.wal_record, record, if_none_match=True)
 
 
-def _find_late_repair(
-    reconciliation: Reconciliation, applied: Collection[Repair], waiting: Collection[PartitionId]
-) -> Repair | None:
-    """Return a repair that the broker cannot apply once it serves. It has *applied* those that needed no bucket."""
-    applied, waiting = {replace(repair, state=None) for repair in applied}, set(waiting)
-    for repair in reconciliation.repairs:
-        if repair.kind in _APPLIED_WHILE_SERVING or replace(repair, state=None) in applied:
-            continue
-        if repair.kind not in _APPLIED_WHILE_WAITING or repair.part not in waiting:
-            return repair
-    return None
-
-
 def _lost(run: Run, detail: str, *, is_outdated: bool = False) -> ClaimResult:
-    return ClaimResult(Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail, is_outdated=is_outdated), run, None)
+    claim = Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail, is_outdated=is_outdated)
+    return ClaimResult(claim, run, reconciliation=None)
 
 
 def _raise_unexpected(task: "asyncio.Task[None]") -> None:

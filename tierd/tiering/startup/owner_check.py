@@ -1,4 +1,18 @@
-"""Startup checks that refuse a bucket that belongs to another tierd or does not match the local data."""
+"""The checks by which a startup refuses a bucket. `tiering/core/ownership.py` explains the whole rule and its terms.
+
+The newest claim always wins, so a daemon with a mistyped `--remote`, or on a copy of a data directory, would fence a
+healthy owner just by starting. These checks prevent that. They raise StartRefused before any claim or fence is written.
+
+`check_mode` keeps a mirror's records apart from those that clients have produced. `check_empty` keeps an empty data
+directory from continuing an archive by accident. `check_owner` decides by the holder of the newest claim:
+
+    Newest claim                    No flag    --recover                               --take-over
+    None, or this holder's          starts     starts                                  starts
+    Another holder's                refused    refused if it wrote in the last 2 min   takes over
+
+An import is refused like a start without flags. The two minutes only catch an operator's mistake: a silent owner may be
+alive, and it is the fence that makes the takeover safe.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -31,26 +45,42 @@ _RECOVERY_HINT = "if that host and its disks are lost, recover from the bucket w
 
 
 def check_mode(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim], request: OpenRequest) -> None:
-    """Raise StartRefused if the run would mix a mirror's records with others. *made* are the claims, oldest first."""
+    """Raise StartRefused if the run would mix a mirror's records with others.
+
+    *found* is the bucket's `archive.json`, and *made* are its claims, oldest first.
+    """
     if request.role is Role.MIRROR:
         require_mirror_archive(bucket, found, made)
-    elif request.role is not Role.PROMOTION:
+    elif request.role is Role.PROMOTION:
+        _require_promotable(bucket, made, request.identity.holder)
+    else:
         require_no_mirror(bucket, made)
-    elif not any(claim.mirror for claim in made):
+
+
+def _require_promotable(bucket: Bucket, made: Sequence[OwnerClaim], holder: ClaimHolder) -> None:
+    """An own-mode claim of *holder* itself is no obstacle, so that an interrupted promotion can be repeated."""
+    if not any(claim.mirror for claim in made):
         raise StartRefused(f"no mirror has claimed {bucket.url}, so there is nothing to promote; check --remote")
-    elif other := next((c for c in made if not c.mirror and claims.is_foreign(c, request.identity.holder)), None):
-        raise StartRefused(
-            f"{bucket.url} is already in own mode ({other.describe()}), so there is nothing to promote; to continue "
-            "it here, use `tierd serve --recover` with empty data and state directories"
-        )
+    for claim in made:
+        is_promoted_elsewhere = not claim.mirror and claims.is_foreign(claim, holder)
+        if is_promoted_elsewhere:
+            raise StartRefused(
+                f"{bucket.url} is already in own mode ({claim.describe()}), so there is nothing to promote; to "
+                "continue it here, use `tierd serve --recover` with empty data and state directories"
+            )
 
 
 def require_mirror_archive(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim]) -> None:
-    """Raise StartRefused if another mode has written to the bucket. A mirror names its cluster after its claim."""
-    if made and not made[-1].mirror:
+    """Raise StartRefused if another mode has written to the bucket."""
+    if made:
+        newest = made[-1]
+        if newest.mirror:
+            return
         why = "if that is an interrupted promotion, repeat --promote; otherwise give the mirror its own prefix"
-        raise StartRefused(f"{bucket.url} is claimed by a tierd in own mode ({made[-1].describe()}); {why} (--remote)")
-    if not made and ((found is not None and found.kafka_cluster) or next(list_topics(bucket), None) is not None):
+        raise StartRefused(f"{bucket.url} is claimed by a tierd in own mode ({newest.describe()}); {why} (--remote)")
+    # A mirror names its cluster and uploads only after its claim, so without one, either is another writer's.
+    names_cluster = found is not None and bool(found.kafka_cluster)
+    if names_cluster or _has_topic_folders(bucket):
         raise StartRefused(
             f"{bucket.url} holds an archive that no mirror wrote; give the mirror its own prefix (--remote)"
         )
@@ -86,41 +116,48 @@ def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest,
     """Raise StartRefused if another data directory has claimed the bucket, unless a takeover was requested."""
     if newest is None or not claims.is_foreign(newest, request.identity.holder):
         return
-    if not request.may_take_over and request.lost_host:
-        raise StartRefused(
+    if not request.may_take_over:
+        raise _explain_refusal(bucket, newest, request)
+    if request.other_owner is OtherOwnerPolicy.TAKE_OVER_IF_IDLE:
+        _refuse_if_alive(bucket, newest, server_ms)
+    log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
+
+
+def _explain_refusal(bucket: Bucket, newest: OwnerClaim, request: OpenRequest) -> StartRefused:
+    if request.lost_host:
+        return StartRefused(
             f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: continue with "
             "`tierd serve --recover`, or remove the state directory to start over"
         )
     if request.role is Role.IMPORT:
-        raise StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
-    if not request.may_take_over:
-        raise foreign_claim_error(bucket, newest, request.identity.holder, has_partitions=bool(request.views))
-    if request.other_owner is OtherOwnerPolicy.TAKE_OVER_IF_IDLE:
-        _refuse_if_alive(bucket, newest, server_ms)
-    log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
+        return StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
+    return foreign_claim_error(bucket, newest, request.identity.holder, has_partitions=bool(request.views))
 
 
 def foreign_claim_error(
     bucket: Bucket, newest: OwnerClaim, holder: ClaimHolder | None, *, has_partitions: bool
 ) -> StartRefused:
     """Return the error of a normal startup as *holder* that finds the claim of another data directory or host."""
-    if holder is not None and replace(holder, machine_id=newest.holder.machine_id) == newest.holder:
+    is_same_directory = holder is not None and replace(holder, machine_id=newest.holder.machine_id) == newest.holder
+    if is_same_directory:
         return StartRefused(
             f"{bucket.url} is claimed by this data directory, but its host has changed: {newest.describe()}; keep "
             "that host's name (or its /etc/machine-id, if it had one), or stop the tierd there and run "
             "`tierd serve --take-over` once"
         )
+    hint = _TAKEOVER_HINT if has_partitions else _RECOVERY_HINT
     return StartRefused(
-        f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one, or"
-        f" {_TAKEOVER_HINT if has_partitions else _RECOVERY_HINT}"
+        f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one, or {hint}"
     )
 
 
 def _refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
     """Raise StartRefused if the owner wrote metadata so recently that it may still be running."""
-    listed, index = bucket.store.list(bucket.keys.own_folder), bucket.keys.index_folder  # any host can write the index
-    written_ms = max((info.modified_ms for info in listed if not info.key.startswith(index)), default=0)
-    ago_ms = server_ms() - written_ms
+    index_folder = bucket.keys.index_folder  # any host can write the key index, so it says nothing about the owner
+    metadata_objects = bucket.store.list(bucket.keys.own_folder)
+    write_times_ms = (info.modified_ms for info in metadata_objects if not info.key.startswith(index_folder))
+    last_write_ms = max(write_times_ms, default=0)
+    ago_ms = server_ms() - last_write_ms  # both are of the bucket's clock
     if ago_ms < ALIVE_MS:
         raise StartRefused(
             f"{bucket.url} was written to {max(0, ago_ms) // 1000} s ago and is claimed by {newest.describe()}. If "
@@ -137,14 +174,19 @@ def check_empty(bucket: Bucket, found: Archive | None, request: OpenRequest) -> 
             "state directory to start over. To read a bucket written by Aiven's plugin, use `tierd archive` or "
             "`tierd restore`"
         )
-    if not (request.views or request.continues_from_bucket):
+    is_new_installation = not request.views and not request.continues_from_bucket
+    if is_new_installation:
         require_no_archive(bucket, found)
 
 
 def require_no_archive(bucket: Bucket, found: Archive | None) -> None:
     """Raise StartRefused if the bucket has an archive, which an empty data directory must not continue."""
-    if found is not None or next(list_topics(bucket), None) is not None:
+    if found is not None or _has_topic_folders(bucket):
         raise StartRefused(
             f"{bucket.url} holds an archive, but the data directory is empty. Check --data and --remote. If the host "
             "that wrote the archive is lost, recover from the bucket with `tierd serve --recover`"
         )
+
+
+def _has_topic_folders(bucket: Bucket) -> bool:
+    return next(list_topics(bucket), None) is not None

@@ -1,27 +1,36 @@
-"""The record of a run, which is one daemon lifetime: its leader epoch and its first append offset in each partition.
+"""Chooses a run's epoch and first appends, and keeps them in the catalog, the SQLite database in the state directory.
 
-The catalog stores it, and the claim publishes it. It determines which segments of earlier runs are superseded.
+`tiering/core/ownership.py` explains the whole rule and defines its terms. Two things must never happen here:
+
+- A run reuses the epoch of an earlier one. Their records could then not be told apart. A run may append before its
+  claim is in the bucket, or never write one, so the epoch is saved locally first, and it exceeds the epochs in the
+  bucket, the catalog and the logs.
+- A first append is too low. The claim would then hide archived records, and their offsets would be assigned again. So
+  it is the highest end offset that the local log or the bucket shows. If that cannot be known without the bucket, the
+  partition is *waiting*: it rejects appends, and gets its first append when the bucket responds.
+
+A run that ends without having held its claim is *unclaimed*. The bucket knows nothing of its appends, so another host
+may have written other records at those offsets, even with the same epoch. Its first appends are therefore kept, so that
+`log_divergence.py` can detect that.
 """
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.text import printable
 from tierd.config.topic_precedence import is_internal
-from tierd.remote.metadata.claims import OwnerClaim, TopicStart, is_foreign, next_epoch
-from tierd.remote.status.failures import error_text
+from tierd.remote.metadata.claims import OwnerClaim, TopicStart, next_epoch
 from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
-from tierd.tiering.startup.bucket_reconciler import Reconciliation, is_own_fence
 from tierd.tiering.startup.comparison import NEVER
 from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed
 
-_LAST, _RUN = "last_epoch", "run"
+_LAST_EPOCH_KEY = "last_epoch"
+_RUN_KEY = "run"
 _EPOCH_MARGIN = 1_000
-"""Added to the epoch if the catalog was lost, to exceed the epochs of any runs that it may have recorded."""
+"""Added to the epoch if partitions are waiting. The catalog may have been lost, and with it the latest epochs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,12 +40,14 @@ class Run:
     epoch: int
     incarnation: Uuid
     topics: tuple[TopicStart, ...]
+    """The first appends."""
     held: bool = False
     """Whether its claim has been written. From then on, its own uploads may extend past its first appends."""
     waiting: tuple[PartitionId, ...] = ()
-    """Partitions whose remote end offset is unknown. They reject appends until the bucket responds."""
+    """Partitions whose remote end offset is unknown. They reject appends until the claim is held."""
 
 
+# --- the epoch --------------------------------------------------------------------------------------------------------
 def new_run(
     catalog: Catalog,
     request: OpenRequest,
@@ -46,141 +57,195 @@ def new_run(
     repairs: Sequence[Repair] = (),
     reserves_fence: bool = False,
 ) -> Run:
-    """Create and save a run whose epoch exceeds all known ones, by a wide margin if any partitions are *waiting*.
+    """Create and save a run whose epoch exceeds all known ones. Each call uses up an epoch.
 
-    Each first append is the larger of the local and the remote end offset, after the *repairs*. With
-    *reserves_fence*, one epoch is left free for a fence.
+    The first appends assume that the broker applies the *repairs*. With *reserves_fence*, one epoch below the run's is
+    left free, so that a pending claim can still write a fence.
     """
     waiting = tuple(waiting)
-    last = catalog.get(_LAST)
-    in_logs = [request.local_epoch, *(_copied_epochs(catalog) if request.lost_host else ())]
-    epoch = next_epoch([claim.epoch for claim in claims], None if last is None else int(last), in_logs)
+    epoch = _find_unused_epoch(catalog, request, claims)
+    if waiting:
+        epoch += _EPOCH_MARGIN
+    elif reserves_fence:
+        epoch += 1
     run = Run(
-        epoch=epoch + (_EPOCH_MARGIN if waiting else int(reserves_fence)),
+        epoch=epoch,
         incarnation=request.identity.incarnation,
-        topics=_first_appends(catalog, request, repairs),
+        topics=_choose_first_appends(catalog, request, repairs),
         waiting=waiting,
     )
     save_run(catalog, run)
     return run
 
 
-def _copied_epochs(catalog: Catalog) -> list[int]:
-    """Return the last leader epoch of each partition in the bucket, for a recovery without local logs."""
-    found = (catalog.remote_partition(row.part).leader_epoch for row in catalog.partitions())
-    return [epoch for epoch in found if epoch is not None]
+def _find_unused_epoch(catalog: Catalog, request: OpenRequest, claims: Iterable[OwnerClaim]) -> int:
+    saved = catalog.get(_LAST_EPOCH_KEY)
+    last_saved_epoch = None if saved is None else int(saved)
+    log_epochs = [request.local_epoch]
+    if request.lost_host:  # there are no local logs, and the archived ones may have the epochs of a Kafka cluster
+        log_epochs += _list_archived_epochs(catalog)
+    return next_epoch([claim.epoch for claim in claims], last_saved_epoch, log_epochs)
 
 
+def _list_archived_epochs(catalog: Catalog) -> list[int]:
+    """Return the last leader epoch of each partition in the bucket."""
+    epochs = (catalog.remote_partition(row.part).leader_epoch for row in catalog.partitions())
+    return [epoch for epoch in epochs if epoch is not None]
+
+
+# --- the first appends ------------------------------------------------------------------------------------------------
+def _choose_first_appends(catalog: Catalog, request: OpenRequest, repairs: Sequence[Repair]) -> tuple[TopicStart, ...]:
+    if request.role is Role.IMPORT:
+        return ()
+    topic_names = {topic.topic_id: topic.topic for topic in request.topics if topic.deleted_ms is None}
+    first_appends: dict[PartitionId, int] = {}
+
+    # Continue after everything that the bucket has, or has deleted.
+    for row in catalog.partitions():
+        topic_names[row.part.topic_id] = row.topic
+        first_appends[row.part] = max(row.copied_to or 0, row.log_start or 0)
+
+    # Continue after the local log, unless it contradicts the bucket and is about to be quarantined.
+    diverged = {repair.part for repair in repairs if repair.kind is RepairKind.DISCARD_LOG}
+    for view in request.views:
+        if is_internal(view.name.topic):  # never uploaded
+            continue
+        topic_names[view.id.topic_id] = view.name.topic
+        if view.id not in diverged:
+            first_appends[view.id] = max(view.log_end, view.reserved_end, first_appends.get(view.id, 0))
+
+    # Continue after the offsets that were once assigned, but whose records are lost or deleted.
+    for repair in repairs:
+        can_raise_log_end = repair.kind in (RepairKind.SKIP_OFFSETS, RepairKind.RAISE_LOG_START)
+        if can_raise_log_end and repair.topic is not None:
+            topic_names[repair.part.topic_id] = repair.topic
+            first_appends[repair.part] = max(repair.stop, first_appends.get(repair.part, 0))
+
+    # The run appends nothing to a partition on an offline disk, so its claim must hide nothing there.
+    for partition in request.offline:
+        first_appends[partition] = NEVER
+    return _group_by_topic(first_appends, topic_names)
+
+
+def _group_by_topic(first_appends: Mapping[PartitionId, int], names: Mapping[Uuid, str]) -> tuple[TopicStart, ...]:
+    """Return one entry for each topic in *names*. A first append of 0 is the default, and is omitted."""
+    by_topic: dict[Uuid, dict[int, int]] = {topic_id: {} for topic_id in names}
+    for partition, offset in sorted(first_appends.items()):
+        if offset != 0 and partition.topic_id in by_topic:
+            by_topic[partition.topic_id][partition.partition] = offset
+    return tuple(
+        TopicStart(topic=name, topic_id=topic_id, first_append=by_topic[topic_id]) for topic_id, name in names.items()
+    )
+
+
+# --- waiting partitions -----------------------------------------------------------------------------------------------
 def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
     """Return the tiered partitions that are not in the catalog, because it was lost or the data came from elsewhere.
 
     The bucket may be ahead of the disk for these, and an offset must never be assigned twice.
     """
-    return [
-        view.id for view in request.views if view.settings.remote_storage_enable and catalog.partition(view.id) is None
-    ]
+    tiered = (view for view in request.views if view.settings.remote_storage_enable)
+    return [view.id for view in tiered if catalog.partition(view.id) is None]
 
 
 def list_damaged_logs(request: OpenRequest, repairs: Sequence[Repair]) -> set[PartitionId]:
     """Return the tiered logs that are about to record a gap. The write-ahead log may have those records."""
-    skipping = {repair.part for repair in select_repairs(repairs, RepairKind.SKIP_OFFSETS)}
-    tiered = (view for view in request.views if view.settings.remote_storage_enable)
-    return {view.id for view in tiered if view.id in skipping or view.unresolved or view.reserved_end > view.log_end}
+    skipping_offsets = {repair.part for repair in select_repairs(repairs, RepairKind.SKIP_OFFSETS)}
+    damaged = set()
+    for view in request.views:
+        if not view.settings.remote_storage_enable:
+            continue
+        has_lost_its_end = view.id in skipping_offsets or view.reserved_end > view.log_end
+        has_hole = bool(view.unresolved)
+        if has_lost_its_end or has_hole:
+            damaged.add(view.id)
+    return damaged
 
 
 def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest, repairs: Sequence[Repair]) -> Run:
-    """Set the first append offsets of the partitions whose remote end offsets were unknown, now that they are known."""
-    known = {start.topic_id: start for start in run.topics}
-    waiting: dict[Uuid, list[int]] = {}
-    for part in run.waiting:
-        waiting.setdefault(part.topic_id, []).append(part.partition)
+    """Return *run* with the first appends of its waiting partitions, now that the catalog has the bucket's offsets.
+
+    Its other partitions keep theirs, because clients may have appended there. Topics that it did not know are added.
+    """
+    started_topics = {topic.topic_id: topic for topic in run.topics}
+    waiting_numbers: dict[Uuid, list[int]] = {}
+    for partition in run.waiting:
+        waiting_numbers.setdefault(partition.topic_id, []).append(partition.partition)
     topics = []
-    for start in _first_appends(catalog, request, repairs):
-        before = known.get(start.topic_id)
-        if before is not None:
-            waited = {number: start.first_append.get(number, 0) for number in waiting.get(start.topic_id, ())}
-            start = replace(start, first_append={**before.first_append, **waited})
-        topics.append(start)
+    for current in _choose_first_appends(catalog, request, repairs):
+        started = started_topics.get(current.topic_id)
+        if started is None:
+            topics.append(current)
+            continue
+        first_appends = dict(started.first_append)
+        for number in waiting_numbers.get(current.topic_id, ()):
+            first_appends[number] = current.first_append.get(number, 0)
+        topics.append(replace(current, first_append=first_appends))
     return replace(run, topics=tuple(topics))
 
 
+# --- unclaimed runs ---------------------------------------------------------------------------------------------------
 def remember_unclaimed(catalog: Catalog, incarnation: Uuid, local_epoch: int = -1) -> None:
-    """Record the offsets at which the previous run began to append, if it never held its claim on the bucket.
+    """Keep the first appends of the previous run if it never held its claim.
 
-    Call it before `new_run`. *local_epoch* is the highest leader epoch in the data directories.
+    Call it before `new_run`, which overwrites that run. *local_epoch* is the highest leader epoch in the local logs.
     """
-    raw = catalog.get(_RUN)
-    before = None if raw is None else _parse(raw)
-    if before is None or before.held or before.incarnation == incarnation:
+    previous = _load_last_run(catalog)
+    if previous is None or previous.incarnation == incarnation:
         return
-    if local_epoch > before.epoch:  # the catalog is outdated, and a later run may have held the claim
+    if previous.held:
+        return
+    is_catalog_outdated = local_epoch > previous.epoch
+    if is_catalog_outdated:  # a later run may have held the claim
         forget_unclaimed(catalog)
     else:
-        record_unclaimed(catalog, before)
+        record_unclaimed(catalog, previous)
 
 
 def record_unclaimed(catalog: Catalog, run: Run) -> None:
-    recorded = {start.topic_id: start.first_append for start in run.topics}
-    firsts = {PartitionId(topic, number): first for topic in recorded for number, first in recorded[topic].items()}
+    by_topic = {topic.topic_id: topic.first_append for topic in run.topics}
+    first_appends: dict[PartitionId, int] = {}
+    for topic_id, offsets in by_topic.items():
+        for number, offset in offsets.items():
+            first_appends[PartitionId(topic_id, number)] = offset
     for row in catalog.partitions():
-        if row.part.topic_id in recorded:
-            firsts.setdefault(row.part, 0)  # an omitted first append is 0
-    add_unclaimed(catalog, firsts, run.incarnation)
+        if row.part.topic_id in by_topic:
+            first_appends.setdefault(row.part, 0)  # an omitted first append is 0
+    add_unclaimed(catalog, first_appends, run.incarnation)
 
 
-def _first_appends(catalog: Catalog, request: OpenRequest, repairs: Sequence[Repair]) -> tuple[TopicStart, ...]:
-    if request.role is Role.IMPORT:
-        return ()
-    topics: dict[Uuid, str] = {state.topic_id: state.topic for state in request.topics if state.deleted_ms is None}
-    firsts: dict[PartitionId, int] = {}
-    for row in catalog.partitions():
-        topics[row.part.topic_id] = row.topic
-        firsts[row.part] = max(row.copied_to or 0, row.log_start or 0)
-    diverged = {repair.part for repair in repairs if repair.kind is RepairKind.DISCARD_LOG}
-    for view in request.views:
-        if is_internal(view.name.topic):
-            continue
-        topics[view.id.topic_id] = view.name.topic
-        if view.id not in diverged:
-            firsts[view.id] = max(view.log_end, view.reserved_end, firsts.get(view.id, 0))
-    for repair in repairs:
-        if repair.kind in (RepairKind.SKIP_OFFSETS, RepairKind.RAISE_LOG_START) and repair.topic is not None:
-            topics[repair.part.topic_id] = repair.topic
-            firsts[repair.part] = max(repair.stop, firsts.get(repair.part, 0))
-    firsts.update(dict.fromkeys(request.offline, NEVER))
-    by_topic: dict[Uuid, dict[int, int]] = {topic_id: {} for topic_id in topics}
-    for part, first in sorted(firsts.items()):
-        if first and part.topic_id in by_topic:
-            by_topic[part.topic_id][part.partition] = first
-    return tuple(
-        TopicStart(topic=topic, topic_id=topic_id, first_append=by_topic[topic_id])
-        for topic_id, topic in topics.items()
-    )
-
-
+# --- the run in the catalog -------------------------------------------------------------------------------------------
 def save_run(catalog: Catalog, run: Run) -> None:
-    starts = [[start.topic, str(start.topic_id), sorted(start.first_append.items())] for start in run.topics]
-    waiting = [[str(part.topic_id), part.partition] for part in run.waiting]
-    body = {"epoch": run.epoch, "incarnation": str(run.incarnation), "held": run.held, "topics": starts}
-    catalog.put(_RUN, json.dumps({**body, "waiting": waiting}))
-    catalog.put(_LAST, str(run.epoch))
+    body = {
+        "epoch": run.epoch,
+        "incarnation": str(run.incarnation),
+        "held": run.held,
+        "topics": [[topic.topic, str(topic.topic_id), sorted(topic.first_append.items())] for topic in run.topics],
+        "waiting": [[str(partition.topic_id), partition.partition] for partition in run.waiting],
+    }
+    catalog.put(_RUN_KEY, json.dumps(body))
+    catalog.put(_LAST_EPOCH_KEY, str(run.epoch))
     if run.held:
         catalog.put(HELD_EPOCH, str(run.epoch))
-        forget_unclaimed(catalog)
+        forget_unclaimed(catalog)  # the logs were compared with the bucket before the claim
 
 
 def load_run(catalog: Catalog, incarnation: Uuid) -> Run | None:
     """Return the saved run if it belongs to *incarnation*."""
-    raw = catalog.get(_RUN)
-    run = None if raw is None else _parse(raw)
-    return None if run is None or run.incarnation != incarnation else run
+    run = _load_last_run(catalog)
+    if run is None or run.incarnation != incarnation:
+        return None
+    return run
 
 
-def _parse(raw: str) -> Run:
+def _load_last_run(catalog: Catalog) -> Run | None:
+    raw = catalog.get(_RUN_KEY)
+    if raw is None:
+        return None
     body = json.loads(raw)
     topics = tuple(
-        TopicStart(topic=topic, topic_id=Uuid.parse(topic_id), first_append=dict(firsts))
-        for topic, topic_id, firsts in body["topics"]
+        TopicStart(topic=name, topic_id=Uuid.parse(topic_id), first_append=dict(offsets))
+        for name, topic_id, offsets in body["topics"]
     )
     return Run(
         epoch=body["epoch"],
@@ -191,67 +256,24 @@ def _parse(raw: str) -> Run:
     )
 
 
-def needs_fence(epoch: int, claims: Sequence[OwnerClaim], request: OpenRequest) -> bool:
-    """Return whether a claim without topics must precede the listing on which the claim of *epoch* is based.
-
-    First appends exclude every segment that the listing has missed, so no other writer may be active during it. The
-    claim must also directly follow the newest one, so that its conditional write fails if another has come in between.
-    """
-    if request.role is Role.IMPORT or not claims:
-        return request.lost_host
-    if epoch > claims[-1].epoch + 1:
-        return True
-    if claims[-1].incarnation == request.identity.incarnation:
-        return False
-    last_owner = next((claim for claim in reversed(claims) if claim.topics), claims[-1])
-    return request.lost_host or any(is_foreign(claim, request.identity.holder) for claim in (last_owner, claims[-1]))
-
-
-def needs_wal_fence(found: Reconciliation, catalog: Catalog, request: OpenRequest) -> bool:
-    """Return whether the write-ahead log needs a fence: to be recovered, or because its writer may still acknowledge.
-
-    After an unclean shutdown, that writer may be running on the host from which this one was cloned.
-    """
-    newest = found.newest
-    if found.wal.needs_recovery:
-        return not is_own_fence(newest, request)
-    if newest is None or not newest.writes_wal or newest.incarnation == request.identity.incarnation:
-        return False
-    ran_here = catalog.get(HELD_EPOCH) == str(newest.epoch) and request.local_epoch == newest.epoch
-    return not (ran_here and request.host.is_clean)
-
-
+# --- the run in the bucket --------------------------------------------------------------------------------------------
 def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
-    identity = request.identity
+    """Return the claim of *run*, without its fields about the write-ahead log."""
+    is_mirror = request.role is Role.MIRROR
     return OwnerClaim(
         epoch=run.epoch,
         incarnation=run.incarnation,
-        holder=identity.holder,
-        host=identity.host,
+        holder=request.identity.holder,
+        host=request.identity.host,
         claimed_ms=now_ms,
         topics=run.topics,
-        mirror=request.role is Role.MIRROR,
-        records_unverified=request.role is Role.MIRROR,
+        mirror=is_mirror,
+        records_unverified=is_mirror,
     )
 
 
-def find_claim_conflict(run: Run, reconciliation: Reconciliation, catalog: Catalog, request: OpenRequest) -> str | None:
-    """Return why a run that started while the bucket was unreachable cannot claim it, or None if it can."""
-    newest = reconciliation.newest
-    if newest is not None and newest.incarnation != run.incarnation:
-        foreign = is_foreign(newest, request.identity.holder)
-        if newest.epoch >= run.epoch or (foreign and not request.may_take_over):
-            return f"the bucket is claimed by {newest.describe()}"
-    if run.held:
-        return None
-    claim = build_claim(run, request, 0)
-    for row in catalog.partitions():
-        first = claim.first_append(row.part)
-        if first is not None and row.copied_to is not None and row.copied_to > first:
-            name = f"{row.topic}-{row.part.partition}"
-            return f"{name}: the bucket has offsets up to {row.copied_to}, but this run started appending at {first}"
-    return None
-
-
-def pending_detail(url: str, error: BaseException) -> str:
-    return f"cannot claim {url}: {printable(error_text(error))}"
+def is_own_fence(claim: OwnerClaim | None, request: OpenRequest) -> bool:
+    """Return whether *claim* is a fence of this run. A daemon's final claim has `wal_last`, even without a WAL."""
+    if claim is None:
+        return False
+    return claim.incarnation == request.identity.incarnation and claim.wal_last is None

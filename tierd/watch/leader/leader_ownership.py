@@ -1,12 +1,28 @@
-"""Fencing in watch mode: the tierd on a partition's leader owns its objects (remote/LAYOUT.md, "Watch mode").
+"""Fencing in watch mode, where one tierd runs on each Kafka broker and all of them share a bucket.
 
-There is no claim on the whole bucket. Each head records the leader epoch of its writer, and the higher epoch wins.
+`tiering/core/ownership.py` explains the rule for the other modes, and the interface. Here there is no claim: Kafka has
+already elected a leader for each partition, and the tierd on that broker owns the partition's objects. But each tierd
+learns of an election late, so the old and the new owner can write at the same time.
+
+The *head* is the partition's metadata object, which lists its segments. A *pin* is a hard link that keeps one of
+Kafka's files until a head lists its records. So a head must never be replaced by one that lacks its segments merely
+because the writer did not know them: their pins may be gone. Three things prevent that:
+
+1. Heads are written conditionally, so a writer always knows the head that it replaces.
+2. A head records Kafka's leader epoch, and a lower epoch never replaces a higher one (`remote/metadata/heads.py`).
+3. An owner replaces only its own head, or the one from which it loaded its catalog (`prepare_head`). Any other head is
+   *foreign*, whatever its epoch. The owner then releases the partition, and loads it again if it still leads it.
+
+A former leader may still commit a segment, since the check before a manifest looks only at local state. That is
+harmless: either the new leader's listing adds the segment to its head, or readers ignore it as an unlisted segment of
+an older epoch. `leader_takeover.py` acquires a partition, with the steps in remote/LAYOUT.md, "Watch mode".
 """
 
 import logging
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId, Uuid
@@ -20,12 +36,22 @@ from tierd.watch.model.head_coverage import find_reused_start, with_begun_at, wi
 
 log = logging.getLogger(__name__)
 
-HeadVersion = tuple[Uuid, int, int | None, int] | None
+
+class _HeadWrite(NamedTuple):
+    incarnation: Uuid
+    updated_ms: int
+    copied_to: int | None
+    entry_count: int
+
+
+HeadVersion = _HeadWrite | None
 """Identifies one version of a head. None means that there is no head."""
 
 
 def head_version(head: Head | HeadSummary | None) -> HeadVersion:
-    return None if head is None else (head.incarnation, head.updated_ms, head.copied_to, head.entry_count)
+    if head is None:
+        return None
+    return _HeadWrite(head.incarnation, head.updated_ms, head.copied_to, head.entry_count)
 
 
 @dataclass(slots=True)
@@ -33,7 +59,9 @@ class Term:
     """One period in which this tierd owns a partition because the watched broker leads it."""
 
     epoch: int
+    """Kafka's leader epoch."""
     epoch_history: tuple[EpochStart, ...]
+    """The offsets at which the leader epochs start in the broker's log."""
     loaded_head: HeadVersion
     """The head from which the catalog was loaded."""
     observed_head: HeadVersion = None
@@ -44,6 +72,8 @@ class Term:
 
 @dataclass(slots=True)
 class LeaderOwnership(Ownership):
+    """Owns each partition that has a term. Its incarnation, a random id, marks the heads that this process writes."""
+
     context: TiererContext
     terms: dict[PartitionId, Term] = field(default_factory=dict)
     """The partitions that the broker leads and that this tierd has acquired."""
@@ -55,10 +85,12 @@ class LeaderOwnership(Ownership):
         return self._incarnation
 
     async def verify(self, max_age_ms: int = 0) -> bool:
+        """Send no request. "Held" means only that the bucket is usable; `owns` decides for each partition."""
         return self.context.held
 
     def require_can_commit(self, part: PartitionId, epoch: int) -> None:
-        if part not in self.terms or self.leader_epoch(part) != epoch:
+        is_same_term = part in self.terms and self.leader_epoch(part) == epoch
+        if not is_same_term:
             raise ClaimLost(f"this broker no longer leads {self.context.views.name_of(part)} in epoch {epoch}")
 
     def confirm_commit(self) -> None:
@@ -74,16 +106,10 @@ class LeaderOwnership(Ownership):
             raise ClaimLost("another tierd has written the partition's head")
         # The old head's epoch history is not merged in: leaders in between may have written no head, so their epochs
         # would be missing.
+        new = replace(new, lineage=term.epoch_history)
         if old is None:
-            return replace(new, lineage=term.epoch_history, begun_at=new.log_start)
-        old = with_begun_at(old)
-        new = replace(new, lineage=term.epoch_history, begun_at=old.begun_at)
-        new = replace(new, erased_epoch_end=old.erased_epoch_end, erased_before_epoch=old.erased_before_epoch)
-        if term.earlier_start is not None:
-            new = with_lower_log_start(new, term.earlier_start)
-        if (start := find_reused_start(old, term.epoch_history)) is None:
-            return new
-        return replace(new, log_start=start, begun_at=old.begun_at and min(old.begun_at, start))
+            return replace(new, begun_at=new.log_start)
+        return _continue_head(with_begun_at(old), new, term)
 
     def mark_fenced(self, part: PartitionId, detail: str) -> None:
         """Release the partition. It is acquired again if the broker still leads it."""
@@ -111,8 +137,12 @@ class LeaderOwnership(Ownership):
     def observe_head(self, part: PartitionId, head: HeadSummary | None) -> None:
         """Schedule a head write if a scan found another writer's head. The write shows whether the scan was stale."""
         term = self.terms.get(part)
-        if term is not None and self._is_foreign(term, head) and head_version(head) != term.observed_head:
-            term.observed_head = head_version(head)
+        if term is None or not self._is_foreign(term, head):
+            return
+        version = head_version(head)
+        is_first_sighting = version != term.observed_head
+        if is_first_sighting:
+            term.observed_head = version
             self.context.catalog.mark_head_dirty(part)
 
     def release_if_replaced(self, part: PartitionId, head: Head) -> None:
@@ -121,4 +151,28 @@ class LeaderOwnership(Ownership):
             self.mark_fenced(part, "its head was changed")
 
     def _is_foreign(self, term: Term, head: Head | HeadSummary | None) -> bool:
-        return head is not None and head.incarnation != self.incarnation and head_version(head) != term.loaded_head
+        """Return whether another process has written *head* since the term began."""
+        if head is None or head.incarnation == self.incarnation:
+            return False
+        return head_version(head) != term.loaded_head
+
+
+def _continue_head(old: Head, new: Head, term: Term) -> Head:
+    """Return *new* with what only *old* records: the offset at which archiving began, and the epochs of an erasure.
+
+    The log start offset is lowered if Kafka has records below it that the archive still needs.
+    """
+    new = replace(
+        new,
+        begun_at=old.begun_at,
+        erased_epoch_end=old.erased_epoch_end,
+        erased_before_epoch=old.erased_before_epoch,
+    )
+    if term.earlier_start is not None:
+        new = with_lower_log_start(new, term.earlier_start)
+    # An unclean election may have truncated Kafka's log below the head's log start offset, and reused those offsets.
+    reused_start = find_reused_start(old, term.epoch_history)
+    if reused_start is None:
+        return new
+    begun_at = None if old.begun_at is None else min(old.begun_at, reused_start)
+    return replace(new, log_start=reused_start, begun_at=begun_at)

@@ -27,7 +27,10 @@ def search(source, stored):
     found, reads = DivergenceSearch(0, stored[-1].next_offset), 0
     while (offset := found.next_offset) is not None:
         theirs = next((b for b in source if b.next_offset > offset and b.base_offset < found.stop), None)
-        found.add(offset, theirs, theirs and next((b for b in stored if b.next_offset > theirs.base_offset), None))
+        if theirs is None:
+            found.skip(offset)
+        else:
+            found.compare_headers(offset, theirs, next((b for b in stored if b.next_offset > theirs.base_offset), None))
         reads += 1
     return found, reads
 
@@ -50,7 +53,7 @@ def test_only_compaction_may_change_a_batch(other, expected):
 def test_replaced_marker_is_no_divergence(producer_id, has_diverged):
     stored = [batch(0, 1), marker(1, 7, ControlType.ABORT)]
     found, _ = search([batch(0, 1), marker(1, producer_id, ControlType.COMMIT)], stored)
-    assert (found.agreed, found.has_diverged) == (1, has_diverged)
+    assert (found.agreed_to, found.has_diverged) == (1, has_diverged)
 
 
 def test_search_finds_the_last_common_batch_in_few_reads():
@@ -68,6 +71,6 @@ def test_search_finds_the_last_common_batch_in_few_reads():
         rewritten = build(common[-1].next_offset, rng.randint(0, 600), 2000)
         source = [b for b in (*common, *rewritten) if rng.random() < 0.7]
         found, reads = search(source, stored)
-        assert found.agreed == max((b.next_offset for b in source if b in common), default=0)
+        assert found.agreed_to == max((b.next_offset for b in source if b in common), default=0)
         assert found.has_diverged == any(b not in common and b.base_offset < stored[-1].next_offset for b in source)
         assert reads <= 20

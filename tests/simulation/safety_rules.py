@@ -135,8 +135,8 @@ async def _stop_after_truncation(rule, real, check):
         return position(check.partition.local.log.log_end, check.partition.metadata.leader_epoch)
 
 
-async def _doubt_empty_response(rule, real, check, offset):
-    return await real(check, offset) or not _enforce(rule)
+async def _doubt_empty_response(rule, real, leader_log, offset):
+    return await real(leader_log, offset) or not _enforce(rule)
 
 
 async def _confirm_brokers(rule, real, census, metadata):
@@ -258,7 +258,7 @@ RULES = {
         "tierd.broker.topics.mirror_mode:MirroredLogs", "_close_for_upload", _upload_before_retiring
     ),
     "mirror-empty-response": wrapping(
-        "tierd.mirror.continuity:ContinuityCheck", "_is_empty_response_final", _doubt_empty_response
+        "tierd.mirror.compared_logs:LeaderLog", "_is_empty_response_final", _doubt_empty_response
     ),
     "mirror-census": wrapping("tierd.mirror.broker_census:BrokerCensus", "find_disagreement", _confirm_brokers),
     "losses-first": wrapping("tierd.tiering.upload.scheduler:UploadScheduler", "_publish_losses", _publish_losses),

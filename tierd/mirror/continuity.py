@@ -1,340 +1,332 @@
-"""Checks with a partition's leader that its log continues the stored one, before fetching starts or resumes.
+"""The continuity rule: a mirror appends to a partition only after checking that the source continues the stored log.
 
-The evidence is the last stored batch, if the source still has it or some of its records, and otherwise the leader
-epochs. Without either, the stored offsets that a truncation may have replaced are unverified.
+A mirror copies the partitions of a Kafka cluster, the *source*, to logs with the same offsets. Such a *stored log* is
+on the local disk and in the bucket. It normally grows by fetching at its end offset.
+
+The threat
+----------
+An unclean leader election can truncate the source's log below that offset, and producers then reuse the truncated
+offsets. A mirror that simply continued would skip their records, and would join two histories into one log that never
+existed:
+
+    offset          0 1 2 3 4 5 6
+    stored          a b c d e         the mirror has fetched up to offset 5
+    source, later   a b c X Y Z W     truncated to offset 3, and written again
+    wrong result    a b c d e Z W     X and Y are missing, and nothing reports it
+
+Truncating the stored log, as a Kafka follower would, is wrong too, because it has the last copy of d and e. So the
+mirror must do neither, and must never present offsets as checked when it could not check them. It must also not take
+retention, compaction, a clean election or an outage for a truncation, because stopping needs an operator.
+
+When the check runs
+-------------------
+It runs before the first fetch and after every interruption of fetching: an error, a leader change, a restart. It
+queries only the leader, because a follower may lag. Between checks, each Fetch request names the leader's epoch and
+that of the last fetched batch, so an election causes an error and thereby a new check.
+
+The evidence
+------------
+tierd replaces the leader epoch of each stored batch with its own. The source's epoch is known only for the *tail*: the
+header of the last fetched batch, which is kept in memory and saved across restarts. There are three kinds of evidence.
+
+1. Batches. A truncation removes a suffix of the log. So if the source still has the last stored batch, nothing before
+   it was truncated. This is the usual case, and takes one read. Otherwise a search finds the last common batch.
+2. Leader epochs. If that batch cannot be compared, as after compaction, the leader is asked where the tail's epoch ends
+   in its log. If that is below the tail's end, the log was truncated. Otherwise it is intact up to the tail's end.
+3. No election. If the leader epoch is that of the last successful check, or of the last matching batch, nothing can
+   have been truncated since.
+
+A topic that is deleted and created again repeats its epochs. So if the source has no topic ids, (2) can only show a
+truncation, and (3) counts only together with a matching batch.
+
+The outcomes
+------------
+An *unverified range* is a durable note that tierd cannot tell whether some offsets are right. Their records stay
+readable, and `tierd status` reports the range. The first row that applies decides:
+
+    Finding                                              Outcome
+    ---------------------------------------------------  --------------------------------------------------------------
+    The source has expired every stored offset           Continue at its log start. See `_may_retention_hide_truncation`
+                                                         for when the stored offsets are unverified.
+    A batch differs, the tail's epoch ends too early,    Stop (`Truncated`).
+    or the leader's log ends below the stored one
+    The last batch is not found, and the leader's high   Retry (`NotFetchable`). A new leader's high watermark can lag
+    watermark is below the stored end                    for a moment.
+    Two headers differ, and the stored records that      Retry a few times. Then continue; the offsets after the last
+    would decide cannot be read                          matching batch are unverified.
+    Evidence 1, 2 or 3 covers the whole stored log       Continue.
+    Anything else                                        Continue; the offsets that no evidence covers are unverified.
+                                                         If a batch was unavailable, first retry a few times.
+
+A failed request also means a retry. Nothing is appended while a check is retried. An unverified range is durable before
+any later record is appended. A stop deletes nothing and lasts across restarts, until the operator runs
+`tierd refetch`, which keeps the stored log in the archive and fetches the topic again as a separate history.
+
+The modules
+-----------
+    compared_logs.py      reads single batches from the leader and from the stored log
+    leader_queries.py     sends the requests to the leader
+    batch_comparison.py   collects evidence 1, using the next two
+    divergence.py         compares two batch headers, and chooses the offsets to read
+    record_match.py       compares two batches by their records, for servers that rewrite batches
+    resume_check.py       calls this check, records unverified ranges, and runs the other checks before a fetch
+    tombstone_window.py   one of those: whether compaction may have removed a tombstone before it was fetched
+    partition_task.py     retries, stops or fetches
+    overlap.py            handles a fetched batch that begins below the stored end
 """
 
-import os
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID
 from tierd.base.offset_ranges import Span
 from tierd.broker.common.ports import RemoteTier
-from tierd.kafka_client.source_cluster import FetchedPartition, FetchPosition, OffsetKind
-from tierd.mirror.divergence import DivergenceSearch, describe_truncation, is_same_batch
+from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind
+from tierd.mirror.batch_comparison import BatchComparison, RecordsUnavailable
+from tierd.mirror.compared_logs import BatchUnavailable, LeaderLog, StoredLog
+from tierd.mirror.divergence import DivergenceSearch
 from tierd.mirror.leader_queries import LeaderQueries
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
-from tierd.mirror.record_match import (
-    DecodedBatch,
-    Match,
-    contradicts_header,
-    decode_batch,
-    is_from_other_leader,
-    match_records,
-)
-from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.wire.errors import ErrorCode
 
 
 class Truncated(TierdError):
-    """The source no longer has records that were fetched, or has others at their offsets, from *offset* on."""
+    """From *offset* on, the source no longer has the records that were fetched, or has others at their offsets."""
 
     def __init__(self, message: str, offset: int, unverified: Span | None) -> None:
         super().__init__(message)
         self.offset = offset
         self.unverified = unverified
-        """The offsets below *offset* that either side no longer has, if the truncation may begin among them."""
+        """The offsets below *offset* that could not be compared, if the truncation may begin among them."""
 
 
-class BatchUnavailable(NotFetchable):
-    """The bucket or the source's tiered storage does not return a batch that it should have."""
+@dataclass(slots=True, kw_only=True)
+class _Evidence:
+    """What one comparison has found."""
+
+    archive_start: int
+    """The offset at which the stored log began, before any of it expired."""
+    search_start: int
+    """The first offset that both logs still have, and so the first that can be compared."""
+    log_end: int
+    """The end offset of the stored log."""
+    search: DivergenceSearch
+    unavailable_batch: BatchUnavailable | None
+    """The error that ended the search early, if any."""
+    epochs_agree_to: int = 0
+    """The offset below which the leader epochs exclude a truncation."""
+
+    @property
+    def match_at_end(self) -> BatchHeader | None:
+        """The source's batch that matches the last stored one, if it was found."""
+        return self.search.last_match if self.search.agreed_to == self.log_end else None
+
+    @property
+    def batches_agree_to(self) -> int:
+        """The offset below which a matching batch excludes a truncation."""
+        last_match = self.search.last_match
+        return self.archive_start if last_match is None else last_match.next_offset
 
 
-class _RecordsUnavailable(BatchUnavailable):
-    """The headers of two batches differ, and their records cannot be compared. No leader epoch outweighs that."""
-
-
-def describe_empty_response(offset: int) -> str:
-    return (
-        f"the source returns no records for offset {offset}, although its log continues; if it has tiered storage, "
-        "check that, or raise its remote.fetch.max.wait.ms"
-    )
-
-
-@dataclass(slots=True)
 class ContinuityCheck:
-    """One check. Nothing may append to the partition meanwhile."""
+    """One check of one partition. Nothing may append to the partition meanwhile.
 
-    partition: MirroredPartition
-    leader: LeaderQueries
-    tier: RemoteTier | None
-    may_retry: bool = False
-    """Whether to fail if a batch is unavailable and nothing else shows that the log continues."""
-    unverified: Span | None = None
-    """Set by `find_position`."""
-    has_match: bool = False
-    """Whether `find_position` has found stored records in the source."""
-    _is_short: bool = False
-    """The leader's log ends below the local one."""
-    _is_lagging: bool = False
-    """The leader's high watermark is below the local log end, as it can be just after any election."""
+    *tier* reads the stored batches that are only in the bucket. *may_retry* says what an unavailable batch causes if
+    no other evidence replaces it: an error, so that the caller retries, or else an unverified range.
+    """
+
+    def __init__(
+        self, partition: MirroredPartition, leader: LeaderQueries, tier: RemoteTier | None, *, may_retry: bool
+    ) -> None:
+        self.partition = partition
+        self.leader = leader
+        self.leader_log = LeaderLog(partition, leader)
+        self.may_retry = may_retry
+        self.unverified: Span | None = None
+        """The stored offsets that `find_position` could not verify. The caller must record them before it appends."""
+        self.has_match = False
+        """Whether `find_position` has found any stored records in the source."""
+        self._batches = BatchComparison(partition, self.leader_log, StoredLog(partition, tier))
 
     async def refresh_offsets(self) -> None:
+        """Update the source's offsets in the partition from its leader."""
         partition = self.partition
         partition.log_start = await self.leader.list_offset(partition, OffsetKind.LOG_START)
         partition.last_stable = await self.leader.list_offset(partition, OffsetKind.LAST_STABLE)
-        if (partition.high_watermark or 0) > partition.last_stable:  # An unclean election may have lowered it.
+        may_have_been_lowered = (partition.high_watermark or 0) > partition.last_stable  # by an unclean election
+        if may_have_been_lowered:
             partition.high_watermark = await self.leader.list_offset(partition, OffsetKind.HIGH_WATERMARK)
 
     async def find_position(self) -> FetchPosition:
-        """Return where to fetch. Call `refresh_offsets` first. Raise Truncated, another TierdError or OSError."""
-        partition, local_log = self.partition, self.partition.local.log
-        start, end = partition.start, local_log.log_end
-        # The source can also reuse the archive's expired offsets, for records that have not expired.
-        first = min(local_log.log_start, partition.first_offset or 0)
-        self.unverified = None
-        if start >= end:
-            if first < end and await self._may_retention_hide_truncation():
-                self.unverified = first, end
-            return FetchPosition(start, partition.metadata.leader_epoch)
-        # A new leader may still have offsets that the previous one had expired.
-        floor = min(max(start, self._find_stored_start(), *(stop for _, stop in local_log.gaps)), end)
-        search = DivergenceSearch(floor, end)
-        obstacle = await self._compare_batches(search)
-        match = search.last_match if search.agreed == end else None
-        verified_to = matched_to = first if search.last_match is None else search.last_match.next_offset
-        if match is None and not search.has_diverged:
-            await self._probe(end)
-            verified_to = max(verified_to, await self._compare_epochs(search, end))
-        if search.has_diverged or self._is_short:
-            may_begin_earlier = search.last_match is None and first < search.agreed == floor
-            message = describe_truncation(partition.key.topic, search.agreed, end)
-            raise Truncated(message, search.agreed, (first, floor) if may_begin_earlier else None)
-        if match is None and self._is_lagging:
-            raise NotFetchable(f"the leader's high watermark is below offset {end}")
-        self.has_match = search.last_match is not None
-        is_in_doubt = isinstance(obstacle, _RecordsUnavailable)
-        if is_in_doubt or (verified_to < end and not self._has_same_leader(search.last_match)):
-            if obstacle is not None and self.may_retry:
-                raise obstacle
-            self.unverified = matched_to if is_in_doubt else verified_to, end
-        partition.tail = match or partition.tail
-        last_epoch = match.leader_epoch if match is not None and match.leader_epoch >= 0 else None
-        return FetchPosition(end, partition.metadata.leader_epoch, last_epoch)
+        """Apply the table of outcomes, return where to fetch, and set `unverified`. Call `refresh_offsets` first.
 
-    def _find_stored_start(self) -> int:
-        """Return the lowest offset that can be compared. The header of the last batch outlasts retention."""
-        tail, local_log = self.partition.tail, self.partition.local.log
-        if tail is not None and tail.next_offset == local_log.log_end:
-            return min(local_log.log_start, tail.base_offset)
-        return local_log.log_start
-
-    def _has_same_leader(self, match: BatchHeader | None) -> bool:
-        """Return whether there was no election since the last check, or since the batch *match* was written.
-
-        Without topic ids, the epochs of a re-created topic start again, so a batch must show that it is the same topic.
+        Raise Truncated if the partition must stop. Any other TierdError or OSError means that the check must be
+        repeated.
         """
-        partition, epoch = self.partition, self.partition.metadata.leader_epoch
-        if match is not None:
-            return epoch in (partition.confirmed_epoch, match.leader_epoch)
-        return epoch == partition.confirmed_epoch and partition.key.topic_id != NO_ID
+        partition = self.partition
+        local_log = partition.local.log
+        source_start = partition.start
+        log_end = local_log.log_end
+        # Offsets that have expired in the archive count too: the source can reuse them for records that have not.
+        archive_start = min(local_log.log_start, partition.first_offset or 0)
+        self.unverified = None
+
+        has_no_common_offsets = source_start >= log_end
+        if has_no_common_offsets:
+            has_fetched_before = archive_start < log_end
+            if has_fetched_before and await self._may_retention_hide_truncation():
+                self.unverified = (archive_start, log_end)
+            # If this skips offsets, the append records them as a gap.
+            return FetchPosition(source_start, partition.metadata.leader_epoch)
+
+        evidence = await self._collect_evidence(archive_start, source_start, log_end)
+        if evidence.search.has_diverged or self.leader_log.ends_below_stored_log:
+            raise self._describe_truncation(evidence)
+
+        match_at_end = evidence.match_at_end
+        if match_at_end is None and self.leader_log.has_low_high_watermark:
+            raise NotFetchable(f"the leader's high watermark is below offset {log_end}")
+
+        self.has_match = evidence.search.last_match is not None
+        unverified = self._find_unverified(evidence)
+        if unverified is not None and evidence.unavailable_batch is not None and self.may_retry:
+            raise evidence.unavailable_batch
+        self.unverified = unverified
+
+        last_fetched_epoch = None
+        if match_at_end is not None:
+            partition.tail = match_at_end
+            if match_at_end.leader_epoch >= 0:
+                last_fetched_epoch = match_at_end.leader_epoch
+        return FetchPosition(log_end, partition.metadata.leader_epoch, last_fetched_epoch)
 
     async def _may_retention_hide_truncation(self) -> bool:
-        """The source has deleted all offsets that were fetched. It may first have reused some of them."""
-        partition, end = self.partition, self.partition.local.log.log_end
-        if self._has_same_leader(None) or partition.log_start == partition.confirmed_log_start:
-            return False
-        # An idle partition whose records have expired is routine, also across elections.
-        return await self.leader.list_offset(partition, OffsetKind.HIGH_WATERMARK) > end
+        """Return whether the source, which has expired every stored offset, may first have reused some of them.
 
-    async def _compare_batches(self, search: DivergenceSearch) -> BatchUnavailable | None:
-        """Run *search*. Return what has ended it early, if anything."""
-        try:
-            while (offset := search.next_offset) is not None:
-                stored = await self._read_stored(offset)
-                source = await self.read_source(offset, 1 if stored is None else stored.size_bytes)
-                if source is not None and source.base_offset >= search.stop:
-                    source = None
-                if source is not None and stored is not None and stored.next_offset <= source.base_offset:
-                    stored = await self._read_stored(source.base_offset)
-                if source is not None and stored is not None and _may_be_rewritten(source, stored):
-                    await self._compare_records(search, offset, source.size_bytes)
-                else:
-                    self._add_comparison(search, offset, source, stored)
-        except BatchUnavailable as error:
-            return error
-        return None
-
-    def _add_comparison(
-        self, search: DivergenceSearch, offset: int, source: BatchHeader | None, stored: BatchHeader | None
-    ) -> None:
-        """What compaction has left of another leader's batch can look like a part of the stored one."""
-        if source is None or stored is None or source.crc == stored.crc or not is_same_batch(source, stored):
-            search.add(offset, source, stored)
-            return
-        if stored is self.partition.tail:  # only this batch has the source's leader epoch
-            has_same_epoch = source.leader_epoch == stored.leader_epoch
-            search.add(offset, source, stored if has_same_epoch else None)
-            return
-        is_identified = source.base_sequence >= 0 or source.max_timestamp_ms == stored.max_timestamp_ms
-        is_from_known_leader = source.leader_epoch <= self.partition.confirmed_epoch
-        if is_identified or is_from_known_leader:
-            search.add(offset, source, stored)
-        else:
-            search.skip(min(offset, source.base_offset))
-
-    async def _compare_records(self, search: DivergenceSearch, offset: int, expected_bytes: int) -> None:
-        """Read the source's batch at *offset* again, with its records. Raise BatchUnavailable or NotFetchable."""
-        async with self.leader.comparisons:
-            fetched = await self.leader.read(self.partition, offset, expected_bytes)
-            if fetched.error:
-                raise NotFetchable(describe_error(fetched.error))
-            if not fetched.records:
-                raise NotFetchable(describe_empty_response(offset))
-            source = decode_batch(fetched.records, f"the source's {self.partition.key}")
-            await self._add_records(search, offset, source)
-
-    async def _add_records(self, search: DivergenceSearch, offset: int, source: DecodedBatch) -> None:
-        """Compare *source* with the stored batch that should have its last record in the searched range."""
-        header, tail = source.header, self.partition.tail
-        searched = (record.offset for record in source.records if search.agreed <= record.offset < search.stop)
-        last_offset, stored = max(searched, default=None), None
-        try:
-            stored = None if last_offset is None else await self._decode_stored(last_offset)
-        except BatchUnavailable as error:
-            if tail is None or not (is_from_other_leader(header, tail) or contradicts_header(source, tail)):
-                raise _RecordsUnavailable(str(error)) from error
-        if last_offset is None:
-            match = Match.UNKNOWN
-        elif stored is None or stored.header.base_offset > last_offset:
-            match, stored = Match.DIFFERENT, None
-        else:
-            match = match_records(source, stored)
-        start = min(offset, header.base_offset)
-        if stored is not None and match is Match.SAME:
-            search.agree(offset, _describe_match(header, stored.header, search.stop))
-        elif match is Match.DIFFERENT or is_from_other_leader(header, tail):
-            search.diverge(start if stored is None else max(start, stored.header.base_offset))
-        else:
-            search.skip(start)
-
-    async def _compare_epochs(self, search: DivergenceSearch, end: int) -> int:
-        """Return the offset below which the leader epochs agree. A truncation shows as an epoch that ends too early.
-
-        A missing epoch proves nothing: a replica that copied a compacted log may have none of its batches.
+        That takes a possible election, an expiry since the last check or fetch, and records after the stored end.
         """
+        partition = self.partition
+        log_end = partition.local.log.log_end
+        if self._has_had_no_election(last_match=None):
+            return False
+        has_expired_since = partition.log_start != partition.confirmed_log_start
+        if not has_expired_since:
+            return False
+        # An idle partition whose records have expired is routine, also across elections, and is not reported. So a
+        # truncation stays undetected if exactly as many records were written again, and all of them have expired.
+        high_watermark = await self.leader.list_offset(partition, OffsetKind.HIGH_WATERMARK)
+        return high_watermark > log_end
+
+    async def _collect_evidence(self, archive_start: int, source_start: int, log_end: int) -> _Evidence:
+        """Compare the batches. If that does not decide, check the end of the leader's log and its leader epochs."""
+        search_start = self._find_search_start(source_start, log_end)
+        search = DivergenceSearch(search_start, log_end)
+        unavailable_batch = None
+        try:
+            await self._batches.run(search)
+        except BatchUnavailable as error:
+            unavailable_batch = error
+        evidence = _Evidence(
+            archive_start=archive_start,
+            search_start=search_start,
+            log_end=log_end,
+            search=search,
+            unavailable_batch=unavailable_batch,
+        )
+        have_batches_decided = evidence.match_at_end is not None or search.has_diverged
+        if not have_batches_decided:
+            await self.leader_log.probe(log_end)  # shows whether the leader's log ends below the stored one
+            await self._compare_epochs(evidence)
+        return evidence
+
+    def _find_search_start(self, source_start: int, log_end: int) -> int:
+        """Return the offset from which the source and the stored log both have all offsets up to *log_end*."""
+        local_log = self.partition.local.log
+        stored_start = local_log.log_start
+        tail = self.partition.current_tail
+        if tail is not None:  # This header can be compared even after its batch has expired in the archive.
+            stored_start = min(stored_start, tail.base_offset)
+        # A new leader may still have the offsets of a gap, which the previous one had expired. That is no divergence.
+        gap_ends = [stop for _, stop in local_log.gaps]
+        common_start = max(source_start, stored_start, *gap_ends)
+        return min(common_start, log_end)
+
+    async def _compare_epochs(self, evidence: _Evidence) -> None:
+        """Add evidence 2: fetch after the tail with its leader epoch, which the leader compares with its own log.
+
+        Only an epoch that ends before the tail does is a truncation. That the leader lacks the tail's epoch is none: a
+        replica that copied a compacted log may have none of that epoch's batches.
+        """
+        search = evidence.search
         tail = self.partition.tail
-        if tail is None or tail.leader_epoch < 0 or not search.agreed < tail.next_offset <= end:
-            return 0
-        fetched = await self.leader.probe(self.partition, tail.next_offset, 1, tail.leader_epoch)
+        if tail is None or tail.leader_epoch < 0:
+            return
+        can_verify_more = search.agreed_to < tail.next_offset <= evidence.log_end
+        if not can_verify_more:
+            return
+
+        fetched = await self.leader.probe(self.partition, tail.next_offset, 1, last_epoch=tail.leader_epoch)
         if fetched.error not in (ErrorCode.NONE, ErrorCode.OFFSET_OUT_OF_RANGE):
             raise NotFetchable(describe_error(fetched.error))
-        if (epoch := fetched.diverging_epoch) and epoch.offset is not None and epoch.offset < tail.next_offset:
+
+        # This is the leader's last epoch that is not above the tail's, with the offset at which it ends.
+        epoch_end = fetched.diverging_epoch
+        if epoch_end is not None and epoch_end.offset is not None and epoch_end.offset < tail.next_offset:
             search.has_diverged = True
-            if epoch.leader_epoch == tail.leader_epoch:
-                search.agreed = max(search.agreed, epoch.offset)
-            return 0
-        is_checked = self.leader.checks_epochs and not fetched.error and self.partition.key.topic_id != NO_ID
-        return tail.next_offset if is_checked else 0
+            if epoch_end.leader_epoch == tail.leader_epoch:  # Otherwise the logs may differ from an earlier offset on.
+                search.agreed_to = max(search.agreed_to, epoch_end.offset)
+            return
 
-    async def has_compacted_tail(self, offset: int) -> bool:
-        """Return whether it is certain that the source has no batch from *offset* to its last stable offset."""
-        stop = self.partition.last_stable or 0
-        if offset >= stop or not await self._is_empty_response_final(offset):
-            return False
-        for probed in (offset, stop - 1):
-            batch = await self.read_source(probed)
-            if self._is_short or self._is_lagging or (batch is not None and batch.base_offset < stop):
-                return False
-        return True
+        has_leader_compared = self.leader.checks_epochs and not fetched.error
+        if has_leader_compared and self._has_topic_id():
+            evidence.epochs_agree_to = tail.next_offset
 
-    async def _is_empty_response_final(self, offset: int) -> bool:
-        """Only compaction leaves offsets without a batch, and only a read of the broker's own disk never times out."""
-        if not (await self.leader.describe_compaction(self.partition)).is_possible:
-            return False
-        return await self.leader.list_offset(self.partition, OffsetKind.LOCAL_START) <= offset
+    def _describe_truncation(self, evidence: _Evidence) -> Truncated:
+        truncated_from = evidence.search.agreed_to
+        if truncated_from < evidence.log_end:
+            offsets = f"offsets {truncated_from} to {evidence.log_end - 1}"
+        else:
+            offsets = f"its log below offset {evidence.log_end}"
+        message = (
+            f"the source has truncated {offsets}, which the mirror had fetched; run `tierd refetch "
+            f"{self.partition.key.topic}` to keep them in the archive and fetch the topic again as a new history"
+        )
+        has_found_no_agreement = evidence.search.last_match is None and truncated_from == evidence.search_start
+        has_uncompared_offsets = evidence.archive_start < evidence.search_start
+        if has_found_no_agreement and has_uncompared_offsets:
+            return Truncated(message, truncated_from, unverified=(evidence.archive_start, evidence.search_start))
+        return Truncated(message, truncated_from, unverified=None)
+
+    def _find_unverified(self, evidence: _Evidence) -> Span | None:
+        """Return the stored offsets that a truncation may have replaced, although none was found."""
+        has_unexplained_difference = isinstance(evidence.unavailable_batch, RecordsUnavailable)
+        if has_unexplained_difference:  # Leader epochs (evidence 2 and 3) do not outweigh headers that differ.
+            return (evidence.batches_agree_to, evidence.log_end)
+        verified_to = max(evidence.batches_agree_to, evidence.epochs_agree_to)
+        if verified_to >= evidence.log_end:
+            return None
+        if self._has_had_no_election(evidence.search.last_match):
+            return None
+        return (verified_to, evidence.log_end)
+
+    def _has_had_no_election(self, last_match: BatchHeader | None) -> bool:
+        """Evidence 3: return whether the leader epoch is that of the last successful check, or that of *last_match*."""
+        current_epoch = self.partition.metadata.leader_epoch
+        is_unchanged_since_check = current_epoch == self.partition.confirmed_epoch
+        if last_match is None:  # Then only an id shows that the topic was not created again.
+            return is_unchanged_since_check and self._has_topic_id()
+        return is_unchanged_since_check or current_epoch == last_match.leader_epoch
+
+    def _has_topic_id(self) -> bool:
+        return self.partition.key.topic_id != NO_ID
 
     async def agrees_at_log_start(self) -> bool:
-        """Return whether the source has the first stored batch, so that no offset below it has been reused."""
+        """Return whether the source's first batch in the stored log matches, so that no offset below it was reused."""
         local_log = self.partition.local.log
-        source = await self.read_source(local_log.log_start)
-        if source is None or not local_log.log_start <= source.base_offset < local_log.log_end:
+        source = await self.leader_log.read_header(local_log.log_start)
+        if source is None:
             return False
-        stored = await self._read_stored(source.base_offset)
-        if stored is None or not _may_be_rewritten(source, stored):
-            return stored is not None and is_same_batch(source, stored)
-        search = DivergenceSearch(local_log.log_start, stored.next_offset)
-        await self._compare_records(search, local_log.log_start, source.size_bytes)
-        return search.last_match is not None
-
-    async def read_source(self, offset: int, expected_bytes: int = 1) -> BatchHeader | None:
-        """Return the leader's first batch at or after *offset*, or None if it has none. Raise BatchUnavailable."""
-        fetched = await self._probe(offset, expected_bytes)
-        if not fetched.records:
-            is_inside_log = not fetched.error and offset < (fetched.high_watermark or 0)
-            if is_inside_log and not await self._is_empty_response_final(offset):
-                raise BatchUnavailable(describe_empty_response(offset))
-            return None
-        batch = parse_header(fetched.records, 0, f"the source's {self.partition.key}")
-        if batch.next_offset <= offset:
-            raise NotFetchable(f"invalid response: the leader's batch for offset {offset} ends below that offset")
-        return batch
-
-    async def _probe(self, offset: int, expected_bytes: int = 1) -> FetchedPartition:
-        """Fetch at *offset*, and note what the response shows about the end of the leader's log."""
-        fetched = await self.leader.probe(self.partition, offset, expected_bytes)
-        if fetched.error == ErrorCode.OFFSET_OUT_OF_RANGE:
-            if await self.leader.list_offset(self.partition, OffsetKind.LOG_START) > offset:
-                raise NotFetchable(f"offset {offset} has just expired in the source")
-            self._is_short = True
-        elif fetched.error:
-            raise NotFetchable(describe_error(fetched.error))
-        else:
-            self._is_lagging |= (fetched.high_watermark or 0) < self.partition.local.log.log_end
-        return fetched
-
-    async def _read_stored(self, offset: int) -> BatchHeader | None:
-        """Return the first batch at or after *offset* on the disk or in the bucket. Raise BatchUnavailable."""
-        tail, local = self.partition.tail, self.partition.local
-        if tail is not None and tail.base_offset <= offset and tail.next_offset == local.log.log_end:
-            return tail
-        raw = await self._read_stored_bytes(offset, with_records=False)
-        return parse_header(raw, 0, str(local)) if raw else None
-
-    async def _decode_stored(self, offset: int) -> DecodedBatch | None:
-        """Like `_read_stored`, with the records."""
-        local = self.partition.local
-        if offset < local.log.log_start:
-            raise BatchUnavailable(f"cannot compare offset {offset} with the source: it has expired in the archive")
-        try:
-            raw = await self._read_stored_bytes(offset, with_records=True)
-            return decode_batch(raw, str(local)) if raw else None
-        except CorruptFile as error:
-            raise BatchUnavailable(f"cannot compare offset {offset} with the source: {error}") from error
-
-    async def _read_stored_bytes(self, offset: int, *, with_records: bool) -> bytes:
-        local = self.partition.local
-        if offset < local.log.local_start and self.tier is not None:
-            try:
-                found = await self.tier.read(local.id, offset, max_bytes=1, stop=local.log.local_start, committed=False)
-            except TierdError as error:
-                raise BatchUnavailable(f"cannot compare offset {offset} with the source: {error}") from error
-        elif local.log.high_watermark < local.log.log_end:
-            raise NotFetchable("the local log is being flushed")
-        else:
-            found = local.log.read(max(offset, local.log.local_start), 1, committed=False)
-        try:
-            if found.spans:
-                fd, position = found.spans[0].fd, found.spans[0].position
-                raw = os.pread(fd, HEADER_BYTES, position)
-                header = parse_header(raw, 0, str(local))
-                return os.pread(fd, header.size_bytes, position) if with_records else raw
-        finally:
-            found.release()
-        if offset < local.log.local_start:
-            return await self._read_stored_bytes(local.log.local_start, with_records=with_records)
-        return b""
-
-
-def _may_be_rewritten(source: BatchHeader, stored: BatchHeader) -> bool:
-    """Return whether only the records can tell. No server rebuilds a control batch."""
-    return not source.control and not is_same_batch(source, stored)
-
-
-def _describe_match(source: BatchHeader, stored: BatchHeader, stop: int) -> BatchHeader:
-    """Return a header with the source's leader epoch that ends where the compared offsets do."""
-    stop = min(stop, stored.next_offset)
-    if source.next_offset <= stop:
-        return source
-    return replace(stored, leader_epoch=source.leader_epoch, last_offset_delta=stop - 1 - stored.base_offset)
+        if not local_log.log_start <= source.base_offset < local_log.log_end:
+            return False
+        return await self._batches.matches_first_batch(source)

@@ -1,7 +1,15 @@
-"""Queries about single partitions to their leader. Those that are made at the same time share one request."""
+"""Sends the queries of the continuity check (continuity.py) to a partition's leader.
+
+After a restart or an election, thousands of partitions are checked at once. Each check is written as if it were alone,
+and this module combines the queries that wait at the same time into one request. That must not change any result. In
+particular, a partition that only found no space in a response is queried again, so that it does not appear empty.
+
+Offset queries and fetches name the leader epoch that the mirror knows, so a broker in another epoch refuses them.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
@@ -23,7 +31,9 @@ _Query = TypeVar("_Query")
 _Result = TypeVar("_Result")
 _MAX_PARTITIONS = 500
 _MAX_COMPARISONS = 8
-_POLICY, _DELETE_RETENTION = "cleanup.policy", "delete.retention.ms"
+_MAX_INT64_DIGITS = 19
+_POLICY = "cleanup.policy"
+_DELETE_RETENTION = "delete.retention.ms"
 
 
 class Compaction(NamedTuple):
@@ -34,13 +44,24 @@ class Compaction(NamedTuple):
 
     @classmethod
     def parse(cls, config: Mapping[str, str | None]) -> "Compaction":
-        text = config.get(_DELETE_RETENTION) or ""
-        retention_ms = int(text) if text.isdecimal() and len(text) < 20 else 0
-        return cls("compact" in (config.get(_POLICY) or "compact"), retention_ms)
+        policy = config.get(_POLICY) or "compact"
+        retention = config.get(_DELETE_RETENTION) or ""
+        is_valid_retention = retention.isdecimal() and len(retention) <= _MAX_INT64_DIGITS
+        return cls(is_possible="compact" in policy, delete_retention_ms=int(retention) if is_valid_retention else 0)
+
+
+@dataclass(frozen=True, slots=True)
+class _WaitingQuery(Generic[_Query, _Result]):
+    key: SourcePartition
+    query: _Query
+    result: asyncio.Future[_Result]
 
 
 class _Batcher(Generic[_Query, _Result]):
-    """*send* may leave partitions out of its result. They are sent again."""
+    """Combines the waiting queries of one kind into requests, of which one is in flight at a time.
+
+    The partitions that *send* leaves out of its result are sent again. If it fails, all waiting queries fail.
+    """
 
     def __init__(
         self,
@@ -49,12 +70,12 @@ class _Batcher(Generic[_Query, _Result]):
     ) -> None:
         self._send = send
         self._tasks = tasks
-        self._waiting: dict[asyncio.Future[_Result], tuple[SourcePartition, _Query]] = {}
+        self._waiting: dict[asyncio.Future[_Result], _WaitingQuery[_Query, _Result]] = {}
         self._task: asyncio.Task[None] | None = None
 
     async def query(self, key: SourcePartition, query: _Query) -> _Result:
         future: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
-        self._waiting[future] = key, query
+        self._waiting[future] = _WaitingQuery(key, query, future)
         if self._task is None or self._task.done():
             self._task = self._tasks.create_task(self._run())
         try:
@@ -63,30 +84,37 @@ class _Batcher(Generic[_Query, _Result]):
             del self._waiting[future]
 
     async def _run(self) -> None:
-        while True:
-            batch: dict[SourcePartition, tuple[asyncio.Future[_Result], _Query]] = {}
-            unanswered = (item for item in self._waiting.items() if not item[0].done())
-            for future, (key, query) in islice(unanswered, _MAX_PARTITIONS):
-                batch.setdefault(key, (future, query))
-            if not batch:
-                return
+        while batch := self._choose_batch():
             try:
-                results = await self._send({key: query for key, (_, query) in batch.items()})
+                results = await self._send({key: waiting.query for key, waiting in batch.items()})
             except TierdError as error:
-                for future in self._waiting:
-                    if not future.done():
-                        future.set_exception(NotFetchable(str(error)))
+                self._fail_all(error)
                 continue
-            for key, (future, _) in batch.items():
-                if key in results and not future.done():
-                    future.set_result(results[key])
+            for key, waiting in batch.items():
+                if key in results and not waiting.result.done():
+                    waiting.result.set_result(results[key])
+
+    def _choose_batch(self) -> dict[SourcePartition, _WaitingQuery[_Query, _Result]]:
+        """Return the oldest unanswered queries. A request can have only one for each partition."""
+        batch: dict[SourcePartition, _WaitingQuery[_Query, _Result]] = {}
+        unanswered = (waiting for waiting in self._waiting.values() if not waiting.result.done())
+        for waiting in islice(unanswered, _MAX_PARTITIONS):
+            batch.setdefault(waiting.key, waiting)
+        return batch
+
+    def _fail_all(self, error: TierdError) -> None:
+        for future in self._waiting:
+            if not future.done():
+                future.set_exception(NotFetchable(str(error)))
 
 
 class LeaderQueries:
     """The queries to one broker. They raise NotFetchable."""
 
     def __init__(self, broker_id: int, client: SourceCluster, limits: FetchLimits, tasks: asyncio.TaskGroup) -> None:
-        self._broker_id, self._client, self._limits = broker_id, client, limits
+        self._broker_id = broker_id
+        self._client = client
+        self._limits = limits
         self._offsets: dict[OffsetKind, _Batcher[int | None, EpochOffset]] = {
             kind: _Batcher(partial(client.list_offsets, broker_id, kind), tasks) for kind in OffsetKind
         }
@@ -96,7 +124,7 @@ class LeaderQueries:
         self.comparisons = asyncio.Semaphore(_MAX_COMPARISONS)
         """Held while a partition keeps the result of `read`, which limits their memory."""
         self.checks_epochs = False
-        """Whether the broker has compared the *last_epoch* of the last probe with its log."""
+        """Whether the broker has compared the *last_epoch* of the last probe with its log. That needs Fetch v12."""
 
     async def describe_compaction(self, partition: MirroredPartition) -> Compaction:
         return await self._configs.query(partition.key, None)
@@ -117,7 +145,11 @@ class LeaderQueries:
     async def probe(
         self, partition: MirroredPartition, offset: int, expected_bytes: int, last_epoch: int | None = None
     ) -> FetchedPartition:
-        """Fetch at *offset*. The result's `records` are only the header of the first batch, if there is one."""
+        """Fetch at *offset*. The result's `records` are only the header of the first batch, if there is one.
+
+        *expected_bytes* is the partition's size limit in the request. *last_epoch* is the leader epoch of the batch
+        before *offset*. If the leader's log contradicts it, the result has a `diverging_epoch`.
+        """
         position = FetchPosition(offset, partition.metadata.leader_epoch, last_epoch)
         return await self._probes.query(partition.key, (position, expected_bytes))
 
@@ -129,6 +161,7 @@ class LeaderQueries:
     async def _send_probes(
         self, kept_bytes: int | None, queries: Mapping[SourcePartition, tuple[FetchPosition, int]]
     ) -> Mapping[SourcePartition, FetchedPartition]:
+        """Send one Fetch request, and keep the first *kept_bytes* of each partition's records, or all if None."""
         async with self._limits.request():
             result = await self._client.probe(self._broker_id, queries, MAX_WAIT_MS, self._limits.max_bytes)
         self.checks_epochs = result.checks_epochs
@@ -137,9 +170,11 @@ class LeaderQueries:
             if not result.throttle_ms:
                 raise NotFetchable(f"invalid response: broker {self._broker_id} has omitted the requested partitions")
             await asyncio.sleep(MAX_WAIT_MS / 1000)
-        # Only the first partition with data may exceed the size limits, so the others may be empty for that reason.
-        return {
-            key: fetched._replace(records=memoryview(bytes(fetched.records[:kept_bytes])))
-            for key, fetched in result.partitions.items()
-            if fetched.records or fetched.error or not has_records
-        }
+        answered = {}
+        for key, fetched in result.partitions.items():
+            # Only the first partition with data may exceed the size limits, so the others may be empty for that reason.
+            may_have_lacked_space = has_records and not fetched.records and not fetched.error
+            if not may_have_lacked_space:
+                kept_records = bytes(fetched.records[:kept_bytes])  # a copy, so that the response can be freed
+                answered[key] = fetched._replace(records=memoryview(kept_records))
+        return answered

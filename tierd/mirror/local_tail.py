@@ -1,4 +1,9 @@
-"""Keeps a mirror's disk usage low when the source delivers faster than the bucket accepts. Event loop thread only."""
+"""Keeps a mirror's disk usage low when the source delivers faster than the bucket accepts. Event loop thread only.
+
+The *local tail* is the part of the logs that is not uploaded yet, and so cannot be evicted. Limiting it must not lose
+records that the source deletes meanwhile. So fetching pauses only while uploads make progress, and continues if they
+stall or this check fails. It has no part in the rule of continuity.py, whose "tail" is a single batch header.
+"""
 
 import asyncio
 import logging
@@ -28,7 +33,9 @@ class LocalTail:
     broker: Broker
     limits: FetchLimits
     _scanned_bytes: int = 0
+    """`limits.fetched_bytes` at the last scan."""
     _uploaded_offsets: int = 0
+    """The sum of the partitions' uploaded end offsets, which changes with every upload."""
     _progress_ms: int = 0
     """When a segment was last uploaded, or the backlog was last within its limit."""
 
@@ -43,38 +50,55 @@ class LocalTail:
                 self.limits.is_allowed.set()
 
     async def check(self) -> None:
-        if self.limits.fetched_bytes - self._scanned_bytes >= _SCAN_BYTES or not self.limits.is_allowed.is_set():
+        has_fetched_enough = self.limits.fetched_bytes - self._scanned_bytes >= _SCAN_BYTES
+        is_paused = not self.limits.is_allowed.is_set()
+        if has_fetched_enough or is_paused:
             self._scanned_bytes = self.limits.fetched_bytes
-            self._wait_for_uploads()
+            self._pause_or_resume_fetching()
         await self._roll_if_low_on_space()
 
     def _list_partitions(self) -> list[Partition]:
-        return [part for part in self.broker.partitions if part.tiered and not part.offline]
+        return [partition for partition in self.broker.partitions if partition.tiered and not partition.offline]
 
-    def _wait_for_uploads(self) -> None:
-        partitions, now_ms = self._list_partitions(), self.broker.partitions.clock.monotonic_ms()
-        is_behind = sum(map(_measure_backlog, partitions)) > MAX_BACKLOG_BYTES
+    def _pause_or_resume_fetching(self) -> None:
+        partitions = self._list_partitions()
+        now_ms = self.broker.partitions.clock.monotonic_ms()
+        is_over_limit = sum(map(_measure_backlog, partitions)) > MAX_BACKLOG_BYTES
         uploaded_offsets = sum(partition.copied_to or 0 for partition in partitions)
-        if not is_behind or uploaded_offsets != self._uploaded_offsets:
-            self._uploaded_offsets, self._progress_ms = uploaded_offsets, now_ms
-        if is_behind and now_ms - self._progress_ms < STALLED_MS:
+        has_uploaded_since = uploaded_offsets != self._uploaded_offsets
+        if has_uploaded_since or not is_over_limit:
+            self._uploaded_offsets = uploaded_offsets
+            self._progress_ms = now_ms
+        have_uploads_stalled = now_ms - self._progress_ms >= STALLED_MS
+        if is_over_limit and not have_uploads_stalled:
             self.limits.is_allowed.clear()
         else:
             self.limits.is_allowed.set()
 
     async def _roll_if_low_on_space(self) -> None:
         """Many partitions can fill a disk with active segments, which are neither uploaded nor evicted."""
+        if not self._is_low_on_space():
+            return
+        large = {partition.id for partition in self._list_partitions() if _is_worth_rolling(partition)}
+        if large:
+            await self.broker.housekeeping.roll(large)
+
+    def _is_low_on_space(self) -> bool:
         limit_bytes = 2 * max(self.broker.settings.disk_reserve_bytes, _SCAN_BYTES)
         spaces = (data_dir.space() for data_dir in self.broker.partitions.data_dirs)
-        if any(free_bytes < limit_bytes for _, free_bytes in filter(None, spaces)):
-            large = {part.id for part in self._list_partitions() if part.log.active_log()[1] >= MIN_ROLL_BYTES}
-            if large:
-                await self.broker.housekeeping.roll(large)
+        return any(free_bytes < limit_bytes for _, free_bytes in filter(None, spaces))
+
+
+def _is_worth_rolling(partition: Partition) -> bool:
+    active_bytes = partition.log.active_log()[1]
+    return active_bytes >= MIN_ROLL_BYTES
 
 
 def _measure_backlog(partition: Partition) -> int:
     """Return the size of the closed segments that wait for nothing but the bucket."""
-    local_log, start = partition.log, partition.copied_to or 0
+    local_log = partition.log
     if local_log.settings.remote_log_copy_disable or local_log.settings.tierd_copy_lag_ms:
         return 0
-    return sum(item.size_bytes for item in local_log.closed() if start < item.next_base <= local_log.last_stable)
+    uploaded_to = partition.copied_to or 0
+    waiting = (segment for segment in local_log.closed() if uploaded_to < segment.next_base <= local_log.last_stable)
+    return sum(segment.size_bytes for segment in waiting)

@@ -71,6 +71,13 @@ class MirroredPartition:
     is_stopped: bool = False
 
     @property
+    def current_tail(self) -> BatchHeader | None:
+        """`tail`, unless it is out of date."""
+        if self.tail is not None and self.tail.next_offset == self.local.log.log_end:
+            return self.tail
+        return None
+
+    @property
     def position(self) -> int:
         return max(self.local.log.log_end, self.empty_to)
 

@@ -1,12 +1,21 @@
 """Keeps one partition in the fetch session of the right broker, and decides what follows each failure.
 
-After every interruption, fetching resumes only once the leader has confirmed that its log continues the stored one. So
-no response of a follower can cause a gap or a stop.
+The task alternates between a check with the leader (resume_check.py, continuity.py) and fetching. Whatever ends a
+fetch session, the next step is another check. Only the leader takes part in that, so a follower that lags can cause
+neither a gap nor a stop for a truncation.
+
+    The check or the session ends with                  The task
+    --------------------------------------------------  -------------------------------------------------------------
+    `Stalled`, `OffsetsSkipped` or `Moved` (a *pause*)  checks again, and counts no failure
+    `Truncated`                                         stops until `tierd refetch`; see `_stop_truncated`
+    `UnsupportedBatch`, or a lasting `CorruptBatch`     stops until tierd is restarted
+    any other error                                     backs off, refreshes the metadata, and checks again
 """
 
 import asyncio
 import logging
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from tierd.base.backoff import Backoff
 from tierd.base.errors import TierdError
@@ -16,7 +25,8 @@ from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind, PartitionMetadata, SourcePartition
 from tierd.mirror.archive_port import MirrorArchive
 from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Moved, Stalled
-from tierd.mirror.continuity import ContinuityCheck, Truncated, describe_empty_response
+from tierd.mirror.compared_logs import describe_empty_response
+from tierd.mirror.continuity import ContinuityCheck, Truncated
 from tierd.mirror.partition import MirroredPartition, NotFetchable
 from tierd.mirror.resume_check import ResumeCheck
 from tierd.mirror.saved_state import SavedState
@@ -31,7 +41,8 @@ log = logging.getLogger(__name__)
 _RECOVERED_MS = 30_000
 """Failures are forgotten after this time in a session."""
 _TRANSIENT_FAILURES = 4
-"""A leader change causes no more than these. Only later ones are logged, and stop a partition with corrupt batches."""
+"""A leader change causes no more than these. After more, failures are logged, a corrupt batch stops the partition, and
+the check no longer waits for an unavailable batch."""
 _MAX_AWAITED_FAILURES = 8
 """`tierd copy` gives up after these, which take about 15 s."""
 _LASTING_STALLS = 2
@@ -39,6 +50,11 @@ _LASTING_STALLS = 2
 _LEADER_CHANGE_MS = 10_000
 """A shorter interruption does not degrade the health."""
 _REMOTE_BACKOFF = Backoff(1000, 10_000)
+
+
+class _Session(NamedTuple):
+    fetcher: BrokerFetcher
+    assignment: Assignment
 
 
 @dataclass(slots=True, eq=False)
@@ -51,7 +67,7 @@ class PartitionTask:
     state: SavedState
     archive: MirrorArchive
     task: asyncio.Task[None] | None = None
-    _session: tuple[BrokerFetcher, Assignment] | None = field(default=None, init=False)
+    _session: _Session | None = field(default=None, init=False)
     _is_source_failure: bool = field(default=False, init=False)
     """Whether the last failure was not one of the local disk or of a batch."""
 
@@ -78,30 +94,47 @@ class PartitionTask:
         Without topic ids, a re-created topic cannot be distinguished from that, so any epoch is accepted.
         *listed_ms* is the last time at which the previous metadata is known to have been current.
         """
-        partition, before = self.partition, self._get_leadership()
-        epoch, known = metadata.leader_epoch, partition.metadata.leader_epoch
-        if key == partition.key and key.topic_id != NO_ID and epoch is not None and known is not None and epoch < known:
+        partition = self.partition
+        if self._is_stale(key, metadata):
             return
+        old_leadership = self._get_leadership()
         has_changed = metadata != partition.metadata
-        partition.key, partition.metadata = key, metadata
-        if self._get_leadership() != before:
+        partition.key = key
+        partition.metadata = metadata
+        if self._get_leadership() != old_leadership:
             self.interrupt("the partition's leader has changed")
-        elif self._session is not None and self._session[0].broker_id not in (metadata.leader, *metadata.in_sync):
-            self.interrupt(f"follower {self._session[0].broker_id} is out of sync")
+        elif self._session is not None:
+            broker_id = self._session.fetcher.broker_id
+            if broker_id not in (metadata.leader, *metadata.in_sync):
+                self.interrupt(f"follower {broker_id} is out of sync")
         if has_changed:
             partition.limit_completeness(listed_ms)
+
+    def _is_stale(self, key: SourcePartition, metadata: PartitionMetadata) -> bool:
+        is_same_topic = key == self.partition.key and key.topic_id != NO_ID
+        known_epoch = self.partition.metadata.leader_epoch
+        if not is_same_topic or known_epoch is None or metadata.leader_epoch is None:
+            return False
+        return metadata.leader_epoch < known_epoch
 
     def _get_leadership(self) -> object:
         return self.partition.key, self.partition.metadata.leader, self.partition.metadata.leader_epoch
 
     def progress(self, *, is_retiring: bool) -> PartitionProgress:
         if self._session is not None:
-            self._session[0].update_completeness(self._session[1])
-        partition, tail = self.partition, self.partition.tail
+            self._session.fetcher.update_completeness(self._session.assignment)
+        partition = self.partition
+        tail = partition.tail
         reason = partition.reason
         if reason is None and partition.stalls >= _LASTING_STALLS:
             reason = describe_empty_response(max(partition.position, partition.start))
-        state = FetchState.FETCHING if reason is None else FetchState.WAITING
+        if is_retiring:
+            state = FetchState.RETIRING
+            reason = "the topic is removed locally once it is uploaded"
+        elif partition.is_stopped:
+            state = FetchState.STOPPED
+        else:
+            state = FetchState.FETCHING if reason is None else FetchState.WAITING
         return PartitionProgress(
             name=partition.local.name,
             position=partition.position,
@@ -112,8 +145,8 @@ class PartitionTask:
             source_high_watermark=partition.high_watermark,
             complete_through_ms=partition.complete_ms,
             empty_ms=partition.empty_ms,
-            state=FetchState.RETIRING if is_retiring else FetchState.STOPPED if partition.is_stopped else state,
-            reason="the topic is removed locally once it is uploaded" if is_retiring else reason,
+            state=state,
+            reason=reason,
             is_reconnecting=self._is_reconnecting(),
             unmarked_offset=self._find_unmarked_offset(),
         )
@@ -133,7 +166,7 @@ class PartitionTask:
 
     def has_fetched(self, offset: int) -> bool:
         """Return whether the log has the source's records below *offset*. Outside a session, they may have changed."""
-        is_confirmed = self._session is not None and self._session[0].is_confirmed(self._session[1])
+        is_confirmed = self._session is not None and self._session.fetcher.is_confirmed(self._session.assignment)
         return is_confirmed and self.partition.position >= offset and not list_refetchable_gaps(self.partition.local)
 
     def find_open_transaction(self) -> str | None:
@@ -167,21 +200,26 @@ class PartitionTask:
         return (await leader.describe_compaction(self.partition)).is_possible
 
     async def find_refetch_start(self) -> int:
-        """Return where a new history starts: after what was deleted from this one, unless it may have been reused.
+        """Return the offset at which `tierd refetch` starts the partition's new history.
 
-        It starts with a gap if the source has deleted offsets that this one lacks.
+        It leaves out the offsets that were deleted from this history, unless the source may have reused them. It starts
+        with a gap if the source has deleted offsets that this history lacks.
         """
         partition = self.partition
-        start = max(partition.local.log.log_start, partition.first_offset or 0)
+        stored_start = max(partition.local.log.log_start, partition.first_offset or 0)
         try:
             check = self._create_check()
             source_start = await check.leader.list_offset(partition, OffsetKind.LOG_START)
-            may_skip = start > source_start and partition.key.topic_id != NO_ID
-            if may_skip and (self.has_fetched(0) or await check.agrees_at_log_start()):
-                return start
+            is_deleted_only_here = source_start < stored_start
+            if is_deleted_only_here and partition.key.topic_id != NO_ID:
+                is_continuity_confirmed = self.has_fetched(0)
+                if is_continuity_confirmed or await check.agrees_at_log_start():
+                    return stored_start
         except NotFetchable as error:
             raise NotFetchable(f"cannot refetch {partition.key} yet: {error}") from None
-        return source_start if partition.first_offset is None else min(source_start, self.find_missing_offset())
+        if partition.first_offset is None:
+            return source_start
+        return min(source_start, self.find_missing_offset())
 
     def find_missing_offset(self) -> int:
         """Return the offset from which this history lacks the source's records."""
@@ -191,7 +229,7 @@ class PartitionTask:
     def _create_check(self) -> ContinuityCheck:
         leader = self.source.get_leader(self.partition.metadata.leader)
         may_retry = self.partition.failures <= _TRANSIENT_FAILURES
-        return ContinuityCheck(self.partition, leader, self.broker.tier, may_retry)
+        return ContinuityCheck(self.partition, leader, self.broker.tier, may_retry=may_retry)
 
     async def _run(self) -> None:
         partition = self.partition
@@ -203,12 +241,14 @@ class PartitionTask:
                     await self.source.refresh()
                 if isinstance(pause, Stalled):
                     await self._yield_if_remote()
-                await self._fetch(await self._check(None if isinstance(pause, Moved) else pause))
+                position = await self._check(None if isinstance(pause, Moved) else pause)
+                await self._fetch(position)
             except (Stalled, OffsetsSkipped, Moved) as error:
                 pause = error
             except (TierdError, OSError) as error:
                 pause = None
-                if await self._handle_failure(error):
+                await self._handle_failure(error)
+                if partition.is_stopped:
                     return
 
     async def _yield_if_remote(self) -> None:
@@ -219,13 +259,17 @@ class PartitionTask:
             await asyncio.sleep(_REMOTE_BACKOFF.delay_ms(partition.stalls + 1) / 1000)
 
     async def _check(self, pause: Stalled | OffsetsSkipped | None) -> FetchPosition:
-        partition, leadership = self.partition, self._get_leadership()
-        logs, clock = self.broker.components.mirrored_logs, self.broker.partitions.clock
+        """Run the checks with the leader, remember that they have passed, and return where to fetch."""
+        partition = self.partition
+        checked_leadership = self._get_leadership()
+        logs = self.broker.components.mirrored_logs
+        clock = self.broker.partitions.clock
         check = ResumeCheck(partition, self._create_check(), logs, StartOffsets(self.state), self.archive, clock)
         position = await check.run(pause)
         if partition.is_behind and position.offset == partition.local.log.log_end:
             await logs.prepare_append(partition.local)
-        if self._get_leadership() != leadership or self.source.is_refused:
+        # The result holds only for the leader that was queried, and only if its cluster is still accepted.
+        if self._get_leadership() != checked_leadership or self.source.is_refused:
             raise NotFetchable("the partition's leader has changed")
         partition.confirmed_epoch = partition.metadata.leader_epoch or 0
         partition.confirmed_log_start = partition.log_start
@@ -233,67 +277,88 @@ class PartitionTask:
 
     async def _fetch(self, position: FetchPosition) -> None:
         """Fetch from the leader or from the follower that it prefers, and raise what interrupts that."""
-        partition, clock = self.partition, self.broker.partitions.clock
-        outcome: int | Exception | None = partition.metadata.leader
+        partition = self.partition
+        clock = self.broker.partitions.clock
+        outcome: int | Exception | None = partition.metadata.leader  # the broker to fetch from next, or the error
         started_ms = clock.monotonic_ms()
         for _ in ("leader", "follower"):
-            if isinstance(outcome, int):
-                fetcher = self.source.get_lanes(outcome).choose_fetcher(partition)
-                assignment = fetcher.add(partition, position)
-                self._session = fetcher, assignment
-                try:
-                    outcome, position = await assignment.ended, assignment.position
-                finally:
-                    fetcher.end(assignment, NotFetchable())
-                    self._session = None
+            if not isinstance(outcome, int):
+                break
+            fetcher = self.source.get_lanes(outcome).choose_fetcher(partition)
+            assignment = fetcher.add(partition, position)
+            self._session = _Session(fetcher, assignment)
+            try:
+                outcome = await assignment.ended
+                position = assignment.position
+            finally:
+                fetcher.end(assignment, NotFetchable())
+                self._session = None
         if clock.monotonic_ms() - started_ms > _RECOVERED_MS:
             partition.failures = 0
-        raise outcome if isinstance(outcome, Exception) else NotFetchable("the follower refers to another replica")
+        if isinstance(outcome, Exception):
+            raise outcome
+        raise NotFetchable("the follower refers to another replica")
 
-    async def _handle_failure(self, error: Exception) -> bool:
-        """Return whether the partition has stopped."""
-        partition, reason = self.partition, str(error)
+    async def _handle_failure(self, error: Exception) -> None:
+        """Count the failure. Then stop the partition, or set the reason that the status shows until the retry."""
+        partition = self.partition
+        reason = str(error)
         partition.failures += 1
         self._is_source_failure = isinstance(error, NotFetchable)
         is_lasting = partition.failures > _TRANSIENT_FAILURES
-        if isinstance(error, UnsupportedBatch) or (isinstance(error, CorruptBatch) and is_lasting):
-            remedy = "; restart tierd when the source has repaired or deleted it"
-            self._stop(reason + remedy if isinstance(error, CorruptBatch) else reason)
-        elif self.source.is_refused:
+        if isinstance(error, UnsupportedBatch):
+            self._stop(reason)
+        elif isinstance(error, CorruptBatch) and is_lasting:
+            self._stop(f"{reason}; restart tierd when the source has repaired or deleted it")
+        elif self.source.is_refused:  # It may be another cluster, whose logs prove no truncation.
             reason = self.source.error or reason
         elif isinstance(error, Truncated):
             reason = await self._stop_truncated(error)
-        if not partition.is_stopped:
-            if is_lasting and self.source.should_log(reason):
-                log.warning("cannot fetch: %s", reason, extra={"partition": str(partition.key)})
-            partition.reason = reason
-        return partition.is_stopped
+        if partition.is_stopped:
+            return
+        if is_lasting and self.source.should_log(reason):
+            log.warning("cannot fetch: %s", reason, extra={"partition": str(partition.key)})
+        partition.reason = reason
 
     async def _stop_truncated(self, truncation: Truncated) -> str:
-        """Stop durably, or return why not. A broker may still act as the leader after it has been replaced."""
+        """Stop the partition, and return the reason for the status.
+
+        The stop is saved, because the source's retention may later delete the evidence. In two cases the partition is
+        not stopped yet and the check is repeated: the broker may have been replaced as the leader, or the truncation's
+        unverified range cannot be recorded.
+        """
         partition = self.partition
-        number, epoch = partition.key.partition, partition.metadata.leader_epoch or 0
-        for topic in await self.source.describe_on_each_broker(partition.key.topic):
-            if (
-                topic is not None
-                and number in topic.partitions
-                and (topic.partitions[number].leader_epoch or 0) > epoch
-            ):
-                return "the brokers of the source disagree about the partition's leader"
-        try:
-            if (span := truncation.unverified) is not None:
-                await self.archive.record_unverified([partition.unverified(*span, UnverifiedReason.CONTINUITY)])
-        except TierdError as error:
-            return f"cannot record a truncation yet: {error}"
-        reason = self.state.stopped[str(partition.local.id)] = str(truncation)
-        self.state.truncated_at[str(partition.local.id)] = truncation.offset
+        if await self._has_later_leader():
+            return "the brokers of the source disagree about the partition's leader"
+        if truncation.unverified is not None:
+            start, stop = truncation.unverified
+            try:
+                await self.archive.record_unverified([partition.unverified(start, stop, UnverifiedReason.CONTINUITY)])
+            except TierdError as error:
+                return f"cannot record a truncation yet: {error}"
+        reason = str(truncation)
+        state_key = str(partition.local.id)
+        self.state.stopped[state_key] = reason
+        self.state.truncated_at[state_key] = truncation.offset
         try:
             await self.state.save()
-        except (TierdError, OSError) as error:
+        except (TierdError, OSError) as error:  # It stops anyway. If no later save succeeds, a restart checks again.
             log.error("cannot record the stop: %s", error, extra={"partition": str(partition.key)})
         self._stop(reason)
         return reason
 
+    async def _has_later_leader(self) -> bool:
+        """Return whether any broker knows a later leader epoch. A replaced leader may not know that it is replaced."""
+        key = self.partition.key
+        checked_epoch = self.partition.metadata.leader_epoch or 0
+        for topic in await self.source.describe_on_each_broker(key.topic):
+            if topic is None or key.partition not in topic.partitions:
+                continue
+            if (topic.partitions[key.partition].leader_epoch or 0) > checked_epoch:
+                return True
+        return False
+
     def _stop(self, reason: str) -> None:
-        self.partition.is_stopped, self.partition.reason = True, reason
+        self.partition.is_stopped = True
+        self.partition.reason = reason
         log.error("fetching has stopped: %s", reason, extra={"partition": str(self.partition.key)})

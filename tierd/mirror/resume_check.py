@@ -1,6 +1,23 @@
-"""The checks before a partition is fetched: where to continue, and which offsets cannot be verified.
+"""The checks that run each time before a partition is fetched: where to continue, and which offsets are unverified.
 
-An unverified range is durable before any record after it is appended.
+continuity.py explains the main check and defines an unverified range. This module runs all checks in order, and makes
+each unverified range durable before it returns. No record after a range is therefore appended, even across a crash,
+unless the range is recorded. If it cannot be recorded, the check fails and is repeated.
+
+    Step                                                         Reason of the unverified range
+    -----------------------------------------------------------  ---------------------------------------------------
+    1. Choose the first offset of a new log.                     UNKNOWN_START: earlier offsets may have expired
+                                                                 after archiving began.
+    2. Check that the source continues the stored log.           CONTINUITY: a truncation cannot be excluded.
+    3. If the local disk has lost offsets that the source still
+       has, end the log before them, and repeat step 2.
+    4. Look in the source for open transactions whose outcome    TRANSACTION_OUTCOME: it has none of their batches.
+       was lost with the disk.
+    5. If compaction has removed offsets that are still to be    TOMBSTONES: see tombstone_window.py.
+       fetched, check that no tombstone and no transaction       TRANSACTION_END: the marker of a committed
+       marker can have been among them.                          transaction may have been removed.
+
+The ranges of step 5 cover the *backlog*: the offsets from the fetch position to the source's last stable offset.
 """
 
 import asyncio
@@ -41,44 +58,37 @@ class ResumeCheck:
     async def run(self, pause: Stalled | OffsetsSkipped | None) -> FetchPosition:
         """Return where to fetch. Raise Truncated, another TierdError or OSError.
 
-        *pause* is why the last session has ended, if that was no failure.
+        *pause* is why the last fetch session ended, if that was no failure. `Stalled` means that the broker reported
+        further offsets but returned no records. `OffsetsSkipped` means that the log refused a response because
+        compaction had removed offsets from it.
         """
         partition = self.partition
-        is_stalled = isinstance(pause, Stalled)
         started_ms = self.clock.now_ms()
         await self.continuity.refresh_offsets()
-        partition.empty_to = 0  # Not earlier, or the compacted tail of a deleted topic would be a gap.
+        partition.empty_to = 0  # Not earlier, or the compacted end of a deleted topic would be a gap.
         if partition.first_offset is None:
             await self._choose_first_offset()
         self._require_appendable()
-        position = await self._find_position()
-        if await self.logs.refetch(partition.local, partition.log_start or 0):
+
+        position = await self._check_continuity()
+        has_rewound = await self.logs.refetch(partition.local, partition.log_start or 0)
+        if has_rewound:
             partition.note_rewind()
-            position = await self._find_position()
-        await self._check_transactions()
-        last_stable = partition.last_stable or 0
-        has_compacted_tail = is_stalled and await self.continuity.has_compacted_tail(position.offset)
-        if is_stalled:
-            partition.stalls = 0 if has_compacted_tail else partition.stalls + 1
-        if position.offset < last_stable:
-            has_skips = isinstance(pause, OffsetsSkipped) or has_compacted_tail
-            await self._check_tombstones(position.offset, started_ms, has_skips=has_skips)
-            has_markers = has_skips and await self._find_markers(position.offset)
-            is_recorded = position.offset < partition.tombstones.unverified_to
-            if isinstance(pause, MarkerInDoubt) and not has_markers and not is_recorded:
-                await self._record_backlog(position.offset, UnverifiedReason.TRANSACTION_END)
-        if has_compacted_tail:
-            partition.empty_to = last_stable
+            position = await self._check_continuity()
+
+        await self._check_unknown_transactions()
+        await self._check_compaction(position.offset, pause, started_ms)
         return position
 
     async def _record(self, start: int, stop: int, reason: UnverifiedReason) -> None:
         await self.archive.record_unverified([self.partition.unverified(start, stop, reason)])
 
     async def _choose_first_offset(self) -> None:
-        """Start the log of an earlier topic at the source's log start offset. What expires later is a gap."""
+        """Start a topic that predates the archive at the source's log start offset. What expires later is a gap."""
         partition = self.partition
         offset = partition.log_start or 0
-        if offset and not partition.local.log.log_end and not self.starts.is_certain(partition):
+        lacks_earlier_offsets = offset != 0 and partition.local.log.log_end == 0
+        if lacks_earlier_offsets and not self.starts.is_certain(partition):
             await self._record(0, offset, UnverifiedReason.UNKNOWN_START)
         self.starts.set_first_offset(partition, offset)
         await self.starts.state.save()
@@ -90,69 +100,121 @@ class ResumeCheck:
         if not self.logs.can_append(self.partition.local):
             raise NotFetchable("the local log takes no appends: the bucket is not claimed, or the disk has failed")
 
-    async def _find_position(self) -> FetchPosition:
+    async def _check_continuity(self) -> FetchPosition:
         position = await self.continuity.find_position()
         if self.continuity.unverified is not None:
-            await self._record(*self.continuity.unverified, UnverifiedReason.CONTINUITY)
+            start, stop = self.continuity.unverified
+            await self._record(start, stop, UnverifiedReason.CONTINUITY)
         return position
 
-    async def _check_transactions(self) -> None:
+    async def _check_unknown_transactions(self) -> None:
         partition = self.partition
-        await self.logs.find_unknown_transactions(
-            partition.local, partition.log_start or 0, self.continuity.read_source
-        )
+        read_source = self.continuity.leader_log.read_header
+        await self.logs.find_unknown_transactions(partition.local, partition.log_start or 0, read_source)
         if unknown := list_unknown_transactions(partition, self.logs):
             await self.archive.record_unverified(unknown)
 
-    async def _find_markers(self, offset: int) -> bool:
-        """Return whether the source is known to have the marker of each committed transaction that is open."""
-        partition, read_source = self.partition, self.continuity.read_source
-        if not partition.tombstones.keeps_markers(offset, self.clock.now_ms()):
-            return False
-        return await self.logs.find_committed_transactions(partition.local, partition.log_start or 0, read_source)
+    async def _check_compaction(self, offset: int, pause: Stalled | OffsetsSkipped | None, started_ms: int) -> None:
+        """Step 5, for a fetch at *offset*. *started_ms* is a time before the source reported its last stable offset."""
+        partition = self.partition
+        last_stable = partition.last_stable or 0
+
+        # A stall is harmless if compaction has removed the whole backlog. Otherwise it counts towards a report.
+        is_backlog_compacted = False
+        if isinstance(pause, Stalled):
+            is_backlog_compacted = await self.continuity.leader_log.is_compacted_from(offset)
+            partition.stalls = 0 if is_backlog_compacted else partition.stalls + 1
+
+        if offset < last_stable:
+            has_skips = isinstance(pause, OffsetsSkipped) or is_backlog_compacted
+            await self._check_tombstones(offset, started_ms, has_skips=has_skips)
+            if has_skips:
+                await self._check_markers(offset, is_marker_in_doubt=isinstance(pause, MarkerInDoubt))
+
+        if is_backlog_compacted:
+            partition.empty_to = last_stable
 
     async def _check_tombstones(self, offset: int, started_ms: int, *, has_skips: bool) -> None:
-        """Renew the time in which offsets may be skipped. If *has_skips* and that is over, record the backlog.
+        """Close the tombstone window, and open it again if that is needed and safe.
 
-        *started_ms* is a time before the source reported its last stable offset.
+        *has_skips* means that offsets are known to be missing in the backlog. If the window cannot be opened for them,
+        the backlog is recorded as unverified, and is then fetched regardless.
         """
-        partition, window = self.partition, self.partition.tombstones
-        is_empty = partition.local.log.log_start == partition.local.log.log_end
-        window.advance(started_ms if is_empty else partition.complete_ms)
-        window.renew(0, started_ms)  # The settings are read again when the next response lacks offsets.
-        if not has_skips and not is_empty:
-            return
+        partition = self.partition
+        window = partition.tombstones
+        is_log_empty = partition.local.log.log_start == partition.local.log.log_end
+        # An empty log has no value that a missed tombstone would leave behind, so its window starts now.
+        window.advance(started_ms if is_log_empty else partition.complete_ms)
+        window.close(started_ms)
+        if not has_skips and not is_log_empty:
+            return  # The next response that lacks offsets is refused, which repeats this check with *has_skips*.
+
         compaction = await self.continuity.leader.describe_compaction(partition)
-        # If such a topic skips new offsets, it had other settings meanwhile. Its backlog may predate their change.
+        # A topic that is not compacted but lacks offsets had other settings earlier, whose retention is unknown.
         retention_ms = compaction.delete_retention_ms if compaction.is_possible else 0
-        if is_empty:
-            if not compaction.is_possible:
+        if is_log_empty:
+            if not compaction.is_possible:  # Whatever its backlog lacks was removed before the first fetch.
                 window.allow_skips_below(partition.last_stable or 0, started_ms)
             window.renew(retention_ms, self.clock.now_ms())
             return
+
         if await self._renew_window(offset, retention_ms):
             return
-        window.advance(await self.archive.find_recovery_point(partition.local.id))  # the host may have lost its state
-        if not await self._renew_window(offset, retention_ms):
-            await self._record_backlog(offset, UnverifiedReason.TOMBSTONES)
-            window.allow_skips_below(window.unverified_to, started_ms)
+        # If this host has lost its state, the bucket may know a later time at which nothing was left to fetch.
+        window.advance(await self.archive.find_recovery_point(partition.local.id))
+        if await self._renew_window(offset, retention_ms):
+            return
+        await self._record_backlog(offset, UnverifiedReason.TOMBSTONES)
+        window.allow_skips_below(window.unverified_to, started_ms)
 
-    async def _renew_window(self, offset: int, current_ms: int) -> bool:
-        """Return whether skips are allowed now. The setting may have been raised to *current_ms* during an outage."""
+    async def _renew_window(self, offset: int, current_retention_ms: int) -> bool:
+        """Renew the tombstone window, and return whether a response for *offset* may now lack offsets."""
         window = self.partition.tombstones
+        retention_ms = current_retention_ms
+        archived_retention_ms = await self._find_lowest_archived_retention_ms()
+        if archived_retention_ms is not None:  # The setting may have been raised during an outage of the mirror.
+            retention_ms = min(retention_ms, archived_retention_ms)
+        window.renew(retention_ms, self.clock.now_ms())
+        return window.allows_skips(offset, self.clock.now_ms())
+
+    async def _find_lowest_archived_retention_ms(self) -> int | None:
+        """Return the lowest `delete.retention.ms` since the window's start that the bucket knows, if any.
+
+        If the bucket cannot be read, the check is retried a few times, and then assumes the worst.
+        """
+        topic_id = self.partition.local.id.topic_id
         try:
             async with asyncio.timeout(_BUCKET_TIMEOUT_S):
-                lowest_ms = await self.archive.find_delete_retention_ms(
-                    self.partition.local.id.topic_id, window.start_ms
-                )
+                return await self.archive.find_delete_retention_ms(topic_id, self.partition.tombstones.start_ms)
         except (TierdError, TimeoutError) as error:
             if self.continuity.may_retry:
                 raise NotFetchable("cannot read the topic's earlier settings from the bucket") from error
-            lowest_ms = 0
-        window.renew(current_ms if lowest_ms is None else min(lowest_ms, current_ms), self.clock.now_ms())
-        return window.allows_skips(offset, self.clock.now_ms())
+            return 0
+
+    async def _check_markers(self, offset: int, *, is_marker_in_doubt: bool) -> None:
+        """Decide whether the missing offsets can have held the marker of a transaction that is open in the stored log.
+
+        *is_marker_in_doubt* means that the log has refused a response for that reason. Once the backlog is recorded as
+        unverified, the log accepts it, and ends the transaction at the first missing offset.
+        """
+        has_markers = await self._find_markers(offset)
+        is_already_unverified = offset < self.partition.tombstones.unverified_to
+        if is_marker_in_doubt and not has_markers and not is_already_unverified:
+            await self._record_backlog(offset, UnverifiedReason.TRANSACTION_END)
+
+    async def _find_markers(self, offset: int) -> bool:
+        """Return whether the source is known to have the marker of each committed transaction that is open.
+
+        Kafka keeps a marker for `delete.retention.ms` after it has removed the transaction's last batch. So it is
+        enough to find one batch of each while the tombstone window is open. The log remembers those that are found.
+        """
+        partition = self.partition
+        if not partition.tombstones.keeps_markers(offset, self.clock.now_ms()):
+            return False
+        read_source = self.continuity.leader_log.read_header
+        return await self.logs.find_committed_transactions(partition.local, partition.log_start or 0, read_source)
 
     async def _record_backlog(self, offset: int, reason: UnverifiedReason) -> None:
-        stop = self.partition.last_stable or 0
-        await self._record(offset, stop, reason)
-        self.partition.tombstones.unverified_to = stop
+        last_stable = self.partition.last_stable or 0
+        await self._record(offset, last_stable, reason)
+        self.partition.tombstones.unverified_to = last_stable

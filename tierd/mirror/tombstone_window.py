@@ -1,7 +1,17 @@
 """Decides whether the offsets that compaction has removed from the source may have held a tombstone. No I/O.
 
-Kafka keeps a tombstone for at least `delete.retention.ms`. So none is missed if offsets are fetched within that time
-after the source got them. The same holds for a new log, counted from its first fetch.
+Offsets that are missing in a response, called *skips*, are normally harmless: a later record of the same key has
+replaced them. But compaction eventually removes tombstones too. If the mirror has stored a key's value and misses its
+tombstone, the deleted key keeps that value in the archive. That must never happen without a report.
+
+Kafka keeps a tombstone for at least `delete.retention.ms`. Let `start_ms` be a time at which the source had nothing
+that is still to be fetched. Every tombstone that is still to be fetched is younger, so none can be gone before
+`start_ms + delete.retention.ms`. Until then the *window* is open, and skips are allowed. For example, a mirror that was
+up to date at 10:00 may accept skips until 10:00 the next day if the setting is 24 hours. The window of a new log starts
+with its first fetch, because it has no older value that a tombstone could delete.
+
+While the window is closed, the log refuses a response with skips. resume_check.py then reads the topic's settings and
+renews the window. If it stays closed, the offsets are recorded as unverified (see continuity.py), and fetched anyway.
 """
 
 from collections.abc import Iterable
@@ -10,6 +20,7 @@ from dataclasses import dataclass
 from tierd.storage.format.batch_header import BatchHeader
 
 _SETTINGS_MAX_AGE_MS = 300_000
+"""The window closes after this time at the latest, so that a lowered `delete.retention.ms` is noticed."""
 
 
 @dataclass(slots=True)
@@ -23,6 +34,7 @@ class TombstoneWindow:
     unverified_to: int = 0
     """The offsets that are still to be fetched below this one are in an unverified range."""
     _allowed_to: int = 0
+    """Skips below this offset are allowed even while the window is closed. See `allow_skips_below`."""
     _open_until_ms: int = 0
     _revealed_retention_ms: int | None = None
     """A fetched batch has shown that the setting was at most this at some time since `start_ms`."""
@@ -31,43 +43,69 @@ class TombstoneWindow:
     def start_ms(self) -> int:
         return max(self.created_ms, self.since_ms)
 
+    def _is_open(self, now_ms: int) -> bool:
+        return now_ms < self._open_until_ms
+
     def keeps_markers(self, offset: int, now_ms: int) -> bool:
-        """Return whether the source cannot have removed a tombstone or a marker from a response for *offset*."""
+        """Return whether the source cannot have removed a tombstone or a transaction marker from a response.
+
+        Unlike `allows_skips`, this is not true merely because *offset* is in an unverified range.
+        """
         is_no_longer_compacted = self.unverified_to <= offset < self._allowed_to
-        return now_ms < self._open_until_ms or is_no_longer_compacted
+        return self._is_open(now_ms) or is_no_longer_compacted
 
     def allows_skips(self, offset: int, now_ms: int) -> bool:
         """Return whether a response for *offset* may lack offsets. If not, call `renew`."""
-        return now_ms < self._open_until_ms or offset < self._allowed_to
+        return self._is_open(now_ms) or offset < self._allowed_to
 
     def check_batches(self, offset: int, now_ms: int, headers: Iterable[BatchHeader]) -> bool:
-        """Like `allows_skips`, for the response itself. A delete horizon is the time of a cleaning plus the setting."""
+        """Like `allows_skips`, but first shorten the window if the response's *headers* reveal a lower setting."""
         for header in headers:
-            horizon_ms, written_ms = header.base_timestamp_ms, header.max_timestamp_ms
-            if header.delete_horizon and self.start_ms <= written_ms <= horizon_ms:
-                retention_ms = horizon_ms - written_ms
-                if self.start_ms + retention_ms < self._open_until_ms:
-                    self._revealed_retention_ms = retention_ms
-                    self._open_until_ms = self.start_ms + retention_ms
+            if header.delete_horizon:
+                self._apply_delete_horizon(header)
         return self.allows_skips(offset, now_ms)
 
+    def _apply_delete_horizon(self, header: BatchHeader) -> None:
+        """Kafka's delete horizon is the time of a compaction plus the setting, and replaces the base timestamp.
+
+        The batch was written before that compaction, so its age at the horizon is an upper limit of the setting.
+        """
+        horizon_ms = header.base_timestamp_ms
+        written_ms = header.max_timestamp_ms
+        is_written_in_window = self.start_ms <= written_ms <= horizon_ms
+        if not is_written_in_window:
+            return
+        max_retention_ms = horizon_ms - written_ms
+        if self.start_ms + max_retention_ms < self._open_until_ms:
+            self._revealed_retention_ms = max_retention_ms
+            self._open_until_ms = self.start_ms + max_retention_ms
+
     def advance(self, time_ms: int | None) -> None:
-        """Note a time at which the source had nothing that is still to be fetched."""
+        """Note a time at which the source had nothing that is still to be fetched. `renew` applies it."""
         if time_ms is not None and time_ms > self.since_ms:
             self.since_ms = time_ms
             self._revealed_retention_ms = None
 
+    def close(self, now_ms: int) -> None:
+        """Close the window until the next `renew`."""
+        self.renew(0, now_ms)
+
     def renew(self, delete_retention_ms: int, now_ms: int) -> None:
-        """Apply the lowest setting that the topic has had since `start_ms`."""
+        """Set the end of the window from the lowest setting that the topic has had since `start_ms`."""
+        is_clock_behind = self.start_ms > now_ms
+        if is_clock_behind:  # The age of the window is unknown.
+            self._open_until_ms = 0
+            return
         if self._revealed_retention_ms is not None:
             delete_retention_ms = min(delete_retention_ms, self._revealed_retention_ms)
-        is_clock_behind = self.start_ms > now_ms
-        self._open_until_ms = (
-            0 if is_clock_behind else min(self.start_ms + delete_retention_ms, now_ms + _SETTINGS_MAX_AGE_MS)
-        )
+        self._open_until_ms = min(self.start_ms + delete_retention_ms, now_ms + _SETTINGS_MAX_AGE_MS)
 
     def allow_skips_below(self, stop: int, time_ms: int) -> None:
-        """Stop checking the offsets below *stop*, which was the source's last stable offset at *time_ms*."""
+        """Stop checking the offsets below *stop*, which was the source's last stable offset at *time_ms*.
+
+        Either they are recorded as unverified, or the log is empty and the topic is not compacted any more. The window
+        for the later offsets starts at *time_ms*.
+        """
         self._allowed_to = stop
         self.since_ms = time_ms
         self._revealed_retention_ms = None

@@ -96,7 +96,7 @@ class TopicIdentities:
         partition = replace(task.partition, metadata=listed.partitions[task.partition.key.partition])
         try:
             leader = self.source.get_leader(partition.metadata.leader)
-            check = ContinuityCheck(partition, leader, task.broker.tier, may_retry)
+            check = ContinuityCheck(partition, leader, task.broker.tier, may_retry=may_retry)
             await check.refresh_offsets()
             await check.find_position()
         except (TierdError, OSError) as error:

@@ -1,4 +1,13 @@
-"""Decides which partitions of a cut can be logged now, and first writes the metadata that they need."""
+"""Decides which partitions of a cut can be logged now, and first writes the metadata that a recovery of them needs.
+
+A partition that is left out does not fail the cut. Its `logged_end` stays, nothing more is acknowledged for it as being
+in the bucket, and the broker offers it again. It is left out if:
+
+- its topic is deleted, or the topic's file could not be written to the bucket,
+- an erasure has passed the log start offset of the cut, whose batches may therefore include erased records,
+- its local files cannot be read, or
+- it passes a gap in the local log that the partition's head in the bucket does not describe yet.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -31,25 +40,33 @@ class CutAdmission:
 
     async def admit(self, cut: Cut) -> Admitted:
         """Raise RemoteUnavailable."""
+        names = await self._publish_topics(cut)
+        left_out = await self._select_unreadable(cut.partitions)
+        for partition in cut.partitions:
+            part = partition.part
+            is_being_erased = partition.log_start < self._context.catalog.erased.of(part)
+            if part.topic_id not in names or is_being_erased:
+                left_out.add(part)
+            elif partition.passes_gap:
+                are_gaps_published = await self._publish_gaps(partition)
+                if not are_gaps_published:
+                    left_out.add(part)
+        return Admitted(names, left_out)
+
+    async def _publish_topics(self, cut: Cut) -> dict[Uuid, str]:
+        """Write the changed topic files, and return the names of the cut's live topics that have one."""
         topic_ids = dict.fromkeys(partition.part.topic_id for partition in cut.partitions)
         topics = [found[0] for found in map(self._context.catalog.topic, topic_ids) if found is not None]
         refused = await self._publisher.write_topics()
         live = (topic for topic in topics if topic.deleted_ms is None and topic.topic_id not in refused)
-        names = {topic.topic_id: topic.topic for topic in live}
-        left_out = await self._select_failed(cut.partitions)
-        for partition in cut.partitions:
-            part = partition.part
-            is_being_erased = partition.log_start < self._context.catalog.erased.of(part)
-            is_allowed = part.topic_id in names and not is_being_erased
-            if not is_allowed or (partition.passes_gap and not await self._publish_gaps(partition)):
-                left_out.add(part)
-        return Admitted(names, left_out)
+        return {topic.topic_id: topic.topic for topic in live}
 
     async def find_unreadable(self, partitions: Sequence[PartitionUpdate]) -> None:
         """Read *partitions* after a failed upload, so that the next one can leave out all that are still unreadable."""
         self._unreadable.update(await asyncio.to_thread(_find_read_errors, partitions))
 
-    async def _select_failed(self, partitions: Sequence[PartitionUpdate]) -> set[PartitionId]:
+    async def _select_unreadable(self, partitions: Sequence[PartitionUpdate]) -> set[PartitionId]:
+        """Report and return the partitions that the broker could not read, or that are still unreadable here."""
         if self._unreadable:
             suspects = [partition for partition in partitions if partition.part in self._unreadable]
             self._unreadable = await asyncio.to_thread(_find_read_errors, suspects)

@@ -1,4 +1,14 @@
-"""Collects the inputs of the release policy from the catalog and the broker's views. Event loop thread only."""
+"""Collects the inputs of `release_policy.py`: what the bucket has of a partition apart from the write-ahead log.
+
+The *catalog* is the tierer's local database of segments and topics. It can be ahead of the bucket, and is lost with the
+host. A change in it therefore counts only once it is written to the bucket, in the partition's *head* (the object that
+lists its segments) or in the topic's file. Until then, the catalog marks the head or the topic as *dirty*.
+
+A *view* is the broker's description of a local log. A partition without one is offline, deleted or *retired*: a mirror
+has uploaded it completely, and no longer follows it.
+
+Event loop thread only.
+"""
 
 from collections.abc import Container
 from dataclasses import dataclass
@@ -18,44 +28,58 @@ class CoverageReader:
     context: TiererContext
     retired: Container[Uuid]
     has_writer: bool
+    """Whether this run writes the WAL, and so can log records again."""
 
     def find(self, part: PartitionId) -> Coverage:
         view = self.context.views.get(part)
         if view is None:
             return self._find_without_log(part)
-        return Coverage(self._find_stored_end(part), self._find_reason(view), self._list_lost(part, view))
+        return Coverage(
+            end=self._find_stored_end(part), reason=self._find_reason(view), lost=self._list_lost(part, view)
+        )
 
     def _find_without_log(self, part: PartitionId) -> Coverage:
-        catalog, end = self.context.catalog, self._find_stored_end(part)
-        topic, is_dirty = catalog.topic(part.topic_id) or (None, True)
+        catalog = self.context.catalog
+        stored_end = self._find_stored_end(part)
+        topic, is_topic_dirty = catalog.topic(part.topic_id) or (None, True)
         if topic is None or topic.deleted_ms is None:
-            is_retired = part.topic_id in self.retired and not is_dirty
-            return Coverage(MAX_OFFSET if is_retired else end, HoldReason.OFFLINE, self._list_lost(part, None))
-        if is_dirty:
-            return Coverage(end)
-        if self._has_delay_elapsed(topic, topic.deleted_ms):
-            return Coverage(MAX_OFFSET)
-        return Coverage(max(end, catalog.erased.of(part)), is_deleted=True)
+            is_retired_in_bucket = part.topic_id in self.retired and not is_topic_dirty
+            end = MAX_OFFSET if is_retired_in_bucket else stored_end
+            return Coverage(end=end, reason=HoldReason.OFFLINE, lost=self._list_lost(part, None))
+        if is_topic_dirty:  # The bucket does not record the deletion yet, so a recovery would restore the topic.
+            return Coverage(end=stored_end)
+        if self._has_delete_delay_elapsed(topic, topic.deleted_ms):
+            return Coverage(end=MAX_OFFSET)
+        return Coverage(end=max(stored_end, catalog.erased.of(part)), is_deleted=True)
 
     def _find_stored_end(self, part: PartitionId) -> int:
+        """Return the offset below which both the catalog and the head in the bucket account for the partition."""
         catalog = self.context.catalog
-        if (row := catalog.partition(part)) is None:
+        row = catalog.partition(part)
+        if row is None:
             return 0
-        end = max(row.copied_to or 0, row.log_start or 0)
+        catalog_end = max(row.copied_to or 0, row.log_start or 0)
         if not row.head_dirty:
-            return end
-        stored = catalog.heads.find_written(part)
-        return 0 if stored is None else min(end, max(stored.head.copied_to or 0, stored.head.log_start))
+            return catalog_end
+        written = catalog.heads.find_written(part)
+        if written is None:
+            return 0
+        head_end = max(written.head.copied_to or 0, written.head.log_start)
+        return min(catalog_end, head_end)
 
     def _find_reason(self, view: PartitionView) -> HoldReason:
-        is_disabled = view.settings.remote_log_copy_disable
-        if not view.settings.remote_storage_enable or (is_disabled and not self.has_writer):
+        """Return why the newest records of a local log are in no segment."""
+        is_copy_disabled = view.settings.remote_log_copy_disable
+        if not view.settings.remote_storage_enable:
+            return HoldReason.NOT_ARCHIVED
+        if is_copy_disabled and not self.has_writer:  # They can be neither uploaded nor logged again.
             return HoldReason.NOT_ARCHIVED
         if self.context.paused is not None:
             return HoldReason.PAUSED
-        return HoldReason.COPY_DISABLED if is_disabled else HoldReason.PENDING
+        return HoldReason.COPY_DISABLED if is_copy_disabled else HoldReason.PENDING
 
     def _list_lost(self, part: PartitionId, view: PartitionView | None) -> list[Span]:
+        """Return the offsets that the segments or the local log have lost, unless they are no longer wanted."""
         catalog = self.context.catalog
         lost = [*self.context.losses.ranges(part), *catalog.never_uploaded.spans(part)]
         if view is not None:
@@ -63,11 +87,14 @@ class CoverageReader:
         if not lost:
             return []
         row = catalog.partition(part)
-        deleted = (0, 0 if row is None else row.log_start or 0)
-        return subtract(lost, [deleted, *list_accepted_gaps(catalog, part), *catalog.purged.spans(part)])
+        log_start = 0 if row is None else row.log_start or 0
+        unwanted = [(0, log_start), *list_accepted_gaps(catalog, part), *catalog.purged.spans(part)]
+        return subtract(lost, unwanted)
 
-    def _has_delay_elapsed(self, topic: TopicState, deleted_ms: int) -> bool:
+    def _has_delete_delay_elapsed(self, topic: TopicState, deleted_ms: int) -> bool:
         context = self.context
         delay_ms = context.options.topics.resolve(topic.topic, topic.config).tierd_delete_delay_ms
         deadline_ms = context.clock_guard.check().deadline_ms(deleted_ms, delay_ms)
-        return not delay_ms or (deadline_ms is not None and deadline_ms <= context.now_ms())
+        if not delay_ms:
+            return True
+        return deadline_ms is not None and deadline_ms <= context.now_ms()

@@ -1,4 +1,17 @@
-"""Knows where the WAL ends, and writes the WAL record. Event loop thread only."""
+"""Knows where the write-ahead log (WAL) ends, and writes the WAL record. Event loop thread only.
+
+`writer.py` explains the whole rule and its terms. A listing cannot show that objects are missing at either end of the
+WAL. The *WAL record* is one small object that names both ends:
+
+- The objects before `first` are released, so their absence is no damage. `first` never decreases.
+- `last` was uploaded, and the record has a copy of its state. If the newest objects disappear, a recovery thus still
+  knows which offsets they had. `last` may lag behind the newest object, by about a minute under load.
+
+The record is the only object of the WAL that is overwritten, so a fenced run must never replace its successor's
+version. Each write is therefore conditional on the ETag of this run's previous write. If the run has no such ETag, or
+the condition fails, it reads the current one and *then* checks its claim. A successor writes its fence before it writes
+the record, so a check that passes proves that the ETag is not a successor's.
+"""
 
 import asyncio
 import logging
@@ -21,7 +34,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class WalEnd:
-    """The last confirmed object. Its *state* is never changed in place."""
+    """The last object that is known to be uploaded. Its *state* is never changed in place."""
 
     position: WalPosition = WAL_START
     cut_ms: int | None = None
@@ -35,6 +48,7 @@ class WalRecordKeeper:
         self._context = context
         self._lock = asyncio.Lock()
         self._etag: str | None = None
+        """The ETag of this process's last write of the record. None if the current one must be read."""
         self.claims: Sequence[OwnerClaim] = ()
         """The claims that the startup has read. `load` adds the later ones."""
         self.tail: WalTail | None = None
@@ -45,8 +59,10 @@ class WalRecordKeeper:
 
     @property
     def is_current(self) -> bool:
-        """Whether the record names the last confirmed object, if there is one."""
-        return self.newest.position in (WAL_START, self.record and self.record.last)
+        """Whether the record names the newest object, if there is one."""
+        if self.newest.position == WAL_START:
+            return True
+        return self.record is not None and self.record.last == self.newest.position
 
     async def load(self) -> WalTail:
         """Read the end of the WAL, unless that is done. The claim must be held."""
@@ -58,49 +74,61 @@ class WalRecordKeeper:
         return self._apply_tail(claims, tail)
 
     async def save(self) -> None:
-        """Record the last confirmed object, and create the record if there is none."""
-        await self._update(WAL_START, self._context.options.owner_interval_ms)
+        """Record the newest object, and create the record if there is none. A recent claim check is enough."""
+        await self._update(first=WAL_START, max_check_age_ms=self._context.options.owner_interval_ms)
 
     async def advance_first(self, position: WalPosition) -> None:
-        """Like `save`, and record that the objects before *position* are not needed. `first` never decreases."""
-        await self._update(position, 0)
+        """Like `save`, and release the objects before *position*. This always checks the claim."""
+        await self._update(first=position, max_check_age_ms=0)
 
     def _read_tail(self) -> tuple[list[OwnerClaim], WalTail]:
-        bucket, known = self._context.bucket, self.claims
-        epochs = list_claimed_epochs(bucket.store, bucket.keys, known[-1].epoch if known else None)
-        claims = [*known, *filter(None, (read_claim(bucket.store, bucket.keys, epoch) for epoch in epochs))]
+        """Blocking."""
+        bucket = self._context.bucket
+        claims = list(self.claims)
+        last_known_epoch = claims[-1].epoch if claims else None
+        for epoch in list_claimed_epochs(bucket.store, bucket.keys, after=last_known_epoch):
+            claim = read_claim(bucket.store, bucket.keys, epoch)
+            if claim is not None:
+                claims.append(claim)
         return claims, read_wal_tail(bucket, claims)
 
     def _apply_tail(self, claims: Sequence[OwnerClaim], tail: WalTail) -> WalTail:
-        if self.tail is None:  # otherwise a concurrent call was faster, and objects may have followed
-            self.claims, self.tail, self.record = claims, tail, tail.record
+        if self.tail is None:  # Otherwise a concurrent call was faster, and objects may have followed.
+            self.claims = claims
+            self.tail = tail
+            self.record = tail.record
             self.newest = WalEnd(tail.state_position, tail.cut_ms, tail.state)
         return self.tail
 
-    async def _update(self, first: WalPosition, max_check_age_ms: int) -> None:
+    async def _update(self, *, first: WalPosition, max_check_age_ms: int) -> None:
         await self.load()
         async with self._lock:
             try:
                 await self._write(first, max_check_age_ms)
-            except PreconditionFailed:  # a failed write has arrived after all, or this owner is fenced
+            except PreconditionFailed:  # A failed write has arrived after all, or this run is fenced.
                 self._etag = None
-                await self._write(first, 0)
+                await self._write(first, max_check_age_ms=0)
 
     async def _write(self, first: WalPosition, max_check_age_ms: int) -> None:
-        context, bucket = self._context, self._context.bucket
+        context = self._context
         etag = self._etag
         if etag is None:
-            read = partial(WAL_RECORD.now, bucket.store, bucket.keys.wal_record, _log_corrupt_record)
-            _, etag = await context.blocking(read)
-            max_check_age_ms = 0  # the ETag may be that of a later owner
+            etag = await context.blocking(self._read_etag)
+            max_check_age_ms = 0  # The ETag may be that of a successor, so the check must follow the read.
         if not await context.ownership.verify(max_check_age_ms):
             raise RemoteUnavailable(f"cannot write the WAL record: {context.claim_status.why_not_owned}")
         record = self.record or WalRecord(first=WAL_START, created_ms=context.now_ms())
-        put = partial(self._put, replace(record, first=max(record.first, first)), self.newest, etag)
-        self.record, self._etag = await context.blocking(put)
+        record = replace(record, first=max(record.first, first))
+        self.record, self._etag = await context.blocking(partial(self._put, record, self.newest, etag))
+
+    def _read_etag(self) -> str | None:
+        """Return the ETag of the record, even if it is corrupt, or None if there is no record. Blocking."""
+        bucket = self._context.bucket
+        _, etag = WAL_RECORD.now(bucket.store, bucket.keys.wal_record, _log_corrupt_record)
+        return etag
 
     def _put(self, record: WalRecord, newest: WalEnd, etag: str | None) -> tuple[WalRecord, str]:
-        """Blocking."""
+        """Write *record* with *newest* as its `last`, and return it with its new ETag. Blocking."""
         bucket = self._context.bucket
         if newest.cut_ms is not None:
             record = record.with_last(newest.position, newest.cut_ms, encode_state(newest.state.values()))

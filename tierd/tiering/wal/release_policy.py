@@ -1,6 +1,26 @@
-"""Decides which WAL objects are no longer needed (LAYOUT.md, "Deleting objects"). No I/O.
+"""Decides which objects of the write-ahead log (WAL) are no longer needed. No I/O.
 
-The state of an object speaks for all earlier ones, because `logged_end` falls only when `since` rises.
+`writer.py` explains the whole rule and its terms. An object must never be released while it may have the bucket's only
+copy of a record that is still wanted. Age proves nothing, because segment uploads can be paused or fail for any length
+of time. Neither does the local log, which may be lost with the host. The policy only trusts what the bucket has.
+
+Objects are released oldest first, so the question is always whether *all objects up to a position* can go. The state of
+the object at that position answers it for the earlier ones too, because a partition's `logged_end` falls only when its
+`since` rises. Each row of that state is compared with the partition's `Coverage`, and the first matching line applies:
+
+    The partition                                                            Needs the objects
+    has a loss that is not accepted, among the offsets that the WAL has      yes, they may have the last copy
+    belongs to a topic whose deletion is recorded in the bucket              no
+    has segments, or has deleted its records, up to the row's `logged_end`   no
+    has been logged again, so that its newest `since` is after the position  no, later objects have the records
+    (otherwise)                                                              yes
+
+A partition that needs the objects is a `Hold`, and a single hold keeps them for all partitions. For example, let
+objects 1, 2 and 3 have `logged_end` 100, 200 and 300 for a partition whose segments end at 250. Objects 1 and 2 are
+released. Object 3 is held for the offsets 250 to 299, and so is every later object.
+
+`coverage.py` collects the inputs, and `releaser.py` applies the decision. remote/LAYOUT.md ("Deleting objects") has
+the protocol.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -38,13 +58,13 @@ class Coverage:
     """What the bucket has of a partition apart from the WAL."""
 
     end: int
-    """The stored head accounts for the offsets below this one."""
+    """The partition's head in the bucket accounts for the offsets below this one: as uploaded, deleted or lost."""
     reason: HoldReason = HoldReason.PENDING
-    """Applies to the later offsets."""
+    """Why the offsets from `end` on are in no segment."""
     lost: Sequence[Span] = ()
-    """Losses that are not accepted. The WAL may have their last copy."""
+    """The lost offsets that the operator has not accepted with `tierd gaps accept`."""
     is_deleted: bool = False
-    """Whether the tombstone is stored. No reader uses the topic's ranges then, but an erasure needs their end."""
+    """Whether the bucket records the topic's deletion. No reader uses its ranges, but an erasure needs their end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +76,7 @@ class Hold:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether tierd cannot store the records elsewhere."""
+        """Whether tierd cannot store the records elsewhere until the operator acts."""
         return self.reason not in (HoldReason.PENDING, HoldReason.COPY_DISABLED)
 
     def __str__(self) -> str:
@@ -68,35 +88,49 @@ class Hold:
 class ReleasePolicy:
     find_coverage: Callable[[PartitionId], Coverage]
     newest: WalState
+    """The state of the last object that was uploaded."""
     starts: Mapping[PartitionId, int]
-    """See `find_starts`."""
+    """The offset at which the WAL begins for each partition; see `find_starts`. An unknown one counts as 0."""
 
     def iter_holds(self, position: WalPosition, state: WalState) -> Iterator[Hold]:
-        """Yield what needs the objects up to *position*. *state* is of that object or a later one."""
+        """Yield the partitions that need the objects up to *position*. *state* is of that object or a later one."""
         for row in state.values():
-            if (reason := self._find_reason(position, row)) is not None:
+            reason = self._find_hold_reason(position, row)
+            if reason is not None:
                 yield Hold(row, reason)
 
-    def _find_reason(self, position: WalPosition, row: PartitionState) -> HoldReason | None:
-        coverage, newest = self.find_coverage(row.part), self.newest.get(row.part)
-        if intersect(coverage.lost, self.starts.get(row.part, 0), row.logged_end):
+    def _find_hold_reason(self, position: WalPosition, row: PartitionState) -> HoldReason | None:
+        """Apply the table in the module's docstring."""
+        coverage = self.find_coverage(row.part)
+        wal_start = self.starts.get(row.part, 0)
+        if intersect(coverage.lost, wal_start, row.logged_end):
             return HoldReason.LOST
-        if coverage.is_deleted or row.logged_end <= coverage.end:
+        if coverage.is_deleted:
             return None
-        is_logged_again = newest is not None and newest.since > position
-        return None if is_logged_again else coverage.reason
+        if row.logged_end <= coverage.end:
+            return None
+        if self._is_logged_again_after(position, row.part):
+            return None
+        return coverage.reason
+
+    def _is_logged_again_after(self, position: WalPosition, part: PartitionId) -> bool:
+        newest_row = self.newest.get(part)
+        return newest_row is not None and newest_row.since > position
 
 
 def needs_row(row: PartitionState, coverage: Coverage) -> bool:
-    """Return whether later states must repeat the *row* of a partition that is no longer logged."""
+    """Return whether later states must repeat the *row* of a partition that is no longer logged.
+
+    Without the row, nothing would hold the partition's objects, and a recovery would not look for its ranges.
+    """
     return row.logged_end > coverage.end or bool(coverage.lost)
 
 
 def find_starts(state: WalState, ranges: Iterable[WalRange]) -> dict[PartitionId, int]:
     """Return the offset at which the WAL begins for each partition, given the tables of its first object."""
     starts = {part: row.logged_end for part, row in state.items()}
-    for item in ranges:
-        starts[item.part] = min(item.start, starts.get(item.part, 0))
+    for wal_range in ranges:
+        starts[wal_range.part] = min(wal_range.start, starts.get(wal_range.part, 0))
     return starts
 
 
@@ -112,4 +146,6 @@ def choose_candidate(released: int, held: int, count: int) -> int:
     """
     if held == count:
         return count - 1
-    return (released + held) // 2 if released else 0
+    if released == 0:
+        return 0
+    return (released + held) // 2

@@ -1,4 +1,9 @@
-"""Finds the offsets after which a new run may continue the WAL. Blocking."""
+"""Finds the offsets after which a new run, or a restarted tierer, may continue the write-ahead log. Blocking.
+
+A new state repeats the promise of the previous one: that the objects from `since` on have the partition. If one of them
+is missing, that would be false. The partition then gets no offset here, and the broker logs it again from the end of
+its segments.
+"""
 
 from tierd.archive.wal.tail import WalTail
 from tierd.base.errors import CorruptFile
@@ -21,7 +26,10 @@ def list_logged_ends(store: ObjectStore, tail: WalTail) -> dict[PartitionId, Log
 
 
 def _find_last_missing(store: ObjectStore, tail: WalTail) -> WalPosition | None:
-    """Follow the confirmed objects back to `first`. A header is read only where the numbers have a hole."""
+    """Follow the chain of objects back to `first`, and return the position at which it breaks, or None.
+
+    A hole in the sequence numbers may be a failed upload, so the header after it is asked for its predecessor.
+    """
     first = WAL_START if tail.record is None else tail.record.first
     position = tail.state_position
     while position != WAL_START and position >= first:

@@ -1,4 +1,9 @@
-"""Derives the state of the next WAL object from the previous one and a cut. No I/O."""
+"""Derives the state of the next object of the write-ahead log from the previous state and a cut. No I/O.
+
+A cut names only the partitions that have changed, but every state has all rows, so that the newest object alone tells a
+recovery what to expect. A row's `logged_end` changes only if the cut's ranges for it go into the object. The row of a
+partition that is no longer logged stays while the WAL may have records of it that are stored nowhere else.
+"""
 
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field, replace
@@ -21,14 +26,21 @@ class StateTable:
         """Return the table after *cut*. A partition whose topic is not in *names* is ignored."""
         if not cut.partitions and not cut.removed:
             return self
-        rows, position = dict(self.rows), WalPosition(epoch, cut.sequence)
-        for partition in cut.partitions:
-            part = partition.part
-            if (topic := names.get(part.topic_id)) is not None:
-                old = rows.get(part) or _create_row(part, topic, position)
-                rows[part] = _keep_end(old, partition) if part in left_out else _advance(old, partition, epoch)
+        rows = dict(self.rows)
+        position = WalPosition(epoch, cut.sequence)
+        for update in cut.partitions:
+            topic = names.get(update.part.topic_id)
+            if topic is None:
+                continue
+            old = rows.get(update.part) or _create_row(update.part, topic, position)
+            if update.part in left_out:
+                rows[update.part] = _keep_end(old, update)
+            else:
+                rows[update.part] = _advance(old, update, epoch)
         unlogged = self.unlogged.union(part for part in cut.removed if part in rows)
-        return StateTable(rows, unlogged and unlogged.difference(partition.part for partition in cut.partitions))
+        if unlogged:
+            unlogged = unlogged.difference(update.part for update in cut.partitions)
+        return StateTable(rows, unlogged)
 
     def prune(self, keeps_row: Callable[[PartitionState], bool]) -> "StateTable":
         """Return the table without the unlogged rows that are no longer needed."""

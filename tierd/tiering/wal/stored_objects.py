@@ -1,7 +1,13 @@
-"""Follows the objects in the WAL's folder, and notices those that disappear or change. Event loop thread only."""
+"""Follows the objects in the folder of the write-ahead log (WAL), and notices those that disappear or change.
+
+An object that is still needed counts as damaged if a listing lacks it, shows another ETag or size, or if its tables
+cannot be read. Only the last such position is kept: `cleaner.py` has all held records up to it written again.
+
+Event loop thread only.
+"""
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TypeVar
 
@@ -29,6 +35,7 @@ class StoredObjects:
         self._written_bytes: dict[WalPosition, int] = {}
         """The sizes of the objects that were confirmed after the listing began."""
         self._released_before = WAL_START
+        """The release that a full bucket has kept out of the WAL record."""
         self.listed: dict[WalPosition, ObjectInfo] = {}
         """In order, including void and released objects."""
         self.is_stale = True
@@ -45,10 +52,17 @@ class StoredObjects:
         self._released_before = max(self._released_before, before)
 
     def list_needed(self) -> list[WalPosition]:
-        """Return the positions from `first` on. The last confirmed one is included even if its object is missing."""
-        first, newest, epoch = self.first, self._keeper.newest.position, self._context.claim.epoch
+        """Return the positions that are not released, in order. The newest is included even if its object is missing.
+
+        A later object of this run is left out, because its upload is in progress or has been reported as failed.
+        """
+        newest = self._keeper.newest.position
+        epoch = self._context.claim.epoch
         settled = {position for position in self.listed if position <= newest or position.epoch < epoch}
-        return sorted(position for position in (settled | {newest}) - {WAL_START} if position >= first)
+        settled.add(newest)
+        settled.discard(WAL_START)
+        first = self.first
+        return sorted(position for position in settled if position >= first)
 
     def is_void(self, position: WalPosition) -> bool:
         return is_void(position, self._keeper.claims)
@@ -69,19 +83,22 @@ class StoredObjects:
             self.last_damaged = position
 
     async def refresh(self) -> None:
+        """List the folder, and compare it with the previous listing and the uploads that had ended by now."""
         await self._keeper.load()
-        before, written_bytes = dict(self.listed), dict(self._written_bytes)
+        previous = dict(self.listed)
+        written_bytes = dict(self._written_bytes)
         listed = await self._context.blocking(partial(list_wal_objects, self._context.bucket))
-        damaged = [at for at, info in before.items() if at not in listed or listed[at].etag != info.etag]
-        damaged += [at for at, size in written_bytes.items() if at not in listed or listed[at].size != size]
-        for position in sorted(damaged, reverse=True):
+        for position in sorted(_find_damaged(listed, previous, written_bytes), reverse=True):
             self.record_damage(position, "it is missing from the bucket, or has changed")
-        self._written_bytes = {at: size for at, size in self._written_bytes.items() if at not in written_bytes}
-        self.listed, self.is_stale = listed, False
+        for position in written_bytes:
+            self._written_bytes.pop(position, None)
+        self.listed = listed
+        self.is_stale = False
 
     async def read(self, position: WalPosition, parse: Callable[[Preamble], T]) -> T | None:
         """Apply *parse* in a thread. Return None unless the object is listed, readable and not void."""
-        context, info = self._context, self.listed.get(position)
+        context = self._context
+        info = self.listed.get(position)
         if info is None or self.is_void(position):
             return None
         try:
@@ -91,3 +108,16 @@ class StoredObjects:
         except (CorruptFile, NotFound, ObjectArchived) as error:
             self.record_damage(position, str(error))
             return None
+
+
+def _find_damaged(
+    listed: Mapping[WalPosition, ObjectInfo],
+    previous: Mapping[WalPosition, ObjectInfo],
+    written_bytes: Mapping[WalPosition, int],
+) -> Iterator[WalPosition]:
+    for position, info in previous.items():
+        if position not in listed or listed[position].etag != info.etag:
+            yield position
+    for position, size_bytes in written_bytes.items():
+        if position not in listed or listed[position].size != size_bytes:
+            yield position

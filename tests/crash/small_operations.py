@@ -97,8 +97,8 @@ class TiererRun:
 
 def restore(words: Sequence[str], disk: Disk, count: Callable[[], None]) -> None:
     """Run `tierd restore` in the child process that is killed."""
-    from tierd.cli.commands.restore import command  # the other operations do not need this slow import
+    from tierd.daemon.offline.restore import writer  # the other operations do not need this slow import
 
-    vars(command)["PosixDisk"] = lambda: disk
+    vars(writer)["PosixDisk"] = lambda: disk
     count()
     assert run(words) == 0

@@ -242,7 +242,7 @@ def test_later_uploads_do_not_change_the_view(wal, restore, to, before, monkeypa
             path.unlink()
 
     monkeypatch.setattr(head_pages, "MAX_HEAD_ENTRIES", 3)
-    before(command, "_plan", continue_daemon)
+    before(command, "plan_restore", continue_daemon)
     assert list_ranges(restore()) == [(0, 2)] * 2
     assert read_logs(to) == [log.read(0, 2) for log in wal.logs]
 

@@ -202,8 +202,11 @@ class Restorer:
         write_atomically(self.disk, self.root / file_names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH))
 
 
-def list_remaining_segments(root: Path, plan: RestorePlan, journal: RestoreJournal) -> Iterator[RemoteSegment]:
+def list_remaining_segments(root: Path | None, plan: RestorePlan, journal: RestoreJournal) -> Iterator[RemoteSegment]:
     """Yield the segments that a `Restorer` would download, without changing *root*. Raises StartRefused."""
+    if root is None:
+        yield from (segment for partition in plan.partitions for segment in partition.segments)
+        return
     for folder in _list_folders(root, plan, journal):
         if not _is_finished(folder):
             yield from _find_unrestored(folder.plan, folder.final if folder.final.exists() else folder.path).values()

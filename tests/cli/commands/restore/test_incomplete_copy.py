@@ -11,7 +11,7 @@ from kit.clients import transactions
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import running
 from tierd.base.errors import RemoteUnavailable
-from tierd.cli.commands.restore import command
+from tierd.daemon.offline.restore import writer
 from tierd.remote.metadata import head_pages
 from tierd.remote.metadata.heads import Gap, update_head
 from tierd.remote.metadata.node_reports import ArchivedEnds, put_node, read_node
@@ -98,7 +98,7 @@ def test_partition_without_its_head_and_start_stays_empty_when_resumed(copy, seg
     copy.drop(segments)
     copy.drop("/0.json")
     with monkeypatch.context() as patch:
-        patch.setattr(command, "register_topics", fail)
+        patch.setattr(writer, "register_topics", fail)
         assert copy.restore().code == 5
     assert copy.check(0, [0, 0])["fallback_from_ms"]
 

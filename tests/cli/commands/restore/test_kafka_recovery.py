@@ -12,11 +12,12 @@ from kit.harnesses.cli import CliResult, tierd
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
-from tierd.cli.commands.restore import command
+from tierd.daemon.offline.restore import writer
 from tierd.remote.metadata.node_reports import ReportedSelection, put_node, read_node
 from tierd.remote.object_keys import KafkaSeries
 from tierd.storage.format.batch import parse_header
 from tierd.storage.format.records import iter_records
+from tierd.tools.restore import planner
 from tools.restore.test_kraft_bootstrap import FORMATTED
 
 DAY_MS = 24 * 60 * MINUTE_MS
@@ -56,7 +57,7 @@ class Restore:
             raise RemoteUnavailable("interrupted")
 
         with monkeypatch.context() as patch:
-            patch.setattr(command, "write_bootstrap", fail)
+            patch.setattr(writer, "write_bootstrap", fail)
             assert self(*arguments).code == 5
 
 
@@ -109,14 +110,14 @@ def test_empty_partition_can_determine_the_time(restore: Restore) -> None:
 
 
 def test_reports_are_read_before_the_segments_are_listed(restore: Restore, monkeypatch: pytest.MonkeyPatch) -> None:
-    make_plan = command.make_plan
+    make_plan = planner.make_plan
 
     def advance_after_listing(*arguments: Any) -> Any:
         plan = make_plan(*arguments)
         restore.archive.report(2, payments=START_MS + MINUTE_MS)
         return plan
 
-    monkeypatch.setattr(command, "make_plan", advance_after_listing)
+    monkeypatch.setattr(planner, "make_plan", advance_after_listing)
     assert restore.json("--consistent")["consistent"]["time_ms"] == START_MS + 11
 
 

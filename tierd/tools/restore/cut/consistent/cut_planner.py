@@ -6,7 +6,7 @@ exact results. Both methods raise CutPointUnreadable, KeyMissing, NewerFormat an
 
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from tierd.archive.inventory.recovery_time import MAX_LAG_MS
@@ -30,6 +30,29 @@ from tierd.tools.restore.cut.consistent.recovery_point import choose_time
 from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, TopicPlan
 from tierd.tools.restore.restorer import RestoreProgress
+
+
+@dataclass(frozen=True, slots=True)
+class ConsistentCut:
+    plan: RestorePlan
+    time: ConsistentTime
+    metadata: ArchivedMetadata
+
+
+def plan_consistent_cut(
+    bucket: Bucket,
+    request: RestoreRequest,
+    list_logs: Callable[[], RestorePlan],
+    report: Callable[[RestoreProgress], None] = lambda _: None,
+    *,
+    falls_back: bool = True,
+    resumed: ConsistentTime | None = None,
+) -> ConsistentCut:
+    """Read the node reports, call *list_logs*, choose the time, and cut. A *resumed* cut is already applied."""
+    planner = CutPlanner(bucket, request, falls_back=falls_back)
+    plan, time = planner.cut(list_logs(), report) if resumed is None else (list_logs(), resumed)
+    metadata, time = planner.read_metadata(plan, time)
+    return ConsistentCut(plan, time, metadata)
 
 
 class CutPlanner:

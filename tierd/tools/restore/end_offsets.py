@@ -1,16 +1,13 @@
 """Parses and checks where a restore ends: `--until TIME` and `--offsets FILE`."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from tierd.base.bounded_input import check_json_limits, parse_json, read_file
-from tierd.base.clock import format_utc
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.text import printable
-from tierd.cli.common.output import format_offsets
 from tierd.tools.restore.cut.until.target_scan import CutTarget
 from tierd.tools.restore.journal import EndOffset, RestoreJournal, RestoreRequest
 from tierd.tools.restore.plan import RestorePlan
@@ -108,7 +105,9 @@ def requested_bounds(plan: RestorePlan, journal: RestoreJournal) -> dict[Partiti
             raise UsageError(f"--offsets: {printable(end.topic)}-{end.partition} is not among the restored partitions")
         offset = planned.log_end if end.offset == _END_OF_LOG else end.offset
         if not planned.log_start <= offset <= planned.log_end:
-            available = f"the bucket has {format_offsets(planned.log_start, planned.log_end)}"
+            available = f"the bucket has offsets {planned.log_start} to {planned.log_end - 1}"
+            if planned.log_start >= planned.log_end:
+                available = f"the bucket has no offsets (next: {planned.log_end})"
             raise UsageError(f"--offsets: {planned.name} cannot end before offset {end.offset}: {available}")
         bounds[planned.source] = CutTarget(offset=offset)
     return bounds
@@ -123,20 +122,3 @@ def check_ids(plan: RestorePlan, journal: RestoreJournal) -> None:
     if journal.asked.keep_ids and cut is not None:
         reason = f"the bucket ends at offset {cut.source_end}, but the restore ends at {cut.log_end}"
         raise StartRefused(f"{cut.name} cannot keep its topic id: {reason}; restore it without --keep-ids")
-
-
-def restore_warnings(plan: RestorePlan, request: RestoreRequest) -> Iterator[str]:
-    """Yield warnings about ways in which the result may differ from what the operator expects."""
-    yield from (f"cannot parse {key}: records that were deleted may be restored" for key in plan.unreadable)
-    yield from (f"{key}: the segment is damaged, and its records are not restored" for key in plan.broken_manifests)
-    for name in plan.without_topic_file:
-        effect = "its settings and its partitions without archived records are not restored"
-        yield f"topic {name}: WARNING: the bucket has no topic file; {effect}"
-    if request.consistent:
-        return
-    if request.until_ms is not None:
-        yield f"restoring records before {format_utc(request.until_ms)} ({request.until_ms} ms)"
-    emptied = [planned for planned in plan.partitions if planned.is_cut and planned.log_end <= planned.log_start]
-    if emptied and request.cuts:
-        names = ", ".join(str(planned.name) for planned in emptied)
-        yield f"warning: the cut leaves no records in {names}"

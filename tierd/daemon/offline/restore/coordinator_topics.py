@@ -2,14 +2,11 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
-from tierd.base.text import counted
 from tierd.broker.partitions.registry import TopicRow
 from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.model import Settings
@@ -74,26 +71,3 @@ def _batches(rows: Sequence[tuple[bytes, bytes]], now_ms: int) -> list[bytes]:
     records = [Record(offset, now_ms, key, value) for offset, (key, value) in enumerate(rows)]
     starts = range(0, len(records), _BATCH_RECORDS)
     return [encode_batch(records[start : start + _BATCH_RECORDS], leader_epoch=EPOCH) for start in starts]
-
-
-def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
-    """Return the `groups` entry of the --json document."""
-    if clamped is None:
-        return None
-    return {
-        "taken_ms": clamped.taken_ms,
-        "groups": len({group.group for group in clamped.groups}),
-        "offsets": clamped.offsets,
-        "set_back": len(clamped.lowered),
-        "lowered": list(map(asdict, clamped.lowered)),
-        "dropped": clamped.dropped,
-        "reset_to_log_start": [
-            {"group": group, **asdict(name)} for group, names in clamped.reset.items() for name in names
-        ],
-    }
-
-
-def format_groups(clamped: RestoredOffsets) -> str:
-    count = len({group.group for group in clamped.groups})
-    lowered = f", {len(clamped.lowered)} lowered" if clamped.lowered else ""
-    return f"{counted(clamped.offsets, 'offset')} of {counted(count, 'group')}{lowered}"

@@ -1,0 +1,198 @@
+"""Decides what a restore writes: the logs and their ends, group offsets, settings and ACLs. Blocking."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.base.clock import SystemClock, format_utc
+from tierd.remote.errors import KeyMissing
+from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.store_factory import Bucket
+from tierd.tools.restore.archived_access import read_archived_access
+from tierd.tools.restore.archived_groups import read_archived_groups
+from tierd.tools.restore.archived_metadata import ArchivedMetadata, add_deleted_offsets, read_metadata
+from tierd.tools.restore.cut.consistent.cut_planner import plan_consistent_cut
+from tierd.tools.restore.cut.consistent.cut_report import CutReport
+from tierd.tools.restore.cut.until.cut_finder import UntilCutFinder
+from tierd.tools.restore.dropped_transactions import predict_dropped
+from tierd.tools.restore.encryption_keys import check_keys
+from tierd.tools.restore.end_offsets import check_ids, requested_bounds
+from tierd.tools.restore.formatted_directory import read_formatted
+from tierd.tools.restore.group_offsets import RestoredOffsets, clamp_offsets
+from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
+from tierd.tools.restore.listener import RestoreListener
+from tierd.tools.restore.other_groups import OtherGroups
+from tierd.tools.restore.plan import RestorePlan, make_plan
+from tierd.tools.restore.purged_records import apply_purges
+from tierd.tools.restore.restored_access import RestoredAccess, choose_access
+from tierd.tools.restore.restorer import (
+    RestoreProgress,
+)
+from tierd.tools.restore.result import RestoreResult
+from tierd.tools.restore.target import RestoreTarget
+from tierd.tools.restore.topic_settings import plan_settings
+
+
+def plan_restore(
+    inventory: BucketInventory,
+    job: RestoreJournal,
+    target: RestoreTarget | None,
+    listener: RestoreListener,
+    *,
+    dry_run: bool,
+) -> RestoreResult:
+    """Scan the bucket and plan the restore that *job* requests or has begun. Nothing is written.
+
+    Without a *target*, plan only what decides which objects are read. Raises UsageError, StartRefused,
+    CutPointUnreadable and the bucket's errors.
+    """
+    request = job.asked
+    with stoppable_group(inventory.bucket) as (bucket, group):
+        logs = _LogPlanner(inventory, job, listener)
+        if request.consistent:
+            plan, metadata = logs.plan_consistent(bucket)
+        else:
+            reading_metadata = group.submit(read_metadata, bucket, job.cut_ms)
+            plan = logs.plan_to_requested_ends()
+            metadata = reading_metadata.result()
+        job = logs.job
+        reading_groups = group.submit(read_archived_groups, bucket, job.cut_ms)
+        archived_access = read_archived_access(bucket)
+        if target is None:
+            access = RestoredAccess(archived_access, None)
+        else:
+            access = choose_access(archived_access, plan, request, target.data_dir)
+        check_ids(plan, job)
+        has_keys = _check_keys(bucket, plan, listener, dry_run=dry_run)
+        _report_limits(plan, job, listener)
+        predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
+        dropped = dict(predicted) if dry_run and target is not None else {}
+    job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
+    tombstones = [planned.tombstone for planned in plan.topics if planned.tombstone is not None]
+    metadata = add_deleted_offsets(inventory.bucket, metadata, tombstones, job.cut_ms)
+    groups = select_group_offsets(metadata.offsets, plan, job)
+    archived_groups = reading_groups.result()
+    shares = select_group_offsets(archived_groups.share_offsets, plan, job)
+    resumed = [item for offsets in (groups, shares) if offsets is not None for item in offsets.groups]
+    plan = apply_purges(plan, resumed, include_deleted=request.include_deleted)
+    listener.report_unverified(plan.unverified)
+    other_groups = OtherGroups(
+        archived=archived_groups,
+        shares=shares,
+        consumer_groups=frozenset(() if groups is None else (item.group for item in groups.groups)),
+        is_for_kafka=request.is_for_kafka,
+        supports_shares=shares is not None and _supports_share_groups(request, target),
+    )
+    return RestoreResult(
+        plan=plan,
+        job=job,
+        metadata=metadata,
+        settings=plan_settings(plan, metadata.settings, request),
+        groups=groups,
+        other_groups=other_groups,
+        access=access,
+        dropped=dropped,
+        restored=None,
+        predicted_failures=() if has_keys else ("an encryption key is missing",),
+    )
+
+
+class _LogPlanner:
+    """Plans the logs up to the requested ends, or to those of an interrupted run, and records them in `job`."""
+
+    def __init__(self, inventory: BucketInventory, job: RestoreJournal, listener: RestoreListener) -> None:
+        self._inventory = inventory
+        self._listener = listener
+        self.job = job
+
+    def plan_to_requested_ends(self) -> RestorePlan:
+        plan = self._list_logs()
+        if self.job.asked.cuts or self.job.ends:
+            with self._listener.show_progress() as report:
+                plan = self._apply_bounds(plan, report)
+        elif not self.job.asked.is_for_kafka:
+            return plan  # nothing is appended to the logs, so a resumed run may extend them
+        self._record_ends(plan)
+        return plan
+
+    def plan_consistent(self, bucket: Bucket) -> tuple[RestorePlan, ArchivedMetadata]:
+        request = self.job.asked
+        with self._listener.show_progress() as report:
+            if self.job.ends:
+                assert self.job.consistent is not None
+                cut = plan_consistent_cut(
+                    bucket, request, lambda: self._apply_bounds(self._list_logs(), report), resumed=self.job.consistent
+                )
+            else:
+                cut = plan_consistent_cut(bucket, request, self._list_logs, report)
+        self._record_ends(cut.plan)
+        self.job = replace(self.job, consistent=cut.time)
+        return cut.plan, cut.metadata
+
+    def _list_logs(self) -> RestorePlan:
+        plan = make_plan(self._inventory, self.job.asked, self.job.planned)
+        self.job = replace(self.job, planned=plan.planned_topics)
+        return plan
+
+    def _apply_bounds(self, plan: RestorePlan, report: Callable[[RestoreProgress], None]) -> RestorePlan:
+        """Truncate *plan* at the ends in the journal, or else at those of --until or --offsets."""
+        finder = UntilCutFinder(self._inventory.bucket, None, report)
+        partitions = finder.run(plan.partitions, requested_bounds(plan, self.job), settled=bool(self.job.ends))
+        plan = plan.with_partitions(partitions)
+        return plan if self.job.end_findings is None else plan.with_end_findings(self.job.end_findings)
+
+    def _record_ends(self, plan: RestorePlan) -> None:
+        self.job = replace(self.job, ends=plan.ends, end_findings=plan.end_findings)
+
+
+def select_group_offsets(file: GroupFile | None, plan: RestorePlan, job: RestoreJournal) -> RestoredOffsets | None:
+    """Return the group offsets to restore, or None if the bucket has none for the planned topics."""
+    if file is None:
+        return None
+    clamped = clamp_offsets(file, plan, job.ids, SystemClock().now_ms(), job.cut_ms)
+    return clamped if clamped.groups else None
+
+
+def _supports_share_groups(request: RestoreRequest, target: RestoreTarget | None) -> bool:
+    if not request.kafka or target is None:
+        return False
+    return read_formatted(target.data_dir).supports_share_groups
+
+
+def _check_keys(bucket: Bucket, plan: RestorePlan, listener: RestoreListener, *, dry_run: bool) -> bool:
+    """Raise KeyMissing. A dry run warns and returns False, because sizes and offsets are known without the keys."""
+    try:
+        check_keys(bucket, plan)
+    except KeyMissing as error:
+        if not dry_run:
+            raise
+        listener.warn(f"WARNING: the restore would fail, and open transactions cannot be listed: {error}")
+        return False
+    return True
+
+
+def _report_limits(plan: RestorePlan, job: RestoreJournal, listener: RestoreListener) -> None:
+    for line in _list_warnings(plan, job.asked):
+        listener.warn(line)
+    notes = plan.not_covered
+    if job.consistent is not None:
+        notes = CutReport(job.consistent, job.asked).filter_notes(notes)
+    listener.report_not_covered(notes)
+
+
+def _list_warnings(plan: RestorePlan, request: RestoreRequest) -> Iterator[str]:
+    """Yield warnings about ways in which the result may differ from what the operator expects."""
+    yield from (f"cannot parse {key}: records that were deleted may be restored" for key in plan.unreadable)
+    yield from (f"{key}: the segment is damaged, and its records are not restored" for key in plan.broken_manifests)
+    for name in plan.without_topic_file:
+        effect = "its settings and its partitions without archived records are not restored"
+        yield f"topic {name}: WARNING: the bucket has no topic file; {effect}"
+    if request.consistent:
+        return
+    if request.until_ms is not None:
+        yield f"restoring records before {format_utc(request.until_ms)} ({request.until_ms} ms)"
+    emptied = [planned for planned in plan.partitions if planned.is_cut and planned.log_end <= planned.log_start]
+    if emptied and request.cuts:
+        names = ", ".join(str(planned.name) for planned in emptied)
+        yield f"warning: the cut leaves no records in {names}"

@@ -1,7 +1,18 @@
-"""Translates archived consumer group offsets to offsets in the topic that `tierd replay` produces to. No I/O.
+"""Translates a group's offset in the source to one in the target. See `progress.py` for the whole rule and its terms.
 
-The translation of an offset is the position of the first replayed record at or after it, or the position after the
-last replayed record if there is none.
+A replayed record gets a new offset: the target starts elsewhere, has none of the source's holes, and has commit markers
+of its own. The translation of an offset is the target offset of the first replayed record at or after it. It must never
+be too high, because the group would skip records. If it is too low, the group only reads some again.
+
+    The offset is                            Translation                                       Exact
+    after all spans                          the end of the last span                          yes
+    before a span, or at its start           the start of that span                            yes
+    inside a span without source holes       its start + the distance in the source            without target holes
+    inside a span with source holes          its start + the records below, which are reread   without target holes
+    the same, but the archive has changed    the start of that span                            no
+
+Holes in the target only move a record to a higher offset, so ignoring them errs on the low side. This module performs
+no I/O. `group_offsets.py` combines the replays that share a target, and commits the results.
 """
 
 from bisect import bisect_left, bisect_right
@@ -39,18 +50,21 @@ def select_offsets(
     stops: Mapping[int, int],
     cut_ms: int | None,
 ) -> list[SourceOffset]:
-    """Return the offsets of the groups in these partitions of *topic*, lowered as in a restore that ends at *stops*."""
-    found = {}
-    for group, entry in commits:
-        if entry.partition in partitions and entry.offset >= 0:
-            log, end = topic.partitions[entry.partition], stops.get(entry.partition, entry.offset)
-            clamped, lowered = clamp_offset(
-                group, entry, 0, end, {item.epoch: item.start for item in log.epochs}, cut_ms
-            )
-            found[group, entry.partition] = SourceOffset(
-                group, entry.partition, clamped.offset, clamped.metadata, lowered
-            )
-    return list(found.values())
+    """Return the offsets of the groups in these partitions of *topic*, lowered as in a restore.
+
+    *stops* has the offsets at which a consistent replay ends the partitions, and *cut_ms* is its time. `clamp_offset`
+    lowers an offset that is beyond its stop, above a truncation of the source, or committed after that time.
+    """
+    selected = {}
+    for group, committed in commits:
+        partition = committed.partition
+        if partition not in partitions or committed.offset < 0:
+            continue
+        end = stops.get(partition, committed.offset)
+        epoch_starts = {entry.epoch: entry.start for entry in topic.partitions[partition].epochs}
+        clamped, lowered = clamp_offset(group, committed, start=0, end=end, epoch_starts=epoch_starts, cut_ms=cut_ms)
+        selected[group, partition] = SourceOffset(group, partition, clamped.offset, clamped.metadata, lowered)
+    return list(selected.values())
 
 
 def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
@@ -58,7 +72,7 @@ def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
     cuts = defaultdict(set)
     for entry in offsets:
         cuts[entry.partition].add(entry.offset)
-    return {partition: sorted(found) for partition, found in cuts.items()}
+    return {partition: sorted(points) for partition, points in cuts.items()}
 
 
 def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span], Sequence[int]]) -> Translation:
@@ -67,16 +81,17 @@ def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span],
     *read_offsets* returns the source offsets of a span's records. It is called only for an offset inside a span whose
     source range has holes.
     """
-    index = bisect_right(spans, offset, key=lambda span: span.source_stop)
-    if index == len(spans):
-        return Translation(spans[-1].target_stop, True)
-    span = spans[index]
+    consumed_spans = bisect_right(spans, offset, key=lambda span: span.source_stop)
+    if consumed_spans == len(spans):
+        return Translation(spans[-1].target_stop, is_exact=True)
+    span = spans[consumed_spans]
     if offset <= span.source_start:
-        return Translation(span.target_start, True)
+        return Translation(span.target_start, is_exact=True)
     if span.is_source_dense:
-        consumed = offset - span.source_start
-    elif len(offsets := read_offsets(span)) == span.records:
-        consumed = bisect_left(offsets, offset)
-    else:  # the archive no longer has exactly the records that were replayed
-        return Translation(span.target_start, False)
-    return Translation(span.target_start + consumed, span.is_target_dense)
+        consumed_records = offset - span.source_start
+    else:
+        source_offsets = read_offsets(span)
+        if len(source_offsets) != span.records:  # the archive no longer has exactly the records that were replayed
+            return Translation(span.target_start, is_exact=False)
+        consumed_records = bisect_left(source_offsets, offset)
+    return Translation(span.target_start + consumed_records, is_exact=span.is_target_dense)

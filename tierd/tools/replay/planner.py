@@ -1,5 +1,16 @@
-"""The checks of `tierd replay`, which precede any write, and the creation of its topics. Blocking.
+"""What `tierd replay` does before it sends records. See `progress.py` for the whole rule and its terms. Blocking.
 
+The order of the steps is part of that rule:
+
+1. `plan` checks the sources and the targets. It precedes the fence, so that a command which fails these checks does not
+   end a run that is in progress.
+2. `fence` ends the earlier runs. It precedes the read, or one of them could commit records after its checkpoints were
+   read, and this run would send them again.
+3. `load_progress` reads the checkpoints, and decides for each target whether the run may write.
+4. `create` creates the missing topics and stores the restart records. It comes last, so that a run which the
+   earlier steps refuse has written nothing.
+
+A dry run, or one in which a topic has failed step 1, skips the fence and writes nothing. It still reads the progress.
 An error of one topic is stored in its result, so that all refusals can be reported at once. Others are raised.
 """
 
@@ -8,6 +19,7 @@ from dataclasses import replace
 
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.text import printable
+from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.source_policy import check_names
@@ -27,40 +39,54 @@ def without_error(topics: Iterable[TopicReplay]) -> list[TopicReplay]:
     return [topic for topic in topics if topic.result.error is None]
 
 
+def _results_without_error(results: Iterable[ReplayResult]) -> list[ReplayResult]:
+    return [result for result in results if result.error is None]
+
+
 class ReplayPlanner:
     """Call `plan`, `fence`, `load_progress` and `create` in this order. Only the last one writes to a topic."""
 
     def __init__(self, context: ReplayContext, writer: Writer) -> None:
-        self._context, self._cluster, self._request, self._writer = context, context.cluster, context.request, writer
+        self._context = context
+        self._cluster = context.cluster
+        self._request = context.request
+        self._writer = writer
         self._progress_topic: TargetTopic
         self.metadata: SourceMetadata
         """Set if `plan` returns any topic."""
 
     def plan(self, results: list[ReplayResult]) -> list[TopicReplay]:
         """Return the topics that pass the checks which need no progress. *results* loses those that another resumes."""
-        cluster, progress_name = self._cluster, self._request.progress_topic
+        progress_name = self._request.progress_topic
         check_names(results, progress_name)
-        if not (named := [result for result in results if result.error is None]):
+        named = _results_without_error(results)
+        if not named:
             return []
-        cluster_id = cluster.connect()
-        described = cluster.describe_topics([progress_name, *(result.target for result in named)])
-        unless_error(described.get(progress_name))
-        for result in named:
-            with result.catch():
-                unless_error(described.get(result.target))
-        targets = {name: item for name, item in described.items() if isinstance(item, TargetTopic)}
-        resolve_sources(self._context, [result for result in named if result.error is None], targets, cluster_id)
+        cluster_id = self._cluster.connect()
+        existing = self._describe_existing(named)
+        resolve_sources(self._context, _results_without_error(named), existing, cluster_id)
         # If `orders` now resumes the earlier topic `orders.ID`, a pattern's own match of that topic is dropped.
         renamed = {result.topic for result in named if result.topic != result.target}
         results[:] = [result for result in results if result.topic not in renamed or result.topic != result.target]
-        topics = self._plan_reads([result for result in results if result.error is None])
-        planned = targets | self._plan_missing(topics, targets)
-        self._progress_topic = unless_error(planned[progress_name])
+
+        topics = self._plan_reads(_results_without_error(results))
+        targets = existing | self._plan_missing(topics, existing)
+        self._progress_topic = unless_error(targets[progress_name])
         for topic in topics:
             with topic.result.catch():
-                topic.check_target(unless_error(planned[topic.key.target]))
+                topic.check_target(unless_error(targets[topic.key.target]))
         self._writer.check([topic.key for topic in without_error(topics)])
         return without_error(topics)
+
+    def _describe_existing(self, results: Sequence[ReplayResult]) -> dict[str, TargetTopic]:
+        """Return those of the targets and the progress topic that exist."""
+        progress_name = self._request.progress_topic
+        described = self._cluster.describe_topics([progress_name, *(result.target for result in results)])
+        unless_error(described.get(progress_name))
+        for result in results:
+            with result.catch():
+                unless_error(described.get(result.target))
+        return {name: topic for name, topic in described.items() if isinstance(topic, TargetTopic)}
 
     def _plan_missing(
         self, topics: Sequence[TopicReplay], existing: Mapping[str, TargetTopic]
@@ -74,38 +100,56 @@ class ReplayPlanner:
         return plan_topics(self._cluster, missing, self._request.replicas)
 
     def _plan_reads(self, results: Sequence[ReplayResult]) -> list[TopicReplay]:
-        context, groups, cut = self._context, self._request.groups, self._context.cut
-        if not (sources := [context.archive.topic(result.topic) for result in results]):
+        context = self._context
+        sources = [context.archive.topic(result.topic) for result in results]
+        if not sources:
             return []
-        if cut is not None:
+        self.metadata = self._load_metadata(sources)
+        if len(sources) > 1:
+            self._warn_of_deleted(sources)
+        topics = [TopicReplay(context, result, self.metadata) for result in results]
+        for line in (*self.metadata.notes, *self.metadata.selected_inventory.describe_unarchived()):
+            context.warn(line)
+        self._check_groups(topics, where=sources[0].name if len(sources) == 1 else "these topics")
+        return topics
+
+    def _load_metadata(self, sources: Sequence[ArchivedTopic]) -> SourceMetadata:
+        """Return the archived settings and group offsets. With `--consistent`, first apply the cut to the sources."""
+        context = self._context
+        cut = context.cut
+        if cut is None:
+            assert context.metadata is not None
+            until_ms = self._request.selection.until_ms
+            archived = context.metadata.result()
+        else:
             cut.apply(sources)
             for note in cut.notes():
                 context.warn(note)
-        until_ms = self._request.selection.until_ms if cut is None else cut.groups_ms
-        if cut is not None:
+            until_ms = cut.groups_ms
             archived = cut.metadata
-        else:
-            assert context.metadata is not None
-            archived = context.metadata.result()
-        metadata = self.metadata = SourceMetadata(context.archive, archived, sources, groups, until_ms)
-        for source in sources if len(sources) > 1 else ():
-            if source.name == source.original_name and metadata.is_deleted(source):
-                context.warn(
+        return SourceMetadata(context.archive, archived, sources, self._request.groups, until_ms)
+
+    def _warn_of_deleted(self, sources: Sequence[ArchivedTopic]) -> None:
+        for source in sources:
+            if source.name == source.original_name and self.metadata.is_deleted(source):
+                self._context.warn(
                     f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it"
                 )
-        topics = [TopicReplay(context, result, metadata) for result in results]
-        for line in (*metadata.notes, *metadata.selected_inventory.describe_unarchived()):
-            context.warn(line)
-        found = {entry.group for topic in topics for entry in topic.offsets}
-        where = sources[0].name if len(sources) == 1 else "these topics"
-        if unknown := set(groups or ()) - found:
+
+    def _check_groups(self, topics: Sequence[TopicReplay], *, where: str) -> None:
+        """Raise UsageError if the request names a group that has no offsets in the *topics*."""
+        requested = self._request.groups
+        if requested is None:
+            return
+        archived = {offset.group for topic in topics for offset in topic.offsets}
+        unknown = set(requested) - archived
+        if unknown:
             raise UsageError(
                 f"the archive has no offsets of group {printable(min(unknown))} in the selected partitions of {where}; "
                 "check --group and --partition"
             )
-        if groups is not None and not found:
-            context.warn(f"the archive has no group offsets for {where}")
-        return topics
+        if not archived:
+            self._context.warn(f"the archive has no group offsets for {where}")
 
     def fence(self, topics: Sequence[TopicReplay]) -> None:
         """Open the writers, which ends the earlier runs and their transactions. Raises TargetError."""
@@ -114,49 +158,67 @@ class ReplayPlanner:
             topic.writer = writer
             writer.await_fence()
 
-    def load_progress(self, topics: Sequence[TopicReplay], *, is_fenced: bool, is_checked: bool = False) -> None:
-        """Read the progress topic once. With *is_checked*, this run has already created or restarted the targets."""
-        request, archive, names = self._request, self._context.archive, {item.key: item.result.topic for item in topics}
+    def load_progress(self, topics: Sequence[TopicReplay], *, is_fenced: bool, is_after_create: bool = False) -> None:
+        """Read the progress topic once, and have each topic resume from its checkpoints.
+
+        With *is_after_create*, this run has already stored its restart records, and must not restart again.
+        """
+        request = self._request
         loader = HistoryLoader(
             self._cluster,
             self._progress_topic,
             append=request.append,
-            restart=request.restart and not is_checked,
+            restart=request.restart and not is_after_create,
             has_relative_time=request.has_relative_time,
             is_fenced=is_fenced,
             has_groups=request.groups is not None,
             warn=self._context.warn,
         )
-        histories = loader.load(
-            {topic.key: topic.target for topic in topics}, lambda key: archive.namesakes(names[key])
-        )
+        archive = self._context.archive
+        targets = {topic.key: topic.target for topic in topics}
+        source_names = {topic.key: topic.result.topic for topic in topics}
+        histories = loader.load(targets, namesakes=lambda key: archive.namesakes(source_names[key]))
         for topic in topics:
             with topic.result.catch():
                 topic.resume(unless_error(histories[topic.key]))
 
     def create(self, topics: Sequence[TopicReplay]) -> None:
-        """Create the missing topics unless this is a dry run, and name what the targets lack."""
-        cluster, name = self._cluster, self._progress_topic.name
-        planned = [item for item in (self._progress_topic, *(topic.target for topic in topics)) if item.is_planned]
-        created = {item.name: item for item in planned}
-        if not self._request.dry_run:
-            created = create_topics(cluster, planned)
-            self._progress_topic = created.get(name, self._progress_topic)
-            restarts = [record for topic in topics if (record := topic.history.restart_record)]
-            ProgressAppender(cluster, name).append(restarts)
+        """Create the missing topics and store the restart records, unless this is a dry run. Name what targets lack."""
+        needed = [self._progress_topic, *(topic.target for topic in topics)]
+        planned = [topic for topic in needed if topic.is_planned]
+        if self._request.dry_run:
+            created = {topic.name: topic for topic in planned}
+        else:
+            created = create_topics(self._cluster, planned)
+            self._progress_topic = created.get(self._progress_topic.name, self._progress_topic)
+            self._store_restart_records(topics)
         for topic in topics:
-            result = topic.result
-            result.created = created.get(result.target)
-            with result.catch():
-                if result.created is not None:  # the cluster's defaults may differ from those that were visible
-                    topic.check_target(result.created)
-                    topic.check_oldest_records()
-            result.not_applied = find_not_applied(topic.settings, topic.target)
-            result.replicas = topic.target.replicas
-            result.archived_replicas = topic.settings.replicas
+            _record_target(topic, created.get(topic.result.target))
+        self._warn_of_differences(topics)
+
+    def _store_restart_records(self, topics: Sequence[TopicReplay]) -> None:
+        """They must precede the new checkpoints in the progress topic, or they would make those stale too."""
+        records = [topic.history.restart_record for topic in topics if topic.history.restart_record is not None]
+        ProgressAppender(self._cluster, self._progress_topic.name).append(records)
+
+    def _warn_of_differences(self, topics: Sequence[TopicReplay]) -> None:
+        """Report the archived replication factors and settings that the targets do not have."""
         factors = [(topic.target, topic.settings.replicas) for topic in topics]
-        for line in replica_warnings(factors, self._progress_topic, len(cluster.broker_ids)):
+        for line in replica_warnings(factors, self._progress_topic, len(self._cluster.broker_ids)):
             self._context.warn(line)
         lacking = {topic.result.target: topic.result.not_applied for topic in topics}
-        for line in describe_not_applied(lacking, cluster.servers):
+        for line in describe_not_applied(lacking, self._cluster.servers):
             self._context.warn(line)
+
+
+def _record_target(topic: TopicReplay, created: TargetTopic | None) -> None:
+    """Add the target's properties to the topic's result. A target that was *created* is checked again."""
+    result = topic.result
+    result.created = created
+    if created is not None:  # the cluster's defaults may differ from those that were visible
+        with result.catch():
+            topic.check_target(created)
+            topic.check_oldest_records()
+    result.not_applied = find_not_applied(topic.settings, topic.target)
+    result.replicas = topic.target.replicas
+    result.archived_replicas = topic.settings.replicas

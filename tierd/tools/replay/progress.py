@@ -1,8 +1,70 @@
-"""The progress of `tierd replay`: the records that it stores in a Kafka topic, their keys and their sum. No I/O.
+"""The checkpoints of `tierd replay`: how a replay resumes without duplicates. This module explains the whole rule.
 
-Each transaction adds one checkpoint under a new key, so compaction removes only those that were deleted. A summary is a
-range of checkpoints that replaces all earlier ones once it is complete.
-remote/LAYOUT.md, "Replay checkpoints", describes the format.
+A replay produces the archived records of a topic, the *source*, to a topic in a running cluster, the *target*. A *run*
+is one execution of the command. Runs can be killed, repeated or started at the same time. Two things must never happen:
+
+1. A `read_committed` consumer of the target gets a selected record twice, or misses one that no run has reported.
+2. A consumer group gets an offset in the target that skips a record which it had not read in the source.
+
+Each record is written once
+---------------------------
+
+Records are produced in Kafka transactions. The last record of each transaction is a *checkpoint*, which goes to the
+compacted *progress topic* in the same cluster and describes that transaction. Kafka commits both or neither, so the sum
+of the committed checkpoints is exactly what the replay has written. No state is kept on the host.
+
+A checkpoint has the *position* of each partition that it advances, which is the source offset at which to resume, and
+*spans*, which say where the records were stored. For example, in one partition:
+
+    checkpoint   position   source offsets   target offsets
+    0            105        [100, 105)       [0, 5)
+    1            113        [110, 113)       [6, 9)          offset 5 is the commit marker of checkpoint 0
+
+The next run resumes at source offset 113. A group that had committed offset 111 in the source gets offset 7.
+
+Runs continue each other if they have the same `ReplayKey`, which also gives them the same transactional id. Each run
+takes these steps in order (`planner.py`):
+
+1. It *fences* the earlier runs by initializing that id. Kafka completes or aborts their last transaction, and rejects
+   their later writes. The checkpoints can now no longer change.
+2. It reads and sums the checkpoints, and decides whether it may write (`target_history.py`, `rerun_checks.py`).
+3. It creates the missing topics, and reads the archive from the positions (`topic_replay.py`).
+4. It commits the records together with new checkpoints (`topic_writer.py`).
+5. It translates and sets the group offsets, from committed spans only (`offset_translation.py`, `group_offsets.py`).
+
+What threatens the rule
+-----------------------
+
+The run is killed, or a write fails
+    The open transaction is aborted, at the latest by its timeout or the next fence. Consumers skip its records, and the
+    next run sends them again.
+The response to a commit is lost
+    The run need not know the outcome. The next one finds the checkpoint if, and only if, the records are committed.
+A second run starts
+    It fences the first, which fails at its next write.
+The target is deleted and created again
+    Checkpoints name the target's topic id. Those of another id are *stale*: they are ignored and deleted, and the
+    replay begins anew. In a cluster without topic ids, they are stale if all end offsets of the target are 0.
+The target has lost its end, a checkpoint is unreadable, or the checkpoint numbers have a hole
+    The run refuses to write, because it cannot know what the target has.
+The filters change
+    That is another replay. It refuses a target that has records, unless `--append` accepts the risk of duplicates.
+Records cannot be read from the archive
+    Their partition stops before them. If `--skip-missing` or an accepted gap lets it continue, the checkpoint lists
+    them, and every later run reports them again.
+
+`--at-least-once` gives up the first guarantee. It uses no transactions and fences nothing. A checkpoint is still
+written only after its records are acknowledged, so records can be duplicated but not lost.
+
+The progress topic
+------------------
+
+Each checkpoint has the next number of its replay, and with it a new key, so compaction removes only deleted ones. To
+bound their size, a run can replace them with a *summary* (`span_joining.py`). That is a series of further checkpoints
+which takes effect when its last one is committed. A *restart record* makes all earlier records about a target stale,
+for `--restart`. Further records say which group offsets a replay has set.
+
+This module encodes and sums these records, without I/O. remote/LAYOUT.md, "Replay checkpoints", specifies the format.
 """
 
 import dataclasses
@@ -25,23 +87,27 @@ _VERSION = 1
 _EXTENDED_VERSION = 2
 """For a checkpoint with `left_out` or `summary`, so that a release that would ignore these refuses to resume."""
 SKIPPED_ENTRIES = 5
+"""The size of a skipped range in *entries*, the unit in which checkpoints are measured. A span is one entry."""
 _HEADER_ENTRIES = 10
-"""The size of a skipped range, and of the other fields of a checkpoint, in the unit of `Progress.count_entries`."""
-_OFFSETS, _RESTART = b"offsets:", b"restart:"
-"""Key prefixes. No topic name has a colon, so a release that knows only checkpoints ignores these records."""
+"""The size of the fields that every checkpoint has."""
+_OFFSETS_PREFIX = b"offsets:"
+_RESTART_PREFIX = b"restart:"
+"""No topic name has a colon, so a release that knows only checkpoints ignores these records."""
 
 ProgressRecord = tuple[bytes, bytes | None]
+"""The key and the value of a record in the progress topic. A value of None deletes the key."""
 OwnOffsets = dict[int, list[int]]
 """By partition, the offsets that a group can have if only replays have set it. Empty once a consumer has moved it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplayKey:
-    """Runs with equal keys continue each other."""
+    """What identifies a replay: its source, its target and its filters. Runs with equal keys continue each other."""
 
     archive_id: str | None
     """None for a bucket that only Aiven's plugin has written."""
     topic_id: str
+    """The id of the source."""
     target: str
     selection: Selection
     as_of_ms: int | None = None
@@ -58,7 +124,10 @@ class ReplayKey:
 
 
 class Span(NamedTuple):
-    """Consecutive replayed records of a partition. Each range starts at the first record and ends after the last."""
+    """Consecutive replayed records of a partition. Each range starts at the first record and ends after the last.
+
+    A range is *dense* if each of its offsets is one of these records.
+    """
 
     partition: int
     source_start: int
@@ -70,11 +139,12 @@ class Span(NamedTuple):
 
     @property
     def is_source_dense(self) -> bool:
+        """False if compaction, transaction markers, aborted records or a filter have left holes."""
         return self.source_stop - self.source_start == self.records
 
     @property
     def is_target_dense(self) -> bool:
-        """False if another producer has written between the records, or some were sent twice."""
+        """False if another producer's records, duplicates or, in a summary, commit markers are among the records."""
         return self.target_stop - self.target_start == self.records
 
     def join(self, later: "Span") -> "Span":
@@ -88,26 +158,30 @@ class Span(NamedTuple):
 
 @dataclass(slots=True)
 class Progress:
-    """What one transaction has replayed, or the sum of several."""
+    """What one transaction has replayed, which is called a *step*, or the sum of several steps."""
 
     positions: dict[int, int] = field(default_factory=dict)
     """The source offset at which each partition resumes."""
     spans: list[Span] = field(default_factory=list)
+    """In the order in which they were written, and so ascending within each partition."""
     skipped: list[MissingRecords] = field(default_factory=list)
+    """The ranges that could not be read, and that the positions have passed."""
     altered: Counter[str] = field(default_factory=Counter)
     """The number of records for each `Alteration`."""
     checkpoints: int = 0
     """The number of the next checkpoint."""
     left_out: set[tuple[int, int, int]] = field(default_factory=set)
-    """The partition, first offset and producer id of each transaction that was passed because it was open at a cut."""
+    """The partition, first offset and producer id of each source transaction that was passed without its records,
+    because it was still open at the time at which `--consistent` ended the replay."""
     first_checkpoint: int = 0
     """A summary has replaced the checkpoints below this number."""
     stored_entries: int = field(default=0, compare=False)
-    """The size of the checkpoints that were added."""
+    """The size of the checkpoints that were added, in entries."""
     unevaluated: int = 0
     """The number of records that were passed because `--where` could not be evaluated."""
     bounds: StateBounds | None = None
-    """With `--latest-per-key`, the first checkpoint and the first one of each summary have it."""
+    """With `--latest-per-key`, the offsets at which the first run took the state, so that later runs take the same.
+    The first checkpoint and the first one of each summary have it."""
 
     @property
     def records(self) -> int:
@@ -118,12 +192,13 @@ class Progress:
         return _HEADER_ENTRIES + len(self.positions) + len(self.spans) + SKIPPED_ENTRIES * len(self.skipped)
 
     def spans_by_partition(self) -> dict[int, list[Span]]:
-        found = defaultdict(list)
+        by_partition = defaultdict(list)
         for span in self.spans:
-            found[span.partition].append(span)
-        return dict(found)
+            by_partition[span.partition].append(span)
+        return dict(by_partition)
 
     def add(self, later: "Progress") -> None:
+        """Add the step of the next checkpoint."""
         self.positions |= later.positions
         self.spans += later.spans
         self.skipped += later.skipped
@@ -136,11 +211,15 @@ class Progress:
 
     def replace_with(self, summary: Iterable["Progress"]) -> None:
         """Continue with the checkpoints of a *summary* that has been stored."""
-        self.positions, self.spans, self.skipped, self.altered = {}, [], [], Counter()
-        self.first_checkpoint, self.stored_entries = self.checkpoints, 0
+        self.first_checkpoint = self.checkpoints
+        self.positions = {}
+        self.spans = []
+        self.skipped = []
+        self.altered = Counter()
+        self.stored_entries = 0
         self.unevaluated = 0
-        for part in summary:
-            self.add(part)
+        for step in summary:
+            self.add(step)
 
 
 @dataclass(slots=True)
@@ -164,18 +243,23 @@ class TargetHistory:
         return self.restart_record is not None
 
 
+# --- encoding --------------------------------------------------------------------------------------------------------
+
+
 def target_of(record_key: bytes) -> str:
-    return record_key.partition(b"/")[0].removeprefix(_OFFSETS).removeprefix(_RESTART).decode(errors="replace")
+    """Return the name of the target that a record of the progress topic is about."""
+    prefixed_name, _, _ = record_key.partition(b"/")
+    return prefixed_name.removeprefix(_OFFSETS_PREFIX).removeprefix(_RESTART_PREFIX).decode(errors="replace")
 
 
 def encode_own_offsets(key: ReplayKey, target_id: str | None, group: str, offsets: OwnOffsets) -> ProgressRecord:
-    record_key = _OFFSETS + f"{key.target}/{target_id or ''}/{_digest([key.topic_id, group])}".encode()
+    record_key = _OFFSETS_PREFIX + f"{key.target}/{target_id or ''}/{_digest([key.topic_id, group])}".encode()
     return record_key, _encode(target_id=target_id, topic_id=key.topic_id, group=group, offsets=sorted(offsets.items()))
 
 
 def encode_restart(target: str, target_id: str | None, ends: Mapping[int, int]) -> ProgressRecord:
-    """Return the record that makes all earlier records for the target stale. A planned target has no id."""
-    return _RESTART + f"{target}/".encode(), _encode(target_id=target_id, offsets=sorted(ends.items()))
+    """Return the record that makes all earlier records for the target stale. A target to be created has no id."""
+    return _RESTART_PREFIX + f"{target}/".encode(), _encode(target_id=target_id, offsets=sorted(ends.items()))
 
 
 def _encode(**fields: object) -> bytes:
@@ -201,7 +285,8 @@ def encode_checkpoint(
         "skipped": [_encode_missing(missing) for missing in step.skipped if not missing.is_accepted],
         "altered": step.altered,
     }
-    if accepted := [_encode_missing(missing) for missing in step.skipped if missing.is_accepted]:
+    accepted = [_encode_missing(missing) for missing in step.skipped if missing.is_accepted]
+    if accepted:
         document["accepted"] = accepted
     if step.unevaluated:
         document["unevaluated"] = step.unevaluated
@@ -219,8 +304,39 @@ def _encode_missing(missing: MissingRecords) -> dict[str, Any]:
     return {name: value for name, value in asdict(missing).items() if name != "is_accepted"}
 
 
-def _parse_missing(rows: Iterable[dict[str, Any]], *, is_accepted: bool) -> list[MissingRecords]:
-    return [MissingRecords(**{**row, "cause": MissingCause(row["cause"])}, is_accepted=is_accepted) for row in rows]
+def _encode_selection(key: ReplayKey) -> dict[str, Any]:
+    """Return the filters as JSON values. Unset ones are omitted, so that adding a filter changes no existing id.
+
+    `--as-of` is stored as a filter, so that a release that lacks it refuses to resume.
+    """
+    selection = key.selection
+    fields = {item.name: getattr(selection, item.name) for item in dataclasses.fields(selection)}
+    fields["key"] = None if selection.key is None else _encode_base64(selection.key)
+    fields["headers"] = [[_encode_base64(name), _encode_base64(value)] for name, value in selection.headers] or None
+    fields["latest_per_key"] = selection.latest_per_key or None
+    fields["decoding"] = selection.decoding or None
+    fields["as_of_ms"] = key.as_of_ms
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _encode_base64(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:24]
+
+
+# --- parsing and summing ---------------------------------------------------------------------------------------------
+
+
+class _Checkpoint(NamedTuple):
+    record_key: bytes
+    replay: ReplayKey
+    number: int
+    step: Progress
+    summary: range
+    """The numbers of the summary that it is a part of. Empty for the checkpoint of a transaction with records."""
 
 
 def parse_history(
@@ -231,69 +347,72 @@ def parse_history(
     *is_unwritten* says that all end offsets of the target are 0, which is the only sign of a new topic in a cluster
     without topic ids. Raises StartRefused if a checkpoint is invalid or missing.
     """
-    current, superseded = _find_current(records)
-    history = TargetHistory(stale_keys=superseded)
-    steps: dict[ReplayKey, dict[int, _Checkpoint]] = defaultdict(dict)
+    current, keys_before_restart = _split_at_last_restart(records)
+    history = TargetHistory(stale_keys=keys_before_restart)
+    is_recreated_without_id = target_id is None and is_unwritten
+    checkpoints: dict[ReplayKey, dict[int, _Checkpoint]] = defaultdict(dict)
     for record_key, value in current.items():
         with _parsing(record_key):
-            document = json.loads(value)
-            if document["version"] not in (_VERSION, _EXTENDED_VERSION):
-                raise ValueError("a newer version of tierd wrote it")
-            is_of_target = document["target_id"] == target_id
-            if record_key.startswith(_RESTART):  # it is never deleted, because the records before it would return
-                ends = {int(number): int(end) for number, end in document["offsets"]}
-                history.restart_offsets = ends if is_of_target or document["target_id"] is None else None
-            elif is_of_target and record_key.startswith(_OFFSETS):
-                offsets = {int(number): list(map(int, row)) for number, row in document["offsets"]}
-                history.own_offsets[document["topic_id"], document["group"]] = offsets
-            elif not is_of_target or (target_id is None and is_unwritten):
+            document = _parse_document(value)
+            is_about_this_topic = document["target_id"] == target_id
+            if record_key.startswith(_RESTART_PREFIX):  # never stale: without it, the records before it would return
+                history.restart_offsets = _parse_restart_offsets(document, target_id)
+            elif not is_about_this_topic:
+                history.stale_keys.append(record_key)
+            elif record_key.startswith(_OFFSETS_PREFIX):
+                history.own_offsets[document["topic_id"], document["group"]] = _parse_own_offsets(document)
+            elif is_recreated_without_id:
                 history.stale_keys.append(record_key)
             else:
-                as_of_ms = document["selection"].pop("as_of_ms", None)
-                selection = _parse_selection(document["selection"])
-                key = ReplayKey(
-                    document["archive_id"], document["topic_id"], target, selection, as_of_ms and int(as_of_ms)
-                )
-                summary = range(*document.get("summary", (0, 0)))
-                steps[key][int(document["number"])] = _Checkpoint(record_key, _parse_step(document), summary)
-    for key, numbered in steps.items():
-        progress = history.replays[key] = _sum_checkpoints(numbered, target)
-        history.stale_keys += [item.key for number, item in numbered.items() if number < progress.first_checkpoint]
+                checkpoint = _parse_checkpoint(record_key, document, target)
+                checkpoints[checkpoint.replay][checkpoint.number] = checkpoint
+    for replay, by_number in checkpoints.items():
+        progress = _sum_checkpoints(by_number, target)
+        history.replays[replay] = progress
+        summarized = (checkpoint for checkpoint in by_number.values() if checkpoint.number < progress.first_checkpoint)
+        history.stale_keys += [checkpoint.record_key for checkpoint in summarized]
     return history
 
 
-class _Checkpoint(NamedTuple):
-    key: bytes
-    step: Progress
-    summary: range
-    """Empty unless it is a part of one."""
+def _split_at_last_restart(records: Iterable[ProgressRecord]) -> tuple[dict[bytes, bytes], list[bytes]]:
+    """Return the last value of each key that was written since the last restart, and the other undeleted keys."""
+    before: dict[bytes, bytes | None] = {}
+    since: dict[bytes, bytes | None] = {}
+    for key, value in records:
+        if key.startswith(_RESTART_PREFIX):
+            before |= since
+            since = {}
+        before.pop(key, None)
+        since[key] = value
+    current = {key: value for key, value in since.items() if value is not None}
+    stale_keys = [key for key, value in before.items() if value is not None]
+    return current, stale_keys
 
 
-def _sum_checkpoints(numbered: Mapping[int, _Checkpoint], target: str) -> Progress:
-    """Sum the last complete summary and the checkpoints after it. A killed run may have left an incomplete one."""
-    complete = [item.summary for number, item in numbered.items() if number == item.summary.stop - 1]
-    summary = max(complete, key=lambda item: item.start, default=range(0))
+def _sum_checkpoints(by_number: Mapping[int, _Checkpoint], target: str) -> Progress:
+    """Sum the last complete summary and the checkpoints after it. Raises StartRefused if a number is missing.
+
+    A killed run may have left an incomplete summary. Its checkpoints only use up their numbers, because those that it
+    was to replace still count.
+    """
+    summary = _find_last_complete_summary(by_number.values())
     progress = Progress(checkpoints=summary.start, first_checkpoint=summary.start)
-    for number in range(summary.start, max(numbered) + 1):
-        if number not in numbered:
+    for number in range(summary.start, max(by_number) + 1):
+        if number not in by_number:
             raise StartRefused(
                 f"the progress topic has lost checkpoint {number} of a replay into {target}, so that replay cannot "
                 "be resumed; replay into a new topic"
             )
-        progress.add(numbered[number].step if number in summary or not numbered[number].summary else Progress())
+        checkpoint = by_number[number]
+        is_of_incomplete_summary = bool(checkpoint.summary) and number not in summary
+        progress.add(Progress() if is_of_incomplete_summary else checkpoint.step)
     return progress
 
 
-def _find_current(records: Iterable[ProgressRecord]) -> tuple[dict[bytes, bytes], list[bytes]]:
-    """Return the last value of each key that was written since the last restart, and the other undeleted keys."""
-    current, superseded = dict[bytes, bytes | None](), dict[bytes, bytes | None]()
-    for key, value in records:
-        if key.startswith(_RESTART):
-            current, superseded = {}, superseded | current
-        superseded.pop(key, None)
-        current[key] = value
-    stale = [key for key, value in superseded.items() if value is not None]
-    return {key: value for key, value in current.items() if value is not None}, stale
+def _find_last_complete_summary(checkpoints: Iterable[_Checkpoint]) -> range:
+    """Return the numbers of the last summary whose final checkpoint exists, or an empty range at 0."""
+    complete = [checkpoint.summary for checkpoint in checkpoints if checkpoint.number == checkpoint.summary.stop - 1]
+    return max(complete, key=lambda summary: summary.start, default=range(0))
 
 
 @contextmanager
@@ -308,45 +427,71 @@ def _parsing(record_key: bytes) -> Iterator[None]:
         ) from None
 
 
+def _parse_document(value: bytes) -> dict[str, Any]:
+    document: dict[str, Any] = json.loads(value)
+    if document["version"] not in (_VERSION, _EXTENDED_VERSION):
+        raise ValueError("a newer version of tierd wrote it")
+    return document
+
+
+def _parse_restart_offsets(document: dict[str, Any], target_id: str | None) -> dict[int, int] | None:
+    """Return the end offsets in a restart record, or None if they are those of a deleted topic of the same name."""
+    end_offsets = {int(partition): int(end) for partition, end in document["offsets"]}
+    return end_offsets if document["target_id"] in (target_id, None) else None
+
+
+def _parse_own_offsets(document: dict[str, Any]) -> OwnOffsets:
+    return {int(partition): list(map(int, offsets)) for partition, offsets in document["offsets"]}
+
+
+def _parse_checkpoint(record_key: bytes, document: dict[str, Any], target: str) -> _Checkpoint:
+    filters = document["selection"]
+    as_of_ms = filters.pop("as_of_ms", None)
+    replay = ReplayKey(
+        archive_id=document["archive_id"],
+        topic_id=document["topic_id"],
+        target=target,
+        selection=_parse_selection(filters),
+        as_of_ms=None if as_of_ms is None else int(as_of_ms),
+    )
+    summary = range(*document.get("summary", (0, 0)))
+    return _Checkpoint(record_key, replay, int(document["number"]), _parse_step(document), summary)
+
+
 def _parse_step(document: dict[str, Any]) -> Progress:
+    skipped = _parse_missing(document["skipped"], is_accepted=False)
+    accepted = _parse_missing(document.get("accepted", ()), is_accepted=True)
+    left_out = document.get("left_out", ())
     return Progress(
-        {int(partition): int(offset) for partition, offset in document["positions"]},
-        [Span(*map(int, row)) for row in document["spans"]],
-        _parse_missing(document["skipped"], is_accepted=False)
-        + _parse_missing(document.get("accepted", ()), is_accepted=True),
-        Counter({str(kind): int(count) for kind, count in document["altered"].items()}),
-        left_out={(int(number), int(first), int(producer)) for number, first, producer in document.get("left_out", ())},
+        positions={int(partition): int(offset) for partition, offset in document["positions"]},
+        spans=[Span(*map(int, row)) for row in document["spans"]],
+        skipped=skipped + accepted,
+        altered=Counter({str(kind): int(count) for kind, count in document["altered"].items()}),
+        left_out={(int(partition), int(first), int(producer_id)) for partition, first, producer_id in left_out},
         unevaluated=int(document.get("unevaluated", 0)),
         bounds=_parse_bounds(document["bounds"]) if "bounds" in document else None,
     )
 
 
-def _parse_bounds(fields: dict[str, Any]) -> StateBounds:
-    end_offsets = {int(partition): int(offset) for partition, offset in fields["end_offsets"].items()}
-    return StateBounds(end_offsets, list(map(int, fields["compacted"])), list(map(int, fields["undecodable"])))
-
-
-def _encode_selection(key: ReplayKey) -> dict[str, Any]:
-    """Unset filters are omitted, so that a filter of a later release does not change existing ids.
-
-    `--as-of` is stored as a filter, so that a release that lacks it refuses to resume.
-    """
-    selection = key.selection
-    fields = {item.name: getattr(selection, item.name) for item in dataclasses.fields(selection)}
-    fields |= {"key": None if selection.key is None else b64encode(selection.key).decode()}
-    fields |= {"headers": [[b64encode(item).decode() for item in pair] for pair in selection.headers] or None}
-    fields |= {"latest_per_key": selection.latest_per_key or None, "decoding": selection.decoding or None}
-    fields |= {"as_of_ms": key.as_of_ms}
-    return {name: value for name, value in fields.items() if value is not None}
+def _parse_missing(rows: Iterable[dict[str, Any]], *, is_accepted: bool) -> list[MissingRecords]:
+    return [MissingRecords(**{**row, "cause": MissingCause(row["cause"])}, is_accepted=is_accepted) for row in rows]
 
 
 def _parse_selection(fields: dict[str, Any]) -> Selection:
     """Raises TypeError for a filter of a later release, so that such a replay is never resumed without it."""
-    parsers: dict[str, Any] = {"key": b64decode, "partitions": lambda row: tuple(map(int, row)), "read_committed": bool}
-    parsers |= {"headers": lambda pairs: tuple((b64decode(name), b64decode(data)) for name, data in pairs), "grep": str}
-    parsers |= {"where": str, "latest_per_key": bool, "decoding": lambda flags: tuple(map(str, flags))}
+    parsers: dict[str, Any] = {
+        "key": b64decode,
+        "partitions": lambda numbers: tuple(map(int, numbers)),
+        "read_committed": bool,
+        "headers": lambda pairs: tuple((b64decode(name), b64decode(value)) for name, value in pairs),
+        "grep": str,
+        "where": str,
+        "latest_per_key": bool,
+        "decoding": lambda flags: tuple(map(str, flags)),
+    }
     return Selection(**{name: parsers.get(name, int)(value) for name, value in fields.items()})
 
 
-def _digest(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:24]
+def _parse_bounds(fields: dict[str, Any]) -> StateBounds:
+    end_offsets = {int(partition): int(offset) for partition, offset in fields["end_offsets"].items()}
+    return StateBounds(end_offsets, list(map(int, fields["compacted"])), list(map(int, fields["undecodable"])))

@@ -48,7 +48,8 @@ class Replayer:
 
         Raises TierdError only before anything is sent. Later errors are in the results.
         """
-        planner, needed = self._planner, self._writer.librdkafka_property
+        planner = self._planner
+        needed = self._writer.librdkafka_property
         if needed:
             self._context.warn(f"the client property {needed} needs librdkafka, which is slower than sending batches")
         if self._request.at_least_once:
@@ -65,7 +66,7 @@ class Replayer:
             is_serial = is_fenced and needed is not None and len(topics) > 1
             if is_serial:
                 for topic in topics:
-                    self._writer.open(topic.key, topic.target).wait()
+                    self._writer.open(topic.key, topic.target).wait()  # fences, and closes the producer again
             elif is_fenced:
                 planner.fence(topics)
             planner.load_progress(topics, is_fenced=is_fenced)
@@ -116,7 +117,7 @@ class Replayer:
         if is_serial:
             for topic in topics:
                 self._planner.fence([topic])  # another run may have written since the first fence
-                self._planner.load_progress([topic], is_fenced=True, is_checked=True)
+                self._planner.load_progress([topic], is_fenced=True, is_after_create=True)
                 self._send(without_error([topic]))
         else:
             for _, stage in groupby(topics, _has_schemas):

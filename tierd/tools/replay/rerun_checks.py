@@ -1,10 +1,23 @@
-"""Decides whether `tierd replay` may write to a topic, given what earlier runs have produced to it. No I/O."""
+"""Compares a run with the earlier runs into its target. See `progress.py` for the whole rule and its terms.
+
+The checkpoints prevent duplicates only within one replay, and only while the target has what they describe. These
+functions detect the other cases, and word the refusals and warnings. They perform no I/O; `target_history.py` decides
+which of them apply.
+
+    Case                                                     Why it matters                                Result
+    the target ends below a replayed span                    resuming would leave records out              refusal
+    the target starts above a replayed span                  those records are not sent again              warning
+    the target has records, but none from this replay        it may already have the selected ones         refusal
+    a relative time, such as `--since 1h`, is repeated       it is a new replay that overlaps the old one  refusal
+    another replay of the source may have the same records   the target may get duplicates                 warning
+"""
 
 import os
 import shlex
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import starmap
+from typing import NamedTuple
 
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import format_iso
@@ -12,17 +25,35 @@ from tierd.base.errors import StartRefused
 from tierd.base.text import counted, printable
 from tierd.config.times import describe_as_of
 from tierd.remote.status.views import ArchivedTopic
-from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
+from tierd.tools.replay.progress import Progress, ReplayKey, Span, TargetHistory
 from tierd.tools.replay.target_policy import RENAME_TARGET
 
 _MAX_LISTED = 3
 _MAX_SELECTION_CHARS = 10_000
 
 
+class _CommandShape(NamedTuple):
+    """What all runs of one command have in common, although their relative times give other instants."""
+
+    transactional_id: str
+    """It covers everything in the key except the times."""
+    has_since: bool
+    has_until: bool
+
+    @classmethod
+    def of(cls, key: ReplayKey) -> "_CommandShape":
+        return cls(
+            key.transactional_id,
+            has_since=key.selection.since_ms is not None,
+            has_until=key.selection.until_ms is not None,
+        )
+
+
 def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping[int, int]) -> None:
     """Raise StartRefused if the target has lost records that *progress* counts."""
     for span in reversed(progress.spans):
-        if (end := end_offsets.get(span.partition, 0)) < span.target_stop:
+        end = end_offsets.get(span.partition, 0)
+        if end < span.target_stop:
             raise StartRefused(
                 f"{key.target}-{span.partition} ends at offset {end}, but this replay has written up to "
                 f"{span.target_stop}: the topic was truncated or replaced; delete it, or {RENAME_TARGET}"
@@ -31,7 +62,7 @@ def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping
 
 def deletion_warnings(key: ReplayKey, progress: Progress, start_offsets: Mapping[int, int]) -> Iterator[str]:
     """Report that the target's log start offset has passed replayed records."""
-    passed = {span.partition for span in progress.spans if span.target_start < start_offsets.get(span.partition, 0)}
+    passed = {span.partition for span in progress.spans if _has_deleted_records(span, start_offsets)}
     if passed:
         first = min(passed)
         yield (
@@ -41,16 +72,24 @@ def deletion_warnings(key: ReplayKey, progress: Progress, start_offsets: Mapping
 
 
 def is_restart_resumable(key: ReplayKey, history: TargetHistory) -> bool:
-    """Whether this replay has written to the target since a restart, and the target still has all of that."""
-    spans = history.replays.get(key, Progress()).spans
-    is_intact = all(span.target_start >= history.start_offsets.get(span.partition, 0) for span in spans)
-    return history.restart_offsets is not None and key in history.replays and is_intact
+    """Whether this replay has written to the target since a restart, and the target still has all of that.
+
+    A repeated `--restart` then resumes, so that the same command can be run again after a failure.
+    """
+    if history.restart_offsets is None or key not in history.replays:
+        return False
+    return not any(_has_deleted_records(span, history.start_offsets) for span in history.replays[key].spans)
+
+
+def _has_deleted_records(span: Span, start_offsets: Mapping[int, int]) -> bool:
+    return span.target_start < start_offsets.get(span.partition, 0)
 
 
 def check_relative_times(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) -> None:
     """Raise StartRefused if *key*, whose times are relative, looks like a repetition of an earlier command."""
     for other, progress in reversed(list(replays.items())):
-        if _shape(other) == _shape(key) and _may_repeat(key, other, progress):
+        is_same_command = _CommandShape.of(other) == _CommandShape.of(key)
+        if is_same_command and _may_repeat(key, other, progress):
             raise StartRefused(
                 f"a relative time selects other records in each run, and {key.target} already has "
                 f"{counted(progress.records, 'record')} from an earlier one. To resume that run, select with "
@@ -61,7 +100,11 @@ def check_relative_times(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) 
 def explain_not_empty(
     key: ReplayKey, replays: Mapping[ReplayKey, Progress], state: str, namesakes: Iterable[ArchivedTopic] = ()
 ) -> StartRefused:
-    """*state* says what the target has, such as "has records". *namesakes* have had the source's name."""
+    """Return the refusal to begin a replay in a target that is not empty, with the ways to continue an earlier one.
+
+    *state* says what the target has, such as "has records". *namesakes* are the archived topics that have had the
+    source's name.
+    """
     text = (
         f"topic {key.target} {state}, but the progress topic has no progress of this replay; --append adds all "
         "selected records to it, even those that it already has, and --to-topic or --topic-prefix names another"
@@ -70,9 +113,10 @@ def explain_not_empty(
     if earlier:
         options = ", or with ".join(_format_rerun(other, key) for other in earlier[-_MAX_LISTED:])
         text += f". To resume an earlier replay instead, select with {options}"
-    ends = [other.selection.until_ms for other in earlier]
-    if ends and None not in ends:
-        text += f". To add the later records, use `--since {_format_time(max(filter(None, ends), default=0))} --append`"
+    ends_ms = [other.selection.until_ms for other in earlier]
+    if ends_ms and None not in ends_ms:
+        latest_end_ms = max(filter(None, ends_ms), default=0)
+        text += f". To add the later records, use `--since {_format_time(latest_end_ms)} --append`"
     if replays and not earlier:
         text += (
             ". Its records are those of another archived topic, as when the source was deleted and created again; "
@@ -86,6 +130,7 @@ def explain_not_empty(
 
 
 def overlap_warnings(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) -> Iterator[str]:
+    """Report the other replays that may have sent some of the records that *key* selects."""
     for other, progress in replays.items():
         if _may_repeat(key, other, progress):
             selection = _format_rerun(other, key)
@@ -106,7 +151,7 @@ def format_selection(selection: Selection) -> str:
         "until": _format_time(selection.until_ms),
         "from-offset": selection.from_offset,
         "to-offset": selection.to_offset,
-        "key-base64": None if selection.key is None else b64encode(selection.key).decode() or "''",
+        "key-base64": None if selection.key is None else _format_key(selection.key),
         "grep": None if selection.grep is None else shlex.quote(selection.grep),
         "where": None if selection.where is None else shlex.quote(selection.where),
         "limit": selection.limit,
@@ -114,20 +159,22 @@ def format_selection(selection: Selection) -> str:
         "max-lateness": None if selection.max_lateness_ms is None else f"{selection.max_lateness_ms}ms",
     }
     words = [f"--{name} {value}" for name, value in options.items() if value is not None]
-    words += ["--latest-per-key"] * selection.latest_per_key
+    if selection.latest_per_key:
+        words.append("--latest-per-key")
     words += [f"{flag} FILE" if flag.endswith("-schema") else flag for flag in selection.decoding]
-    text = printable(" ".join([*words, *starmap(_format_header, selection.headers)]), _MAX_SELECTION_CHARS)
+    words += starmap(_format_header, selection.headers)
+    text = printable(" ".join(words), _MAX_SELECTION_CHARS)
     return f"`{text}`" if text else "no filters"
 
 
+def _format_key(key: bytes) -> str:
+    return b64encode(key).decode() if key else "''"
+
+
 def _format_header(name: bytes, value: bytes) -> str:
-    suffix, value = ("", value) if os.fsdecode(value).isprintable() else ("-base64", b64encode(value))
-    return f"--header{suffix} {shlex.quote(os.fsdecode(name + b'=' + value))}"
-
-
-def _shape(key: ReplayKey) -> tuple[str, bool, bool]:
-    """Return what all runs of one command have in common."""
-    return key.transactional_id, key.selection.since_ms is None, key.selection.until_ms is None
+    if os.fsdecode(value).isprintable():
+        return f"--header {shlex.quote(os.fsdecode(name + b'=' + value))}"
+    return f"--header-base64 {shlex.quote(os.fsdecode(name + b'=' + b64encode(value)))}"
 
 
 def _format_time(time_ms: int | None) -> str | None:
@@ -135,21 +182,27 @@ def _format_time(time_ms: int | None) -> str | None:
 
 
 def _may_repeat(key: ReplayKey, other: ReplayKey, progress: Progress) -> bool:
-    """Whether *key* may select a record that *other* has replayed."""
-    new, old = key.selection, other.selection
-    return (
-        key.topic_id == other.topic_id
-        and (new.key is None or old.key is None or new.key == old.key)
-        and _is_before(new.since_ms, old.until_ms)
-        and _is_before(old.since_ms, new.until_ms)
-        and any(
-            (new.partitions is None or span.partition in new.partitions)
-            and _is_before(new.from_offset, span.source_stop)
-            and _is_before(span.source_start, new.to_offset)
-            for span in progress.spans
-        )
-    )
+    """Whether *key* may select a record that *other*, whose *progress* is given, has replayed.
+
+    Only the source, the record key, the times, the partitions and the offsets are compared. Any other filter may match.
+    """
+    if key.topic_id != other.topic_id:
+        return False
+    new = key.selection
+    old = other.selection
+    have_different_keys = new.key is not None and old.key is not None and new.key != old.key
+    times_overlap = _is_before(new.since_ms, old.until_ms) and _is_before(old.since_ms, new.until_ms)
+    if have_different_keys or not times_overlap:
+        return False
+    return any(_selects_offsets_of(new, span) for span in progress.spans)
+
+
+def _selects_offsets_of(selection: Selection, span: Span) -> bool:
+    if selection.partitions is not None and span.partition not in selection.partitions:
+        return False
+    return _is_before(selection.from_offset, span.source_stop) and _is_before(span.source_start, selection.to_offset)
 
 
 def _is_before(start: int | None, stop: int | None) -> bool:
+    """None means that the range is unbounded on that side."""
     return start is None or stop is None or start < stop

@@ -1,7 +1,26 @@
-"""Reads what earlier runs of `tierd replay` have written, and checks that this run may write. Blocking."""
+"""Reads what earlier runs have written, and decides whether this run may write. Blocking.
+
+See `progress.py` for the whole rule and its terms. For each target, the first row that matches applies:
+
+    Option      Checkpoints of this replay                      Target      Result
+    --restart   since a restart, and none of their records      any         resume
+                has been deleted
+    --restart   any                                             empty       restart: all earlier progress is stale
+    --restart   any                                             not empty   refusal
+    other       some                                            any         resume
+    --append    none                                            any         begin
+    neither     none                                            empty       begin
+    neither     none                                            not empty   refusal
+
+A target is empty if it has no committed record and no open transaction. Aborted records do not count, because a run
+that was killed before its first commit leaves them. `rerun_checks.py` can still refuse to resume or begin.
+
+All replays share the progress topic, and it is read with `read_committed`. An open transaction of another replay hides
+every later record, including committed checkpoints of this one, and resuming without those would send their records
+again. A run that will write therefore waits for that transaction to end, and is refused if it does not.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 
 from tierd.base.errors import StartRefused
@@ -15,8 +34,11 @@ from tierd.tools.replay.writer import TRANSACTION_TIMEOUT_MS
 
 _FOREIGN_TRANSACTION_WAIT_S = TRANSACTION_TIMEOUT_MS / 1000 + 30
 """Kafka aborts the transaction of a killed replay at its first check after the timeout."""
+_BRIEF_WAIT_S = 1
+"""How long a transaction may take to end before it counts as open."""
 
 Namesakes = Callable[[ReplayKey], Iterable[ArchivedTopic]]
+"""Returns the archived topics that have had the name of a replay's source."""
 
 
 @dataclass(slots=True)
@@ -31,7 +53,9 @@ class _TargetState:
     """What makes the topic unsuitable for a new replay. It is determined only if the run does not resume."""
 
     def parse(self, *more: ProgressRecord) -> TargetHistory:
-        topic, is_unwritten = self.topic, not any(self.ends.values())
+        """Return the history as if the records *more* were appended to the progress topic. Raises StartRefused."""
+        topic = self.topic
+        is_unwritten = not any(self.ends.values())
         history = parse_history([*self.records, *more], topic.name, topic.topic_id, is_unwritten=is_unwritten)
         history.start_offsets = self.starts
         return history
@@ -59,65 +83,91 @@ class HistoryLoader:
 
         Raises StartRefused for an unusable progress topic, and TargetError.
         """
-        # Another run may have created and filled a planned topic before it was fenced.
-        planned = (topic.name for topic in (*targets.values(), self.progress_topic) if topic.is_planned)
-        created = self.cluster.find_topics(planned)
-        targets = {key: created.get(topic.name, topic) for key, topic in targets.items()}
-        existing = [topic for topic in targets.values() if not topic.is_planned]
-        progress_topic = created.get(self.progress_topic.name, self.progress_topic)
-        records = self._read_progress(progress_topic, [key.target for key in targets])
-        starts, ends = self.cluster.start_offsets(existing), self.cluster.end_offsets(existing)
-        states = {
-            key: _TargetState(topic, starts.get(topic.name, {}), ends.get(topic.name, {}), records.get(topic.name, []))
-            for key, topic in targets.items()
-        }
-        resumed = {key: self._find_resumed(key, state) for key, state in states.items()}
-        if self.restart or not self.append:
-            self._inspect([state for key, state in states.items() if not resumed[key] and state.starts != state.ends])
+        states = self._read_states(targets)
+        resumable = {key: self._find_resumable(key, state) for key, state in states.items()}
+        needs_empty_target = self.restart or not self.append
+        if needs_empty_target:
+            beginning = [state for key, state in states.items() if resumable[key] is None]
+            self._inspect_contents([state for state in beginning if state.starts != state.ends])
         results: dict[ReplayKey, TargetHistory | StartRefused] = {}
         for key, state in states.items():
+            history = resumable[key]
             try:
-                history = resumed[key]
-                results[key] = self._resume(key, state, history) if history else self._begin(key, state, namesakes)
+                if history is not None:
+                    results[key] = self._resume(key, state, history)
+                elif self.restart:
+                    results[key] = self._restart(state)
+                else:
+                    results[key] = self._begin(key, state, namesakes)
             except StartRefused as error:
                 results[key] = error
         return results
 
+    def _read_states(self, targets: Mapping[ReplayKey, TargetTopic]) -> dict[ReplayKey, _TargetState]:
+        """Read the progress topic, and then the offsets of the targets.
+
+        A *planned* topic did not exist when this run checked. Another run may have created and filled it before it was
+        fenced, so it is looked up again.
+        """
+        planned = (topic.name for topic in (*targets.values(), self.progress_topic) if topic.is_planned)
+        created = self.cluster.find_topics(planned)
+        targets = {key: created.get(topic.name, topic) for key, topic in targets.items()}
+        progress_topic = created.get(self.progress_topic.name, self.progress_topic)
+
+        records = self._read_progress(progress_topic, [key.target for key in targets])
+        existing = [topic for topic in targets.values() if not topic.is_planned]
+        starts = self.cluster.start_offsets(existing)
+        ends = self.cluster.end_offsets(existing)
+        return {
+            key: _TargetState(topic, starts.get(topic.name, {}), ends.get(topic.name, {}), records.get(topic.name, []))
+            for key, topic in targets.items()
+        }
+
     def _read_progress(self, topic: TargetTopic, targets: list[str]) -> dict[str, list[ProgressRecord]]:
-        """An open transaction of another replay can hide later checkpoints of this one, so wait for it to end."""
-        cluster = self.cluster
         check_progress_topic(topic)
         if topic.is_planned:
             return {}
-        ends = cluster.end_offsets([topic])
-        if cluster.await_transactions([topic], ends, 1):
-            if not self.is_fenced:
-                self.warn(f"{topic.name} has an open transaction, so the progress may be out of date")
-            else:
-                self.warn(f"waiting for the open transaction of another replay in {topic.name}")
-                if cluster.await_transactions([topic], ends, _FOREIGN_TRANSACTION_WAIT_S):
-                    raise StartRefused(f"an open transaction in {topic.name} hides the progress; retry after it ends")
-        return read_progress(cluster, topic, targets)
+        self._await_other_replays(topic)
+        return read_progress(self.cluster, topic, targets)
 
-    def _find_resumed(self, key: ReplayKey, state: _TargetState) -> TargetHistory | None:
-        with suppress(StartRefused):  # `_begin` raises it again, unless a restart discards the unusable checkpoints
+    def _await_other_replays(self, topic: TargetTopic) -> None:
+        """Wait for the transactions that are open in the progress topic now. Later ones hide nothing that matters."""
+        ends = self.cluster.end_offsets([topic])
+        is_open = bool(self.cluster.await_transactions([topic], ends, _BRIEF_WAIT_S))
+        if not is_open:
+            return
+        if not self.is_fenced:
+            self.warn(f"{topic.name} has an open transaction, so the progress may be out of date")
+            return
+        self.warn(f"waiting for the open transaction of another replay in {topic.name}")
+        is_still_open = bool(self.cluster.await_transactions([topic], ends, _FOREIGN_TRANSACTION_WAIT_S))
+        if is_still_open:
+            raise StartRefused(f"an open transaction in {topic.name} hides the progress; retry after it ends")
+
+    def _find_resumable(self, key: ReplayKey, state: _TargetState) -> TargetHistory | None:
+        """Return the target's history if this run continues an earlier one, or else None."""
+        try:
             history = state.parse()
-            if rerun_checks.is_restart_resumable(key, history) if self.restart else key in history.replays:
-                return history
-        return None
+        except StartRefused:
+            return None  # `_begin` raises it again, but `_restart` discards the unusable checkpoints
+        if self.restart:
+            return history if rerun_checks.is_restart_resumable(key, history) else None
+        return history if key in history.replays else None
 
-    def _inspect(self, states: list[_TargetState]) -> None:
-        """Aborted records do not count: a run that was killed before its first commit leaves them."""
+    def _inspect_contents(self, states: list[_TargetState]) -> None:
+        """Set `contents` for the targets that are not empty."""
         topics = [state.topic for state in states]
-        unstable = self.cluster.await_transactions(topics, {state.topic.name: state.ends for state in states}, 1)
-        nonempty = find_nonempty(self.cluster, topics)
+        ends = {state.topic.name: state.ends for state in states}
+        with_open_transaction = self.cluster.await_transactions(topics, ends, _BRIEF_WAIT_S)
+        with_records = find_nonempty(self.cluster, topics)
         for state in states:
-            if (name := state.topic.name) in nonempty:
+            name = state.topic.name
+            if name in with_records:
                 state.contents = "has records"
-            elif name in unstable and not self.is_fenced:
-                self.warn(f"{name} has an open transaction, which needs --append unless a run of this replay left it")
-            elif name in unstable:
+            elif name in with_open_transaction and self.is_fenced:
                 state.contents = "has an open transaction"
+            elif name in with_open_transaction:
+                self.warn(f"{name} has an open transaction, which needs --append unless a run of this replay left it")
 
     def _resume(self, key: ReplayKey, state: _TargetState, history: TargetHistory) -> TargetHistory:
         rerun_checks.check_not_truncated(key, history.replays[key], state.ends)
@@ -128,8 +178,6 @@ class HistoryLoader:
         return history
 
     def _begin(self, key: ReplayKey, state: _TargetState, namesakes: Namesakes) -> TargetHistory:
-        if self.restart:
-            return self._restart(state)
         history = state.parse()
         if self.has_relative_time:
             rerun_checks.check_relative_times(key, history.replays)
@@ -140,6 +188,7 @@ class HistoryLoader:
         return history
 
     def _restart(self, state: _TargetState) -> TargetHistory:
+        """Return the history that the target has once the restart record is stored. `planner.py` stores it."""
         name = state.topic.name
         if state.contents is not None:
             raise StartRefused(

@@ -1,4 +1,15 @@
-"""One topic of a replay: its own checks, its progress, and what is done with each block of its records. Blocking."""
+"""One topic of a replay: where it resumes, and what is done with its records. Blocking.
+
+See `progress.py` for the whole rule and its terms. This module keeps the positions true: a position passes an offset
+only if its record was given to the writer, is not selected, or is listed as skipped in the same checkpoint. The
+exception is the start of a repartition topic, whose purged records are left out (`ReplayPurges`).
+
+The reader reports the offsets that it cannot read as `MissingRecords`. What follows depends on the range:
+
+- If an operator has accepted the gap, or with `--skip-missing`, the partition continues. The range is stored with the
+  first position after it. No later run sends those records, even if they return, and each one reports them.
+- Otherwise the partition *stops* there, and the next run tries again. A group's offset beyond the stop is not set.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -49,6 +60,7 @@ class ReplayContext:
     cluster: TargetCluster
     request: ReplayRequest
     cut: "ReplayCut | None"
+    """With `--consistent`, where each partition ends. It is unrelated to the `cuts` at which spans end."""
     metadata: Future[ArchivedMetadata] | None
     """None with a cut, which decides the time of the group offsets."""
     access: Future[ArchivedAccess]
@@ -59,41 +71,66 @@ class ReplayContext:
 
 
 class TopicReplay:
-    """Call `check_target` and `resume` before the other methods. All of them raise TierdError."""
+    """The state of one topic during a run. The methods raise TierdError, and are called in this order:
+
+    `check_target`, `resume`, `prepare`, `begin`, `send` for each event, `end_read`, `end`, `wait`, `translate_offsets`.
+    """
 
     def __init__(self, context: ReplayContext, result: ReplayResult, metadata: SourceMetadata) -> None:
-        archive, selection = context.archive, context.request.selection
-        self._context, self._archive, self._request, self.result = context, archive, context.request, result
-        self.source = source = archive.topic(result.topic)
-        archive_id, as_of_ms = archive.inventory.catalog.get(ARCHIVE_ID), archive.inventory.bucket.as_of_ms
-        self.key = ReplayKey(archive_id, str(source.topic_id), result.target, selection, as_of_ms)
+        archive = context.archive
+        selection = context.request.selection
+        self._context = context
+        self._archive = archive
+        self._request = context.request
+        self.result = result
+
+        # What the archive has.
+        self.source = archive.topic(result.topic)
+        self.key = ReplayKey(
+            archive_id=archive.inventory.catalog.get(ARCHIVE_ID),
+            topic_id=str(self.source.topic_id),
+            target=result.target,
+            selection=selection,
+            as_of_ms=archive.inventory.bucket.as_of_ms,
+        )
         result.transactional_id = self.key.transactional_id
-        self._decoder = context.new_decoder(source.original_name) if context.new_decoder else None
+        self._decoder = context.new_decoder(self.source.original_name) if context.new_decoder else None
         self.reader = self._read(selection, {})
         """Reads what remains to be sent."""
         self._all_plans = self.reader.plans
-        self.settings = metadata.settings(source)
+        """The plan for each selected partition, including what earlier runs have sent."""
+        self.settings = metadata.settings(self.source)
         partitions = {plan.log.partition for plan in self._all_plans}
-        self.offsets = metadata.offsets(source, partitions, context.cut.stops(source) if context.cut else {})
+        consistent_stops = context.cut.stops(self.source) if context.cut else {}
+        self.offsets = metadata.offsets(self.source, partitions, consistent_stops)
+        """The group offsets to translate."""
         resumed = ((entry.group, entry.partition, entry.offset) for entry in self.offsets)
         self._purges = ReplayPurges((plan.log for plan in self._all_plans), resumed)
+        self._cuts = cut_points(self.offsets)
+
+        # What the target has. Set by `check_target` and `resume`.
+        self.target: TargetTopic
+        self.history = TargetHistory()
+        self._progress = Progress()
+        """That of this replay. It is an element of `history`, and the writer adds each commit to it."""
+        self._earlier_bytes = 0
         self._starts: Mapping[int, int] = {}
         """Where this run begins in each partition that it does not read from the start."""
-        self._cuts = cut_points(self.offsets)
-        self.target: TargetTopic
-        self.history, self._progress = TargetHistory(), Progress()
+        self._left_out: Collection[LeftOut] = ()
+
+        # What this run has done.
         self.writer: TopicWriter | None = None
         """None in a dry run."""
-        self._earlier_bytes, self.is_read = 0, False
         self._checker: RecordChecker
         self._rules: BatchRules
-        self._left_out: Collection[LeftOut] = ()
         self._extended: set[int] = set()
         """The partitions that get records in this run."""
         self._stops: dict[int, int] = {}
         """The offsets at which missing records have ended partitions."""
-        self._passed: dict[int, list[MissingRecords]] = defaultdict(list)
+        self._pending_skips: dict[int, list[MissingRecords]] = defaultdict(list)
+        """By partition, the missing ranges that were passed and that the writer has not got yet."""
         self.is_scanning = False
+        self.is_read = False
 
     def _read(self, selection: Selection, starts: Mapping[int, int], progress: Progress | None = None) -> RecordReader:
         progress = progress or Progress()
@@ -109,13 +146,14 @@ class TopicReplay:
     @property
     def _replays(self) -> dict[ReplayKey, Progress]:
         """All replays of this topic into the target, whatever their filters."""
-        return {key: item for key, item in self.history.replays.items() if key.topic_id == self.key.topic_id}
+        return {key: progress for key, progress in self.history.replays.items() if key.topic_id == self.key.topic_id}
 
     @property
     def first_offsets(self) -> dict[int, int]:
         """By partition, the target's offset of the first record that any run has replayed from this topic."""
-        starts = [(span.partition, span.target_start) for item in self._replays.values() for span in item.spans]
-        return dict(sorted(starts, reverse=True))
+        spans = (span for progress in self._replays.values() for span in progress.spans)
+        starts = [(span.partition, span.target_start) for span in spans]
+        return dict(sorted(starts, reverse=True))  # the lowest offset of a partition comes last, and wins
 
     @property
     def has_schemas(self) -> bool:
@@ -130,6 +168,7 @@ class TopicReplay:
             self._check_schemas()
 
     def _check_schemas(self) -> None:
+        """Refuse a Schema Registry's topic whose existing schema ids conflict with the archived ones."""
         name = self.target.name
         existing = read_records(self._context.cluster, self.target)
         if not existing:
@@ -148,43 +187,72 @@ class TopicReplay:
             )
 
     def resume(self, history: TargetHistory) -> None:
-        """Plan to continue after the progress in *history*."""
-        result, selection = self.result, self._request.selection
-        self.history, self._progress = history, history.replays.setdefault(self.key, Progress())
+        """Plan to continue after the progress in *history*. A replay without checkpoints resumes from nothing."""
+        self.history = history
+        self._progress = history.replays.setdefault(self.key, Progress())
+        self._check_passed_offsets()
+        self._check_left_out_transactions()
+        self._report_earlier_runs()
+        self._plan_remaining_read()
+        self.check_oldest_records()
+
+    def _check_passed_offsets(self) -> None:
+        """Refuse if earlier runs have passed deleted records that this run includes. They cannot be inserted now."""
         progress = self._progress
-        first_offsets = {span.partition: span.source_start for span in reversed(progress.spans)}
-        first_offsets = progress.positions | first_offsets
+        first_sent = {span.partition: span.source_start for span in reversed(progress.spans)}
+        first_offsets = progress.positions | first_sent
         self._archive.check_resumable(
-            result.topic, selection, first_offsets, decoder=self._decoder, bounds=progress.bounds
+            self.result.topic, self._request.selection, first_offsets, decoder=self._decoder, bounds=progress.bounds
         )
-        if self._context.cut or progress.left_out:
+
+    def _check_left_out_transactions(self) -> None:
+        """Check the source transactions that `--consistent` has left out, and find those that it leaves out now."""
+        cut = self._context.cut
+        if cut or self._progress.left_out:
             from tierd.tools.replay.consistent_cut import check_left_out  # slow to import
 
-            self._left_out = check_left_out(self._archive, self.source, progress, self._context.cut)
-        if self._context.cut and any(item.spans for key, item in self._replays.items() if key != self.key):
-            self._context.cut.appended.add(self.source.name)
-        result.earlier_records, result.altered = progress.records, progress.altered.copy()
+            self._left_out = check_left_out(self._archive, self.source, self._progress, cut)
+        other_replays = (progress for key, progress in self._replays.items() if key != self.key)
+        if cut and any(progress.spans for progress in other_replays):
+            cut.appended.add(self.source.name)
+
+    def _report_earlier_runs(self) -> None:
+        """Start the result with what the checkpoints say, so that a resumed run reports the whole replay."""
+        result = self.result
+        progress = self._progress
+        result.earlier_records = progress.records
+        result.altered = progress.altered.copy()
         result.earlier_unevaluated = progress.unevaluated
         self._earlier_bytes = sum(span.size_bytes for span in progress.spans)
         logs = {plan.log.partition: plan.log for plan in self._all_plans}
-        result.missing = [now for then in progress.skipped for now in _reassess(then, logs.get(then.partition))]
+        result.missing = []
+        for skipped in progress.skipped:
+            result.missing += _reassess(skipped, logs.get(skipped.partition))
         result.skipped_earlier = tuple(result.missing)
-        result.is_restarted |= history.is_restarted
+        result.is_restarted |= self.history.is_restarted
+
+    def _plan_remaining_read(self) -> None:
+        progress = self._progress
         after_purges = {} if self._archive.include_deleted else self._purges.find_starts()
         self._starts = after_purges | progress.positions  # a begun partition continues without a hole
-        if progress.checkpoints or self._starts:
-            if selection.limit is not None:
-                selection = replace(selection, limit=max(0, selection.limit - progress.records))
-            self.reader = self._read(selection, self._starts, progress)
-        self.check_oldest_records()
+        if not progress.checkpoints and not self._starts:
+            return  # the first reader has the whole selection
+        selection = self._request.selection
+        if selection.limit is not None:
+            selection = replace(selection, limit=max(0, selection.limit - progress.records))
+        self.reader = self._read(selection, self._starts, progress)
 
     def check_oldest_records(self) -> None:
         """Refuse before anything is written if a partition starts with records that are too old for the target."""
-        selection, max_age = self._request.selection, self.target.max_age
+        selection = self._request.selection
+        max_age = self.target.max_age
         if max_age is None or selection.limit is not None or selection.latest_per_key:
             return
-        since_ms, until_ms = max(1, selection.since_ms or 0), self._context.clock.now_ms() - max_age[0]
-        until_ms = until_ms if selection.until_ms is None else min(until_ms, selection.until_ms)
+        max_age_ms, _ = max_age
+        since_ms = max(1, selection.since_ms or 0)
+        until_ms = self._context.clock.now_ms() - max_age_ms
+        if selection.until_ms is not None:
+            until_ms = min(until_ms, selection.until_ms)
         if since_ms >= until_ms:
             return
         oldest = replace(selection, since_ms=since_ms, until_ms=until_ms, max_lateness_ms=0, limit=1)
@@ -198,8 +266,15 @@ class TopicReplay:
     def _new_checker(self) -> RecordChecker:
         context = self._context
         codecs = {context.cluster.properties.get(name, "none") for name in ("compression.type", "compression.codec")}
-        arguments = self.source.name, self.target, self._progress.spans, context.clock, context.warn
-        return RecordChecker(*arguments, is_compressed=codecs != {"none"})
+        is_compressed = codecs != {"none"}
+        return RecordChecker(
+            self.source.name,
+            self.target,
+            self._progress.spans,
+            context.clock,
+            context.warn,
+            is_compressed=is_compressed,
+        )
 
     def prepare(self, on_progress: Callable[[], None]) -> None:
         """Scan the keys, if the selection needs that."""
@@ -213,9 +288,16 @@ class TopicReplay:
         for notice in self.reader.notices():
             self._context.warn(notice)
         if self.writer is not None:
-            stale_keys = self.history.stale_keys
-            self.writer.begin(self.target, self._progress, stale_keys, self._cuts, self._left_out, self.reader.bounds)
-            # Even if no record follows, or a later run without --groups would send the purged ones.
+            self.writer.begin(
+                self.target,
+                self._progress,
+                self.history.stale_keys,
+                self._cuts,
+                left_out=self._left_out,
+                bounds=self.reader.bounds,
+            )
+            # Store the starts even if no record follows. Otherwise, a later run without --groups would send the purged
+            # records.
             for partition, start in self._starts.items():
                 self.writer.advance(partition, start, ())
         self._rules = self._checker.batch_rules(
@@ -228,39 +310,62 @@ class TopicReplay:
         return self._rules
 
     def send(self, event: Event) -> None:
+        """Pass the next event of the reader to the writer. In a dry run, only check and count its records."""
         if isinstance(event, MissingRecords):
             self._add_missing(event)
             return
-        result, writer, partition = self.result, self.writer, event.partition
-        if writer is not None and self.reader.unevaluated > result.unevaluated:
-            writer.count_unevaluated(partition, self.reader.unevaluated - result.unevaluated)
-        result.unevaluated = self.reader.unevaluated
-        if writer is not None and (passed := self._passed.pop(partition, None)):
+        writer = self.writer
+        self._count_unevaluated(event.partition)
+        if writer is not None:
+            self._record_skips(writer, event)
+        self._send_batches(event)
+        if writer is not None:
+            writer.advance(event.partition, event.next_offset, ())  # also passes the offsets that are not selected
+
+    def _count_unevaluated(self, partition: int) -> None:
+        """Count the records that the reader has passed since the last block because `--where` cannot be evaluated."""
+        new_count = self.reader.unevaluated - self.result.unevaluated
+        if self.writer is not None and new_count > 0:
+            self.writer.count_unevaluated(partition, new_count)
+        self.result.unevaluated = self.reader.unevaluated
+
+    def _record_skips(self, writer: TopicWriter, block: RecordBlock) -> None:
+        """Give the writer the missing ranges that precede *block*."""
+        skipped = self._pending_skips.pop(block.partition, None)
+        if skipped:
             # The range and a position after it share a checkpoint, which precedes any later record.
-            writer.advance(partition, event.records.offsets[0] if event.records else event.next_offset, passed)
-        batches = event.batches
+            position = block.records.offsets[0] if block.records else block.next_offset
+            writer.advance(block.partition, position, skipped)
+
+    def _send_batches(self, block: RecordBlock) -> None:
+        result = self.result
+        batches = block.batches
         if self.has_schemas:
             batches = schema_records.remove_sequence_numbers(batches, self._rules, self._context.warn)
         for batch in batches:
             altered = self._checker.check(batch)
-            if writer is not None:
-                writer.write(batch, altered)
-            self._extended.add(partition)
+            if self.writer is not None:
+                self.writer.write(batch, altered)
+            self._extended.add(block.partition)
             result.records += batch.count
             result.size_bytes += batch.size_bytes
             result.altered.update(altered)
-        if writer is not None:
-            writer.advance(partition, event.next_offset, ())
 
     def _add_missing(self, missing: MissingRecords) -> None:
         if missing not in self.result.missing:
             self.result.missing.append(missing)
-        if not (self._request.skip_missing or missing.is_accepted):
-            unread = [] if self._request.selection.limit is None else self.reader.plans  # a limit ends the whole read
-            self._stops |= {plan.log.partition: plan.start for plan in unread if plan.log.partition > missing.partition}
-            self._stops[missing.partition] = missing.start
+        may_continue = self._request.skip_missing or missing.is_accepted
+        if not may_continue:
+            self._stop_at(missing)
         elif missing.stop is not None:
-            self._passed[missing.partition].append(missing)
+            self._pending_skips[missing.partition].append(missing)
+
+    def _stop_at(self, missing: MissingRecords) -> None:
+        """Record where the reader stops. With a limit, it does not read the later partitions either."""
+        if self._request.selection.limit is not None:
+            unread = (plan for plan in self.reader.plans if plan.log.partition > missing.partition)
+            self._stops |= {plan.log.partition: plan.start for plan in unread}
+        self._stops[missing.partition] = missing.start
 
     def end_read(self) -> None:
         """Record that `send` has got every event."""
@@ -277,9 +382,7 @@ class TopicReplay:
     def wait(self) -> None:
         """Wait for the last commit, and reduce the counts to what is committed."""
         result = self.result
-        passed = [item for item in result.missing if item.is_accepted]
-        result.purge_losses = [item for item in self._purges.assess(passed) if not item.is_accepted]
-        result.missing = sorted(self._purges.assess(result.missing), key=lambda item: (item.partition, item.start))
+        self._assess_purges()
         if self.writer is None:
             return
         try:
@@ -291,16 +394,31 @@ class TopicReplay:
             replayed = counted(self._progress.records, "record is", "records are")
             raise StartRefused(f"{result.error}. So far, {replayed} replayed; the same command resumes")
 
+    def _assess_purges(self) -> None:
+        """Report the purged ranges that a group still needs as losses, although the read has passed them."""
+        result = self.result
+        accepted = [missing for missing in result.missing if missing.is_accepted]
+        result.purge_losses = [missing for missing in self._purges.assess(accepted) if not missing.is_accepted]
+        assessed = self._purges.assess(result.missing)
+        result.missing = sorted(assessed, key=lambda missing: (missing.partition, missing.start))
+
     def translate_offsets(self) -> TopicOffsets:
         """Return the offsets to commit. Those after missing records are added to the result instead."""
-        request, result, stops = self._request, self.result, self._stops
-        # Such an offset would be too low until the missing records are replayed.
-        incomplete = {entry for entry in self.offsets if entry.offset > stops.get(entry.partition, entry.offset)}
-        result.groups = [GroupResult(entry, None, GroupOutcome.INCOMPLETE) for entry in incomplete]
+        incomplete = {offset for offset in self.offsets if self._is_beyond_stop(offset)}
+        self.result.groups = [GroupResult(offset, None, GroupOutcome.INCOMPLETE) for offset in incomplete]
         translations: dict[SourceOffset, Translation | None] = dict.fromkeys(set(self.offsets) - incomplete)
-        known = [entry for entry in translations if not (request.dry_run and entry.partition in self._extended)]
-        translations |= translate_offsets(self._archive, result.topic, self._replays, known, self.history.start_offsets)
+        # A dry run has no spans for the records that it would send, so it cannot translate in their partitions.
+        unsent_partitions = self._extended if self._request.dry_run else set()
+        translatable = [offset for offset in translations if offset.partition not in unsent_partitions]
+        translations |= translate_offsets(
+            self._archive, self.result.topic, self._replays, translatable, self.history.start_offsets
+        )
         return TopicOffsets(self.key, self.target, self.history, translations)
+
+    def _is_beyond_stop(self, source: SourceOffset) -> bool:
+        """The translation of such an offset would be too low until the missing records are replayed."""
+        stop = self._stops.get(source.partition)
+        return stop is not None and source.offset > stop
 
 
 def _reassess(skipped: MissingRecords, log: PartitionLog | None) -> Iterator[MissingRecords]:

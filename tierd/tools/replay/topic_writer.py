@@ -1,4 +1,20 @@
-"""Produces the batches of one topic in transactions, each of which ends with the checkpoint that describes it."""
+"""Produces the batches of one topic in transactions. See `progress.py` for the whole rule and its terms.
+
+A checkpoint must describe exactly the records of its transaction. One task therefore both sends the batches and builds
+the *step*, which becomes the checkpoint. For each transaction, it does the following:
+
+1. It applies *changes* until the commit interval has passed, the step is full, or the writing ends. A change sends a
+   batch and adds its span and position to the step, or only moves a position.
+2. It waits until all batches are acknowledged, which gives the spans their target offsets.
+3. It sends the checkpoint, and commits.
+4. It adds the step to the replay's `Progress`, which therefore has only what is committed.
+
+The thread that reads the archive only queues the changes. They are applied in order within each partition, so a
+position never passes a record that is unsent. A change that is still queued at a commit belongs to a later transaction.
+The task runs on an event loop in another thread, so no transaction times out while the reader waits for the bucket.
+
+Any error may leave records that no checkpoint counts. It aborts the transaction, and ends all writing to this topic.
+"""
 
 import asyncio
 from collections import Counter, deque
@@ -6,6 +22,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,7 +38,14 @@ from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 from tierd.tools.replay.pacing import SendWindow
 from tierd.tools.replay.partition_queues import PartitionQueues
-from tierd.tools.replay.progress import Progress, ReplayKey, Span, encode_checkpoint, encode_checkpoint_key
+from tierd.tools.replay.progress import (
+    Progress,
+    ProgressRecord,
+    ReplayKey,
+    Span,
+    encode_checkpoint,
+    encode_checkpoint_key,
+)
 from tierd.tools.replay.span_joining import Cuts, SpanJoiner, summarize_progress
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
 from tierd.tools.replay.target_policy import TargetTopic
@@ -29,10 +53,14 @@ from tierd.tools.replay.target_policy import TargetTopic
 _MAX_CHECKPOINT_ENTRIES = 5_000
 """Keeps a checkpoint below half of the default limit of a record."""
 _MAX_STORED_ENTRIES = 200_000
+"""The budget for the checkpoints of all topics, which takes about 40 MB of memory. It is divided among the partitions,
+and a topic's checkpoints are summarized when they exceed its share."""
 _MIN_PARTITION_ENTRIES = 64
-"""A topic's checkpoints are summarized when they exceed its partitions' share of the first number, and the second for
-each partition. The first takes about 40 MB of memory."""
+"""The smallest share of a partition."""
 _MAX_TOMBSTONES = 1_000
+"""The checkpoints that one transaction deletes."""
+_UNACKNOWLEDGED = -1
+"""The target offsets of a span until its first batch is acknowledged."""
 _BATCH_OVERHEAD_BYTES = 1_000
 _CLIENT_RECORD_BYTES = 200
 """What librdkafka allocates for a record in addition to its contents."""
@@ -61,38 +89,60 @@ class WriterContext:
     sends_batches: bool
     """False if the producers take records."""
     partitions: Counter[str] = field(default_factory=Counter)
-    """Of each topic that has been opened."""
+    """The partition count of each target that has been opened."""
 
 
 class _Change(NamedTuple):
+    """A change of the step, to be applied on the event loop."""
+
     partition: int
     apply: Callable[[], None]
     memory_bytes: int = 0
     """Of its batch, if it sends one."""
 
 
-class TopicWriter:
-    """The public methods are called from one thread, and raise TargetError once the topic has failed.
+class _Signal(Enum):
+    """Queued among the changes, and taken only after all earlier ones."""
 
-    A task on the event loop sends and commits, so no transaction times out while that thread waits. Any error may leave
-    records that no checkpoint counts, so it aborts the transaction and ends all writing to this topic.
+    BEGIN = auto()
+    END = auto()
+
+
+class TopicWriter:
+    """Writes one replay to its target. Call `await_fence`, `begin`, any number of writes, and `wait`.
+
+    The public methods are called from one thread. `write`, `advance` and `wait` raise TargetError once the topic has
+    failed. A writer that is ended without `begin` has only fenced.
     """
 
     def __init__(self, context: WriterContext, key: ReplayKey, target: TargetTopic, producer: Producer[Any]) -> None:
         """Start fencing the earlier runs of this replay."""
-        self._context, self._key, self._target, self._producer = context, key, target, producer
-        self._progress, self._step = Progress(), Progress()
-        self._stale_keys: Sequence[bytes] | None = None
+        self._context = context
+        self._key = key
+        self._target = target
+        self._producer = producer
+
+        # Set by `begin`, and then used only on the event loop.
+        self._progress = Progress()
+        """The sum of the committed checkpoints."""
+        self._step = Progress()
+        """What the open transaction has sent."""
+        self._joiner: SpanJoiner
+        self._stale_keys: Sequence[bytes] = ()
         self._cuts: Cuts = {}
         self._left_out: Collection[tuple[int, int, int]] = ()
-        self._positions: dict[int, int] = {}
-        """As of the last call, where `_step` has those of the event loop."""
-        self._joiner: SpanJoiner
-        self._max_stored_entries = self._recent_spans = 0
-        self._queue: deque[_Change | None] = deque()
-        """Changes of `_step`. The first None starts the writing, and the second ends it."""
+        self._max_stored_entries = 0
+        self._recent_spans = 0
+        """How many of the newest spans a summary leaves as they are."""
+
+        self._queued_positions: dict[int, int] = {}
+        """The positions after all queued changes. Only the caller's thread uses them."""
+        self._queue: deque[_Change | _Signal] = deque()
+        """Passes the changes from the caller's thread to the event loop."""
         self._backlog = PartitionQueues[Callable[[], None]]()
-        self._has_changes, self._is_wake_up_due = asyncio.Event(), False
+        """Holds back the changes of a partition while it has enough unacknowledged batches."""
+        self._has_changes = asyncio.Event()
+        self._is_wake_up_due = False
         self._fenced: Future[None] = Future()
         context.partitions[target.name] = target.partitions
         self._done = asyncio.run_coroutine_threadsafe(self._run(), context.loop)
@@ -107,6 +157,7 @@ class TopicWriter:
         progress: Progress,
         stale_keys: Sequence[bytes],
         cuts: Cuts,
+        *,
         left_out: Collection[tuple[int, int, int]] = (),
         bounds: StateBounds | None = None,
     ) -> None:
@@ -114,16 +165,18 @@ class TopicWriter:
 
         A checkpoint lists the transactions of *left_out* that begin below its positions. The first one has *bounds*.
         """
-        self._target, self._progress, self._positions = target, progress, dict(progress.positions)
-        self._stale_keys, self._cuts, self._left_out = stale_keys, cuts, left_out
+        self._target = target
+        self._progress = progress
+        self._queued_positions = dict(progress.positions)
+        self._stale_keys = stale_keys
+        self._cuts = cuts
+        self._left_out = left_out
         self._step.bounds = None if progress.bounds else bounds
-        share = max(_MAX_STORED_ENTRIES // self._context.partitions.total(), _MIN_PARTITION_ENTRIES) * target.partitions
-        self._joiner, self._max_stored_entries, self._recent_spans = (
-            SpanJoiner(self._step.spans, cuts),
-            share,
-            share // 4,
-        )
-        self._put(None)
+        self._joiner = SpanJoiner(self._step.spans, cuts)
+        partition_entries = max(_MAX_STORED_ENTRIES // self._context.partitions.total(), _MIN_PARTITION_ENTRIES)
+        self._max_stored_entries = partition_entries * target.partitions
+        self._recent_spans = self._max_stored_entries // 4
+        self._put(_Signal.BEGIN)
 
     def write(self, batch: PreparedBatch, altered: Counter[str]) -> None:
         """Send *batch*, and move its partition's position after it. Waits for the rate limit and the window."""
@@ -131,19 +184,29 @@ class TopicWriter:
             payload: object = batch.data
             memory_bytes = len(batch.data) + _BATCH_OVERHEAD_BYTES
         else:
-            payload, memory_bytes = batch.records, batch.size_bytes + _CLIENT_RECORD_BYTES * batch.count
+            payload = batch.records
+            memory_bytes = batch.size_bytes + _CLIENT_RECORD_BYTES * batch.count
         self._raise_failure()
         self._context.window.acquire(self, memory_bytes, batch.count, batch.size_bytes)
-        span = Span(batch.partition, batch.source_start, batch.source_stop, -1, -1, batch.count, batch.size_bytes)
-        self._put(_Change(batch.partition, partial(self._send, span, payload, memory_bytes, altered), memory_bytes))
-        self._positions[batch.partition] = batch.source_stop
+        span = Span(
+            partition=batch.partition,
+            source_start=batch.source_start,
+            source_stop=batch.source_stop,
+            target_start=_UNACKNOWLEDGED,
+            target_stop=_UNACKNOWLEDGED,
+            records=batch.count,
+            size_bytes=batch.size_bytes,
+        )
+        send = partial(self._send, span, payload, memory_bytes, altered)
+        self._put(_Change(batch.partition, send, memory_bytes))
+        self._queued_positions[batch.partition] = batch.source_stop
 
     def advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
         """Record that the partition is done below *position*, except for the *skipped* ranges."""
         self._raise_failure()
-        if skipped or position > self._positions.get(partition, -1):
+        if skipped or position > self._queued_positions.get(partition, -1):
             self._put(_Change(partition, partial(self._advance, partition, position, tuple(skipped))))
-            self._positions[partition] = position
+            self._queued_positions[partition] = position
 
     def count_unevaluated(self, partition: int, count: int) -> None:
         """Record that `--where` could not be evaluated for records that the next calls pass."""
@@ -151,49 +214,59 @@ class TopicWriter:
 
     def end(self) -> None:
         """Start committing what has been written. This does not block or raise."""
-        self._put(None)
+        self._put(_Signal.END)
 
     def wait(self) -> None:
         """End the writing, and wait for the last commit."""
         self.end()
         self._done.result()
 
-    def _put(self, change: _Change | None) -> None:
-        if not self._done.done():
-            self._queue.append(change)
-            if change is None or not self._is_wake_up_due:
-                self._is_wake_up_due, loop = True, self._context.loop
-                loop.call_soon_threadsafe(loop.call_later, 0 if change is None else _LINGER_S, self._wake_up)
+    def _put(self, item: _Change | _Signal) -> None:
+        """Queue *item*, and wake the event loop: at once for a signal, and after a short delay for a change."""
+        if self._done.done():
+            return
+        self._queue.append(item)
+        is_signal = isinstance(item, _Signal)
+        if is_signal or not self._is_wake_up_due:
+            self._is_wake_up_due = True
+            delay_s = 0 if is_signal else _LINGER_S
+            loop = self._context.loop
+            loop.call_soon_threadsafe(loop.call_later, delay_s, self._wake_up)
 
     def _raise_failure(self) -> None:
         if self._done.done():
             self._done.result()
 
-    # On the event loop.
-
+    # --- on the event loop -------------------------------------------------------------------------------------------
     def _wake_up(self) -> None:
         self._is_wake_up_due = False
         self._has_changes.set()
 
-    async def _take(self) -> Callable[[], None] | None:
-        """Return the next change that is due, or a None of the queue once no change before it remains."""
+    async def _take(self) -> Callable[[], None] | _Signal:
+        """Wait for the next change that may be applied, or for a signal that no unapplied change precedes."""
         while not self._backlog.ready:
-            if not self._queue or (self._queue[0] is None and self._backlog.waiting_count):
+            if self._must_wait():
                 self._has_changes.clear()
                 await self._has_changes.wait()
-            elif (change := self._queue.popleft()) is None:
-                return None
-            else:
-                self._backlog.put(*change)
+                continue
+            item = self._queue.popleft()
+            if isinstance(item, _Signal):
+                return item
+            self._backlog.put(item.partition, item.apply, item.memory_bytes)
         return self._backlog.ready.popleft()
+
+    def _must_wait(self) -> bool:
+        """Return whether the queue is empty, or begins with a signal that would overtake changes in the backlog."""
+        if not self._queue:
+            return True
+        return isinstance(self._queue[0], _Signal) and self._backlog.waiting_count > 0
 
     async def _run(self) -> None:
         try:
-            await self._limit(self._producer.fence(self._target.name), 2 * self._context.cluster.timeout_s)
+            await self._await_with_timeout(self._producer.fence(self._target.name), 2 * self._context.cluster.timeout_s)
             self._fenced.set_result(None)
-            await self._take()
-            if self._stale_keys is not None:
-                await self._write(self._stale_keys)
+            if await self._take() is _Signal.BEGIN:
+                await self._write_until_end()
         except Exception as error:  # noqa: BLE001 - raised in the caller's thread
             failure = self._explain(error.args[0]) if isinstance(error, KafkaException) else error
             if not self._fenced.done():
@@ -202,28 +275,37 @@ class TopicWriter:
         finally:
             with suppress(KafkaException, TimeoutError):
                 async with asyncio.timeout(_ABORT_TIMEOUT_S):
-                    await self._producer.close()
+                    await self._producer.close()  # aborts the open transaction
             self._context.window.close(self)
             self._queue.clear()
             self._backlog = PartitionQueues()
 
-    async def _write(self, stale_keys: Sequence[bytes]) -> None:
-        await self._limit(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
-        await self._delete(stale_keys)
+    async def _write_until_end(self) -> None:
+        await self._await_with_timeout(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
+        await self._delete_progress_records(self._stale_keys)
         if self._context.at_least_once and not self._progress.checkpoints:
             await self._commit_step()  # so that the next run recognizes the records as those of this replay
-        is_ending = False
-        while not is_ending and (change := await self._take()) is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._choose_interval_s()):
-                    change()
-                    while not is_ending and self._step.count_entries() < _MAX_CHECKPOINT_ENTRIES:
-                        if (change := await self._take()) is not None:
-                            change()
-                        is_ending = change is None
+        has_ended = False
+        while not has_ended:
+            first_change = await self._take()  # no transaction is open, so this may wait for any time
+            if isinstance(first_change, _Signal):
+                return
+            has_ended = await self._fill_step(first_change)
             await self._commit_step()
             if self._progress.stored_entries > self._max_stored_entries:
                 await self._summarize()
+
+    async def _fill_step(self, first_change: Callable[[], None]) -> bool:
+        """Apply changes until the transaction is due for its commit. Return True if the writing has ended."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._choose_interval_s()):
+                first_change()
+                while self._step.count_entries() < _MAX_CHECKPOINT_ENTRIES:
+                    change = await self._take()
+                    if isinstance(change, _Signal):
+                        return True
+                    change()
+        return False
 
     def _choose_interval_s(self) -> float:
         """A commit leaves the connections idle for about ten round trips, so a distant target gets fewer of them."""
@@ -234,15 +316,18 @@ class TopicWriter:
         return min(factor * context.commit_interval_s, context.timeout_s / 10)
 
     def _send(self, span: Span, payload: object, memory_bytes: int, altered: Counter[str]) -> None:
-        index = self._joiner.add(span)
+        span_index = self._joiner.add(span)
         self._step.positions[span.partition] = span.source_stop
         self._step.altered.update(altered)
-        self._producer.send(self._target.name, span.partition, payload, partial(self._on_ack, index, memory_bytes))
+        on_ack = partial(self._on_ack, span_index, memory_bytes)
+        self._producer.send(self._target.name, span.partition, payload, on_ack)
 
-    def _on_ack(self, index: int, memory_bytes: int, start: int, stop: int) -> None:
-        span = self._step.spans[index]
-        start = start if span.target_start < 0 else span.target_start
-        self._step.spans[index] = span._replace(target_start=start, target_stop=stop)
+    def _on_ack(self, span_index: int, memory_bytes: int, start: int, stop: int) -> None:
+        """Record that a batch has the target offsets [start, stop). The batches of a span are acknowledged in order."""
+        span = self._step.spans[span_index]
+        is_first_batch = span.target_start == _UNACKNOWLEDGED
+        target_start = start if is_first_batch else span.target_start
+        self._step.spans[span_index] = span._replace(target_start=target_start, target_stop=stop)
         self._context.window.release(self, memory_bytes)
         self._backlog.acknowledge(span.partition, memory_bytes)
         if self._backlog.ready:
@@ -256,45 +341,61 @@ class TopicWriter:
         self._step.unevaluated += count
 
     async def _commit_step(self) -> None:
+        """Commit the open transaction with its checkpoint, and begin a new step."""
         self._producer.prepare(self._context.progress_topic, 0)
-        await self._limit(self._producer.flush())
+        await self._await_with_timeout(self._producer.flush())  # the acknowledgements complete the spans
         step = self._step
-        step.left_out = {item for item in self._left_out if item[1] < step.positions.get(item[0], 0)}
-        await self._commit([encode_checkpoint(self._key, self._target.topic_id, self._progress.checkpoints, step)])
+        step.left_out = {
+            (partition, first_offset, producer_id)
+            for partition, first_offset, producer_id in self._left_out
+            if first_offset < step.positions.get(partition, 0)
+        }
+        checkpoint = encode_checkpoint(self._key, self._target.topic_id, self._progress.checkpoints, step)
+        await self._commit([checkpoint])
         self._progress.add(step)
         self._step = Progress()
         self._joiner = SpanJoiner(self._step.spans, self._cuts)
 
     async def _summarize(self) -> None:
-        """Replace the checkpoints with a summary, unless that saves less than half of their size."""
-        progress, key, target_id = self._progress, self._key, self._target.topic_id
-        parts = summarize_progress(progress, self._cuts, self._recent_spans, _MAX_CHECKPOINT_ENTRIES)
-        self._max_stored_entries = max(self._max_stored_entries, 2 * sum(part.count_entries() for part in parts))
-        if progress.stored_entries > self._max_stored_entries:
-            replaced = range(progress.first_checkpoint, progress.checkpoints)
-            numbers = range(replaced.stop, replaced.stop + len(parts))
-            for number, part in zip(numbers, parts, strict=True):
-                await self._commit([encode_checkpoint(key, target_id, number, part, numbers)])
-            progress.replace_with(parts)
-            await self._delete([encode_checkpoint_key(key, target_id, number) for number in replaced])
+        """Replace the checkpoints with a summary, unless that saves less than half of their size.
 
-    async def _delete(self, keys: Sequence[bytes]) -> None:
+        The old checkpoints are deleted only after the whole summary is committed, so the run may be killed at any time.
+        """
+        progress = self._progress
+        target_id = self._target.topic_id
+        summary = summarize_progress(progress, self._cuts, self._recent_spans, _MAX_CHECKPOINT_ENTRIES)
+        summary_entries = sum(step.count_entries() for step in summary)
+        self._max_stored_entries = max(self._max_stored_entries, 2 * summary_entries)
+        if progress.stored_entries <= self._max_stored_entries:
+            return
+        old_numbers = range(progress.first_checkpoint, progress.checkpoints)
+        new_numbers = range(old_numbers.stop, old_numbers.stop + len(summary))
+        for number, step in zip(new_numbers, summary, strict=True):
+            await self._commit([encode_checkpoint(self._key, target_id, number, step, summary=new_numbers)])
+        progress.replace_with(summary)
+        old_keys = [encode_checkpoint_key(self._key, target_id, number) for number in old_numbers]
+        await self._delete_progress_records(old_keys)
+
+    async def _delete_progress_records(self, keys: Sequence[bytes]) -> None:
         for start in range(0, len(keys), _MAX_TOMBSTONES):
             await self._commit([(key, None) for key in keys[start : start + _MAX_TOMBSTONES]])
 
-    async def _commit(self, entries: Sequence[tuple[bytes, bytes | None]]) -> None:
+    async def _commit(self, entries: Sequence[ProgressRecord]) -> None:
         """Write keys and values to the progress topic, and commit."""
-        now_ms, columns = self._context.clock.now_ms(), RecordColumns()
+        now_ms = self._context.clock.now_ms()
         records = [Record(number, now_ms, key, value) for number, (key, value) in enumerate(entries)]
+        columns = RecordColumns()
         for record in records:
             columns.append(record)
         payload = encode_batch(records) if self._context.sends_batches else columns
         self._producer.send(self._context.progress_topic, 0, payload)
-        await self._limit(self._producer.commit())
+        await self._await_with_timeout(self._producer.commit())
 
-    async def _limit(self, call: Awaitable[None], timeout_s: float | None = None) -> None:
+    async def _await_with_timeout(self, call: Awaitable[None], timeout_s: float | None = None) -> None:
+        """Await *call* for at most *timeout_s*, by default the transaction timeout. Raises KafkaException."""
+        timeout_s = timeout_s or self._context.timeout_s
         try:
-            async with asyncio.timeout(timeout_s := timeout_s or self._context.timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await call
         except TimeoutError:
             last = self._producer.last_error
@@ -302,7 +403,8 @@ class TopicWriter:
             raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"timed out after {timeout_s:g} s{cause}")) from None
 
     def _explain(self, error: KafkaError) -> TargetError:
-        code, explain = error.code(), self._context.cluster.explain
+        code = error.code()
+        explain = self._context.cluster.explain
         if not self._fenced.done():
             failure = explain("start transactions", error)
             return TargetError(f"{failure}; {NO_COORDINATOR_HINT}", code) if code == KafkaError._TIMED_OUT else failure

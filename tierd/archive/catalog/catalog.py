@@ -121,6 +121,11 @@ class Catalog:
         """The directory of the database file, or None if the database is in memory."""
         return None if self._path == IN_MEMORY else self._path.parent
 
+    @property
+    def has_held_claim(self) -> bool:
+        """Whether a run has held a claim with this catalog. Only own and mirror mode have claims, watch mode never."""
+        return self.get(HELD_EPOCH) is not None
+
     def close(self) -> None:
         if self._reader is not None:
             with self._read_lock:

@@ -99,6 +99,11 @@ class TiererContext:
         return await self.bucket.transfers.run(work, priority)
 
     @property
+    def owns_logs(self) -> bool:
+        """Whether tierd writes the local logs, as in own and mirror mode. In watch mode, a Kafka broker does."""
+        return self.node is None
+
+    @property
     def claim(self) -> Claim:
         return self.claim_status.claim
 

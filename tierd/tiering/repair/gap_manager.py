@@ -112,7 +112,8 @@ class GapManager:
         found = select_ranges(self._missing(row) + inside, start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
             raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
-        if self._context.node is None and found[-1].start > max(row.copied_to or 0, row.log_start or 0):
+        archive_end = max(row.copied_to or 0, row.log_start or 0)
+        if self._context.owns_logs and found[-1].start > archive_end:
             raise UsageError(
                 f"{name}: the offsets before this gap are not uploaded yet; run `tierd copy --roll --wait`"
             )
@@ -182,15 +183,15 @@ class GapManager:
         starts = [start for start in (row.log_start, view.log_start if view else None) if start is not None]
         log_start = max(starts or [min((first for first, _ in ranges), default=0)])
         lost = [MissingRange(loss.base, loss.next_base, loss.fault.why) for loss in context.losses.of(row.part)]
-        end, expired = row.copied_to or 0, list[Span]()
-        if context.node is None:
+        expired: list[Span] = []
+        if context.owns_logs:
             recorded = merge_spans([*context.catalog.never_uploaded.spans(row.part), *(view.lost if view else ())])
             taken = [(gap.start, gap.stop) for gap in lost]
             taken += context.purges.list_in(view) if view else ()
             expired = [span for gap in recorded for span in uncovered(taken, *gap)]
         why = LOST_LOCALLY if context.options.mirror is None else NOT_FETCHED
         found = [*lost, *(MissingRange(*span, why) for span in expired)]
-        found += find_holes([*ranges, *expired], log_start, end)
+        found += find_holes([*ranges, *expired], log_start, row.copied_to or 0)
         return sorted((gap for gap in found if gap.stop > log_start), key=lambda gap: gap.start)
 
     def _inside_segments(self, row: CatalogPartition, start: int | None, stop: int | None) -> list[MissingRange]:
@@ -246,7 +247,8 @@ class GapManager:
     ) -> CatalogPartition | None:
         """Return the history of a mirrored partition that has an unaccepted gap in the range, the current one first."""
         found = self._list_namesakes(topic, partition)
-        if self._context.node is not None or (self._context.options.mirror is None and len(found) == 1):
+        may_have_several_histories = self._context.options.mirror is not None or len(found) != 1
+        if not self._context.owns_logs or not may_have_several_histories:
             return None
         for row in sorted(found, key=lambda row: row.part not in self._context.views):
             accepted = self._all_accepted(row.part, await self._read_accepted(row))

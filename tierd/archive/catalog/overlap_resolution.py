@@ -1,7 +1,68 @@
-"""Selects the segments that form a partition. No I/O.
+"""The overlap rule: which of a partition's segments in the bucket are read, and when the others may be deleted. No I/O.
 
-Every reader and writer calls `select_segments`, so that all of them see the same records (remote/LAYOUT.md,
-"Overlapping segments"). Each rule of that section is one function here.
+A segment is uploaded under a new random id, and is *committed* once its manifest exists. So one upload never replaces
+another, and several committed segments can have the same offsets. After a retry or a repair, they have the same
+records. After a takeover by another host or an unclean election in Kafka, they can have different ones. An upload can
+also commit late, after its writer was replaced, so the newest object is not necessarily the right one.
+
+Two things must never happen:
+
+- Readers must not get a mix of two histories, or disagree about the record at an offset. So every reader and writer
+  calls `select_segments`, which uses neither the order of the listing nor the times of the objects. The segments that
+  it selects are *authoritative*, and those that lose are *superseded*.
+- Losing must not destroy the last copy of a record. So selecting deletes nothing, and deletion has its own test.
+
+Terms
+-----
+In own and mirror mode, tierd writes the log itself. Each start of the daemon is a *run*. A run writes a *claim* to the
+bucket, with an epoch above all earlier ones and the offset of its *first append* to each partition. The records that it
+appends have that epoch as their leader epoch. In watch mode, tierd uploads the files of Kafka's brokers. It writes no
+claims, and the epochs are Kafka's. A partition's *owner* is the daemon that may write it: the run with the newest
+claim, or in watch mode the daemon of the partition's leader.
+
+The *head* is a partition's metadata object. It has the epoch of its writer and lists the segments that this writer
+considers authoritative; any other is *unlisted*. It is written after the manifests, so it may lack the newest segments.
+It also has the log start offset, the offset below which `tierd erase` has erased the records, and the *accepted gaps*:
+offsets that are recorded as lost, so that readers skip them. A segment is *faulty* if one of its objects is missing or
+corrupt, and otherwise *intact*. remote/LAYOUT.md specifies the formats, and numbers the rules in the same way.
+
+Selection
+---------
+Rules 1 to 3 exclude a segment, even if no other one has its offsets:
+
+1. A later run began to append below the segment's end. That run did not have those records, and reuses their offsets.
+2. The segment is unlisted, although the head's writer came after the segment's and so would have listed it. An unlisted
+   segment inside an accepted gap is ignored altogether: it is neither read nor deleted.
+3. The segment's offsets are erased.
+
+Rule 4 ranks the remaining segments (`rank_segment`). Each is selected in that order, unless it overlaps one that is
+selected already. A segment is always selected or superseded as a whole. A faulty one can be selected: it keeps its
+offsets, which are reported as lost instead of being read from another history.
+
+Two steps then add unlisted segments where nothing is selected. The owner takes back a segment that only rule 2 has
+excluded, if the head has a hole there that nothing explains (`_may_fill_hole`). Rule 5 adds an expired segment
+whose objects have been put back, if the head's record of the expiry shows that it has the right records.
+
+A partition without a head or claim, as Aiven's tiered storage plugin writes it, has no owner. Rules 1 to 5 then have
+nothing to go by, and Kafka's own rule applies instead (epoch_history.py).
+
+Deletion
+--------
+When the partition's owner loads it, it schedules the superseded segments for deletion 24 hours later. Readers delete
+nothing. When that time has come, a segment still stays while it has an unexpired record that no intact authoritative
+segment has (`find_unique_offsets`). kept_segments.py applies that test, and lists the exceptions.
+
+Example
+-------
+    offset    0         100       150       200
+    host A    [   S1    )[        S2        )     S2 is still being uploaded when host B takes over
+    host B               [   S3   )               B finds only S1, and claims a higher epoch with a first append at 100
+
+S2 commits last. It ends above offset 100, so rule 1 excludes it, and readers get S1 and S3. That includes offsets 150
+to 199, which B will assign to other records. S2 has the only copy of its records, so it stays in the bucket until
+the log start offset reaches 200, and `tierd verify` warns about it.
+
+partition_loader.py collects the inputs from the bucket, and stores the result in the catalog, tierd's local cache.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -36,8 +97,12 @@ class RunStart:
 
 def list_run_starts(claims: Iterable[OwnerClaim], part: PartitionId) -> tuple[RunStart, ...]:
     """Return the start of each run whose claim lists the partition's topic."""
-    firsts = ((claim.epoch, claim.first_append(part)) for claim in claims)
-    return tuple(RunStart(epoch, first) for epoch, first in firsts if first is not None)
+    starts = []
+    for claim in claims:
+        first_append = claim.first_append(part)
+        if first_append is not None:
+            starts.append(RunStart(claim.epoch, first_append))
+    return tuple(starts)
 
 
 def limit_to_own_run(head: Head, runs: Sequence[RunStart]) -> Head:
@@ -45,11 +110,14 @@ def limit_to_own_run(head: Head, runs: Sequence[RunStart]) -> Head:
 
     A replaced owner can write a head until the new one has. Its log start offset must not delete the new records.
     """
-    limit = max(head.erased_to, min((run.first_append for run in runs if run.epoch > head.epoch), default=ALL_OFFSETS))
-    if max(head.log_start, head.copied_to or 0) <= limit:
+    later_first_appends = (run.first_append for run in runs if run.epoch > head.epoch)
+    reused_from = min(later_first_appends, default=ALL_OFFSETS)
+    limit = max(reused_from, head.erased_to)  # An erasure holds for every run.
+    if head.end_offset <= limit:
         return head
-    head = replace(head, log_start=min(head.log_start, limit), copied_to=head.copied_to and min(head.copied_to, limit))
-    return with_fitted_expiry(head)
+    log_start = min(head.log_start, limit)
+    copied_to = None if head.copied_to is None else min(head.copied_to, limit)
+    return with_fitted_expiry(replace(head, log_start=log_start, copied_to=copied_to))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,37 +128,43 @@ class OverlapCriteria:
     """Whether there is a head or a claim. Otherwise the leader epochs decide, as in Kafka."""
     runs: Sequence[RunStart] = ()
     head_epoch: int | None = None
+    """The epoch of the head's writer, or None without a head."""
     kafka_epochs: Sequence[EpochStart] = ()
     """The leader epoch history in a head of watch mode."""
     in_head: frozenset[Uuid] = field(default_factory=frozenset)
+    """The segments that the head lists."""
     faulty: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments with a missing or corrupt object."""
     confirmed: frozenset[Uuid] = field(default_factory=frozenset)
-    """Segments that an earlier load found in the head, if this load has no head. No claim supersedes them."""
+    """Segments that an earlier load found in the head, if this load has no head. Rule 1 does not exclude them."""
     interrupted: frozenset[Uuid] = field(default_factory=frozenset)
     """The catalog's own interrupted uploads, if it takes the place of the head. The real head may list them."""
     prefer_head: bool = False
-    """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
+    """Whether the head is one of watch mode. Several brokers then write, and each gives up its copy of some offsets
+    once the head lists them. So a segment with a higher epoch does not outrank a listed one."""
     erased_to: int = 0
     accepted: Sequence[Span] = ()
     """The accepted gaps."""
     log_start: int | None = None
     copied_to: int | None = None
+    """The end offset of the uploaded segments, according to the head."""
     fills_holes: bool = False
     """Whether `runs` has every claim of own or mirror mode, so that rule 1 alone excludes other histories."""
     expiry: Expiry | None = None
+    """The offsets that retention has deleted, with the leader epochs that their records had."""
 
     @classmethod
     def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid] = ()) -> "OverlapCriteria":
         if head is None:
             return cls(has_owner=bool(runs), runs=runs, faulty=frozenset(faulty))
+        is_watch_mode = head.node is not None
         return cls(
             runs=runs,
             head_epoch=head.epoch,
-            kafka_epochs=() if head.node is None else head.lineage,
+            kafka_epochs=head.lineage if is_watch_mode else (),
             in_head=frozenset(entry.segment_id for entry in head.entries),
             faulty=frozenset(faulty),
-            prefer_head=head.node is not None,
+            prefer_head=is_watch_mode,
             erased_to=head.erased_end,
             accepted=[(gap.start, gap.stop) for gap in head.gaps],
             log_start=head.log_start,
@@ -104,7 +178,7 @@ class SegmentSelection:
     """The segments of a partition. Those in an accepted gap are in neither list: they are not read, and not deleted."""
 
     authoritative: tuple[CatalogSegment, ...]
-    """Ascending. They can overlap, with identical records, only in a partition without a head or claim."""
+    """Ascending. They can overlap, with identical records, only in a partition without an owner."""
     superseded: tuple[CatalogSegment, ...]
     """Ascending. `find_unique_offsets` tells whether one can be deleted without a loss."""
     unreadable: frozenset[Uuid]
@@ -115,7 +189,7 @@ class SegmentSelection:
 
     @property
     def readable(self) -> list[CatalogSegment]:
-        return [row for row in self.authoritative if row.remote.segment_id not in self.unreadable]
+        return [segment for segment in self.authoritative if segment.remote.segment_id not in self.unreadable]
 
 
 def select_segments(
@@ -125,93 +199,66 @@ def select_segments(
 
     *epochs* is the leader epoch checkpoint of `find_history_segment`. Without it, the manifests' epochs are used.
     """
-    candidates = [row for row in segments if not is_in_accepted_gap(row, criteria)]
+    candidates = [segment for segment in segments if not is_in_accepted_gap(segment, criteria)]
     if criteria.has_owner:
-        winners = _select_by_rules(candidates, criteria)
+        selected = _select_by_rules(candidates, criteria)
     else:
-        winners = _select_by_history(candidates, criteria, epochs)
-    chosen = {row.remote.segment_id for row in winners}
-    ends = (criteria.copied_to, max((row.remote.next_base for row in winners), default=None))
+        selected = _select_by_history(candidates, criteria, epochs)
+    selected_ids = {segment.remote.segment_id for segment in selected}
+    superseded = [segment for segment in candidates if segment.remote.segment_id not in selected_ids]
+
+    log_start = criteria.log_start
+    if log_start is None and selected:
+        log_start = selected[0].remote.base
+    copied_to = criteria.copied_to
+    if selected:  # The head may lack the newest segments.
+        selected_end = max(segment.remote.next_base for segment in selected)
+        copied_to = selected_end if copied_to is None else max(copied_to, selected_end)
+
     return SegmentSelection(
-        authoritative=tuple(winners),
-        superseded=tuple(sorted((row for row in candidates if row.remote.segment_id not in chosen), key=_base)),
-        unreadable=criteria.faulty & chosen,
-        log_start=_base(winners[0]) if winners and criteria.log_start is None else criteria.log_start,
-        copied_to=max((end for end in ends if end is not None), default=None),
+        authoritative=tuple(selected),
+        superseded=tuple(sorted(superseded, key=_base)),
+        unreadable=criteria.faulty & selected_ids,
+        log_start=log_start,
+        copied_to=copied_to,
     )
 
 
-def find_history_segment(segments: Iterable[CatalogSegment], criteria: OverlapCriteria) -> CatalogSegment | None:
-    """Return the segment whose leader epoch checkpoint `select_segments` needs, or None if it needs none."""
-    if criteria.has_owner:
-        return None
-    intact = [row for row in segments if row.remote.segment_id not in criteria.faulty]
-    return newest_segment(intact) if len(epochs_from_manifests(intact)) > 1 else None
-
-
-def _select_by_history(
-    segments: Sequence[CatalogSegment], criteria: OverlapCriteria, epochs: Sequence[EpochStart]
-) -> list[CatalogSegment]:
-    intact = [row for row in segments if row.remote.segment_id not in criteria.faulty]
-    history = epochs or epochs_from_manifests(intact)
-    winners = without_contained(row for row in intact if is_within_epochs(row, history))
-    spans = [_span(row) for row in winners]
-    faulty = (row for row in segments if row.remote.segment_id in criteria.faulty and not covers(spans, *_span(row)))
-    latest = history[-1].epoch if history else -1
-    lost = without_contained(row for row in faulty if last_epoch(row) >= latest or is_within_epochs(row, history))
-    return sorted([*winners, *lost], key=_base)
+# A partition with an owner
 
 
 def _select_by_rules(segments: Sequence[CatalogSegment], criteria: OverlapCriteria) -> list[CatalogSegment]:
-    winners: list[CatalogSegment] = []  # ascending, without overlap
-    current = (segment for segment in segments if not _is_unlisted_and_deleted(segment, criteria))
-    ranked = sorted(current, key=lambda candidate: rank_segment(candidate, criteria))
-    for segment in ranked:
-        if not (
-            extends_into_later_run(segment, criteria)
-            or is_unlisted_and_older_than_head(segment, criteria)
-            or is_erased(segment, criteria)
-        ) and _fits_between(winners, segment):
-            insort(winners, segment, key=_base)
-    for segment in ranked if criteria.fills_holes else ():
-        if _may_fill_hole(segment, criteria) and _fits_between(winners, segment):
-            insort(winners, segment, key=_base)
+    """Return the authoritative segments, ascending and without overlap."""
+    candidates = []
+    expired = []  # Only rule 5 can select these.
+    for segment in segments:
+        if _is_unlisted_and_expired(segment, criteria):
+            expired.append(segment)
+        else:
+            candidates.append(segment)
+    candidates.sort(key=lambda segment: rank_segment(segment, criteria))
+
+    selected: list[CatalogSegment] = []
+    for segment in candidates:
+        if not _is_excluded(segment, criteria):
+            _insert_unless_overlapping(selected, segment)
+
+    if criteria.fills_holes:
+        for segment in candidates:
+            if _may_fill_hole(segment, criteria):
+                _insert_unless_overlapping(selected, segment)
+
     if criteria.expiry is None:
-        return winners
-    deleted = (segment for segment in segments if _is_unlisted_and_deleted(segment, criteria))
-    intact = (segment for segment in deleted if segment.remote.segment_id not in criteria.faulty)
-    return sorted([*winners, *select_put_back(intact, winners, criteria.expiry, criteria.erased_to)], key=_base)
+        return selected
+    put_back = select_put_back(_list_intact(expired, criteria), selected, criteria.expiry, criteria.erased_to)
+    return sorted([*selected, *put_back], key=_base)
 
 
-def _is_unlisted_and_deleted(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
-    if criteria.expiry is None or segment.remote.next_base > criteria.expiry.stop:
-        return False
-    return not any(segment.remote.segment_id in ids for ids in (criteria.in_head, criteria.interrupted))
-
-
-def select_put_back(
-    segments: Iterable[CatalogSegment], winners: Sequence[CatalogSegment], expiry: Expiry, erased_to: int
-) -> list[CatalogSegment]:
-    """Rule 5: return the unlisted *segments* that have expired records which the ascending *winners* lack."""
-    usable = (row for row in segments if row.remote.base >= erased_to and expiry.recognizes(row.remote))
-    taken, selected = list(winners), []
-    for segment in sorted(usable, key=lambda row: rank_segment(row, OverlapCriteria())):
-        if _fits_between(taken, segment):
-            insort(taken, segment, key=_base)
-            selected.append(segment)
-    return selected
-
-
-def _may_fill_hole(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
-    """The exception to rule 2: a head that was built from a damaged catalog omits segments without a reason."""
-    base, stop = _span(segment)
+def _is_excluded(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
     return (
-        is_unlisted_and_older_than_head(segment, criteria)
-        and (criteria.log_start or 0) < stop <= (criteria.copied_to or 0)
-        and base >= criteria.erased_to
-        and uncovered(criteria.accepted, base, stop) == [(base, stop)]
-        and segment.remote.segment_id not in criteria.faulty
-        and not extends_into_later_run(segment, criteria)
+        extends_into_later_run(segment, criteria)
+        or is_unlisted_and_older_than_head(segment, criteria)
+        or is_erased(segment, criteria)
     )
 
 
@@ -220,17 +267,56 @@ def extends_into_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -
     return find_later_run(segment, criteria) is not None
 
 
+def find_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -> RunStart | None:
+    """Return the first later run that began to append below the segment's end offset.
+
+    A run is later if its epoch is above `_last_known_epoch`. A run between the one that appended the records and that
+    one may have claimed some of the offsets too. But its records were then lost in a power failure or left behind on
+    another host, and the log has continued with those of the segment.
+    """
+    remote = segment.remote
+    if not remote.epochs:  # Nothing shows which runs are later.
+        return None
+    if remote.segment_id in criteria.confirmed:  # The missing head may have raised its last known epoch.
+        return None
+    known_epoch = _last_known_epoch(segment, criteria)
+    for run in criteria.runs:
+        if run.epoch > known_epoch and run.first_append < remote.next_base:
+            return run
+    return None
+
+
+def _last_known_epoch(segment: CatalogSegment, criteria: OverlapCriteria) -> int:
+    """Return the epoch of the last run that is known to have had the segment's records in its log.
+
+    That run has appended the last record, or has uploaded the segment, or has listed it in the head.
+    """
+    epoch = last_epoch(segment)
+    if segment.owner_epoch is not None:
+        epoch = max(epoch, segment.owner_epoch)
+    if criteria.head_epoch is not None and segment.remote.segment_id in criteria.in_head:
+        epoch = max(epoch, criteria.head_epoch)
+    return epoch
+
+
 def is_unlisted_and_older_than_head(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
-    """Rule 2: an earlier owner wrote the segment, and the head omits it."""
-    segment_id = segment.remote.segment_id
-    if segment_id in criteria.in_head or segment_id in criteria.interrupted:
+    """Rule 2: an earlier owner wrote the segment, and the head omits it.
+
+    It does not apply to an upload of the head's own writer, which the next head will list, or of an unknown writer.
+    """
+    if _may_be_listed(segment, criteria):
         return False
     if criteria.head_epoch is None or segment.owner_epoch is None:
         return False
-    # The epoch of an import is that of its claim, which can exceed Kafka's. Its records still show an election.
-    has_older_records = 0 <= last_epoch(segment) < criteria.head_epoch
-    is_truncated = epoch_at(criteria.kafka_epochs, segment.remote.next_base - 1) not in (None, last_epoch(segment))
-    return segment.owner_epoch < criteria.head_epoch or (has_older_records and is_truncated)
+    if segment.owner_epoch < criteria.head_epoch:
+        return True
+    # In watch mode, the uploader's epoch can mislead: that of `tierd import` comes from a claim, and can exceed
+    # Kafka's. The segment's records still show whether a later election has truncated them.
+    records_epoch = last_epoch(segment)
+    has_older_records = 0 <= records_epoch < criteria.head_epoch
+    kafka_epoch = epoch_at(criteria.kafka_epochs, segment.remote.next_base - 1)
+    is_truncated = kafka_epoch is not None and kafka_epoch != records_epoch
+    return has_older_records and is_truncated
 
 
 def is_in_accepted_gap(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
@@ -238,73 +324,174 @@ def is_in_accepted_gap(segment: CatalogSegment, criteria: OverlapCriteria) -> bo
     return segment.remote.segment_id not in criteria.in_head and covers(criteria.accepted, *_span(segment))
 
 
+def _may_fill_hole(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
+    """The exception to rule 2: a head that was built from a damaged catalog omits segments without a reason.
+
+    Return whether only rule 2 excludes the segment, and the head claims to have offsets that it can provide.
+    """
+    if not is_unlisted_and_older_than_head(segment, criteria):
+        return False
+    base, stop = _span(segment)
+    ends_within_head = (criteria.log_start or 0) < stop <= (criteria.copied_to or 0)
+    has_erased_offsets = base < criteria.erased_to
+    touches_accepted_gap = uncovered(criteria.accepted, base, stop) != [(base, stop)]
+    is_faulty = segment.remote.segment_id in criteria.faulty
+    if not ends_within_head or has_erased_offsets or touches_accepted_gap or is_faulty:
+        return False
+    return not extends_into_later_run(segment, criteria)
+
+
 def is_erased(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
-    """Rule 3. In watch mode, this includes an upload that began below the erased offset and that the head omits."""
+    """Rule 3: all of the segment's offsets are erased.
+
+    In watch mode, one erased offset suffices if the head omits the segment: it may be another broker's late upload.
+    """
     remote = segment.remote
+    if remote.base >= criteria.erased_to:
+        return False
+    is_completely_erased = remote.next_base <= criteria.erased_to
     is_late_upload = criteria.prefer_head and remote.segment_id not in criteria.in_head
-    return remote.base < criteria.erased_to and (is_late_upload or remote.next_base <= criteria.erased_to)
+    return is_completely_erased or is_late_upload
 
 
 def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[int, bool, bool, int, Uuid]:
-    """Rule 4: return a sort key that puts the preferred segment first.
-
-    Of the segments that tierd did not upload, the longer one is preferred, as it was before the partition had an owner.
-    """
+    """Rule 4: return a sort key that puts the preferred segment first. The first difference decides."""
     remote = segment.remote
-    epoch = 0 if criteria.prefer_head else _last_known_epoch(segment, criteria)
+    known_epoch = 0 if criteria.prefer_head else _last_known_epoch(segment, criteria)
+    is_faulty = remote.segment_id in criteria.faulty
     is_unlisted = remote.segment_id not in criteria.in_head
-    offsets = remote.next_base - remote.base if is_unlisted and segment.owner_epoch is None else 0
-    return -epoch, remote.segment_id in criteria.faulty, is_unlisted, -offsets, remote.segment_id
+    is_from_other_software = is_unlisted and segment.owner_epoch is None
+    offset_count = remote.next_base - remote.base if is_from_other_software else 0
+    return (
+        -known_epoch,  # the segment that a later run had, except in watch mode
+        is_faulty,  # then an intact one
+        is_unlisted,  # then a listed one
+        -offset_count,  # then the longer one that tierd did not upload, as before the partition had an owner
+        remote.segment_id,  # then the smaller id, so that all readers choose the same one
+    )
 
 
-def find_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -> RunStart | None:
-    """Return the first later run that began to append below the segment's end offset.
+def select_put_back(
+    segments: Iterable[CatalogSegment], winners: Sequence[CatalogSegment], expiry: Expiry, erased_to: int
+) -> list[CatalogSegment]:
+    """Rule 5: return the unlisted *segments* that have expired records which the ascending *winners* lack.
 
-    A run between the one that appended the records and `_last_known_epoch` may have claimed some of the offsets, but
-    its records were then lost in a power failure or left behind on another host.
+    The objects of an expired segment can be put back, for example from old versions. So can those of a superseded one,
+    and the head lists neither any more. *expiry* tells them apart by their leader epochs and ids.
     """
-    remote = segment.remote
-    if not remote.epochs or remote.segment_id in criteria.confirmed:
+    usable = [segment for segment in segments if segment.remote.base >= erased_to and expiry.recognizes(segment.remote)]
+    without_head = OverlapCriteria()
+    usable.sort(key=lambda segment: rank_segment(segment, without_head))
+    selected = list(winners)
+    put_back = []
+    for segment in usable:
+        if _insert_unless_overlapping(selected, segment):
+            put_back.append(segment)
+    return put_back
+
+
+def _is_unlisted_and_expired(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
+    is_expired = criteria.expiry is not None and segment.remote.next_base <= criteria.expiry.stop
+    return is_expired and not _may_be_listed(segment, criteria)
+
+
+def _may_be_listed(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
+    segment_id = segment.remote.segment_id
+    return segment_id in criteria.in_head or segment_id in criteria.interrupted
+
+
+def _insert_unless_overlapping(selected: list[CatalogSegment], segment: CatalogSegment) -> bool:
+    """Add *segment* to the ascending list *selected* if it overlaps none of them, and return whether it was added."""
+    index = bisect_left(selected, segment.remote.base, key=_base)
+    neighbors = selected[max(0, index - 1) : index + 1]
+    if any(overlap(segment, neighbor) for neighbor in neighbors):
+        return False
+    insort(selected, segment, key=_base)
+    return True
+
+
+# A partition without an owner
+
+
+def find_history_segment(segments: Iterable[CatalogSegment], criteria: OverlapCriteria) -> CatalogSegment | None:
+    """Return the segment whose leader epoch checkpoint `select_segments` needs, or None if it needs none."""
+    if criteria.has_owner:
         return None
-    known = _last_known_epoch(segment, criteria)
-    return next((run for run in criteria.runs if run.epoch > known and remote.next_base > run.first_append), None)
+    intact = _list_intact(segments, criteria)
+    has_had_election = len(epochs_from_manifests(intact)) > 1
+    return newest_segment(intact) if has_had_election else None
 
 
-def _last_known_epoch(segment: CatalogSegment, criteria: OverlapCriteria) -> int:
-    """Return the epoch of the last run that is known to have had the segment's records in its log."""
-    head_epoch = criteria.head_epoch if segment.remote.segment_id in criteria.in_head else None
-    return max(epoch for epoch in (last_epoch(segment), segment.owner_epoch, head_epoch) if epoch is not None)
+def _select_by_history(
+    segments: Sequence[CatalogSegment], criteria: OverlapCriteria, epochs: Sequence[EpochStart]
+) -> list[CatalogSegment]:
+    """Return the segments of the newest leader epoch history, ascending. They may overlap in part."""
+    intact = _list_intact(segments, criteria)
+    history = epochs or epochs_from_manifests(intact)
+    readable = without_contained(segment for segment in intact if is_within_epochs(segment, history))
+
+    # A faulty segment is selected too if it may have been the only copy of a part of the log, so that it is reported.
+    readable_spans = [_span(segment) for segment in readable]
+    latest_epoch = history[-1].epoch if history else -1
+    lost = []
+    for segment in segments:
+        if segment.remote.segment_id not in criteria.faulty or covers(readable_spans, *_span(segment)):
+            continue
+        may_continue_history = last_epoch(segment) >= latest_epoch
+        if may_continue_history or is_within_epochs(segment, history):
+            lost.append(segment)
+    return sorted([*readable, *without_contained(lost)], key=_base)
+
+
+# Deletion
 
 
 def find_unique_offsets(
     segment: CatalogSegment, readable: Sequence[CatalogSegment], log_start: int, *, follows_elections: bool
 ) -> list[Span]:
-    """Return the offsets of a superseded segment that have not expired, and whose records *readable* does not have.
+    """Return the unexpired offsets of a superseded *segment* whose records the ascending *readable* segments lack.
 
-    *readable* is ascending. Records are the same if they have the same offset and leader epoch, and an unknown epoch
-    matches any. With *follows_elections* (watch mode), records from the first different epoch on do not count, because
-    Kafka itself has discarded them.
+    No data is read. Two records are the same if they have the same offset and leader epoch, because an epoch has one
+    leader. An unknown epoch matches any. With *follows_elections* (watch mode), the records from the first different
+    epoch on are not returned, because Kafka itself has discarded them.
     """
     base, stop = _span(segment)
     # Earlier releases could start the log inside a segment of Aiven's plugin, so that one expires only as a whole.
-    start = base if segment.owner_epoch is None and stop > log_start else max(base, log_start)
-    first = bisect_right(readable, base, key=lambda row: row.remote.next_base)
-    same: list[Span] = []
-    for other in (row.remote for row in readable[first : bisect_left(readable, stop, key=_base)]):
-        begin, end = max(base, other.base), min(stop, other.next_base)
-        changes = {entry.start for entry in (*segment.remote.epochs, *other.epochs) if begin < entry.start < end}
-        for span in pairwise(sorted({begin, end, *changes})):
-            ours, theirs = epoch_at(segment.remote.epochs, span[0]), epoch_at(other.epochs, span[0])
-            if ours is None or theirs is None or ours == theirs:
-                same.append(span)
+    expires_as_a_whole = segment.owner_epoch is None
+    unexpired_from = base if expires_as_a_whole and stop > log_start else max(base, log_start)
+
+    first_index = bisect_right(readable, base, key=lambda other: other.remote.next_base)
+    stop_index = bisect_left(readable, stop, key=_base)
+    duplicated: list[Span] = []
+    for other in readable[first_index:stop_index]:
+        for span_start, span_stop in _split_common_offsets(segment, other):
+            if _may_have_same_epoch(segment, other, span_start):
+                duplicated.append((span_start, span_stop))
             elif follows_elections:
-                return uncovered(same, start, span[0])
-    return uncovered(same, start, stop)
+                return uncovered(duplicated, unexpired_from, span_start)
+    return uncovered(duplicated, unexpired_from, stop)
 
 
-def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> bool:
-    index = bisect_left(winners, segment.remote.base, key=_base)
-    return not any(overlap(segment, neighbour) for neighbour in winners[max(0, index - 1) : index + 1])
+def _split_common_offsets(first: CatalogSegment, second: CatalogSegment) -> Iterable[Span]:
+    """Split the offsets that both segments have wherever the leader epoch of either changes."""
+    start = max(first.remote.base, second.remote.base)
+    stop = min(first.remote.next_base, second.remote.next_base)
+    epochs = (*first.remote.epochs, *second.remote.epochs)
+    epoch_changes = {entry.start for entry in epochs if start < entry.start < stop}
+    return pairwise(sorted({start, stop, *epoch_changes}))
+
+
+def _may_have_same_epoch(first: CatalogSegment, second: CatalogSegment, offset: int) -> bool:
+    first_epoch = epoch_at(first.remote.epochs, offset)
+    second_epoch = epoch_at(second.remote.epochs, offset)
+    return first_epoch is None or second_epoch is None or first_epoch == second_epoch
+
+
+# Helpers
+
+
+def _list_intact(segments: Iterable[CatalogSegment], criteria: OverlapCriteria) -> list[CatalogSegment]:
+    return [segment for segment in segments if segment.remote.segment_id not in criteria.faulty]
 
 
 def overlap(first: CatalogSegment, second: CatalogSegment) -> bool:

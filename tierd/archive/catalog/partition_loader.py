@@ -1,6 +1,22 @@
-"""Loads one partition into the catalog from its object listing and its metadata object (the head). Blocking."""
+"""Loads one partition from the bucket into the catalog, by the rule in overlap_resolution.py. Blocking.
 
-from collections.abc import Callable, Mapping, Sequence
+Authoritative segments become readable rows of the catalog. Superseded ones are only returned: the loader deletes
+nothing, and the caller schedules their deletion if it owns the partition.
+
+Loading must never supersede a good segment merely because an input is missing. So the inputs depend on the situation:
+
+    Situation                           What decides
+    ----------------------------------  -------------------------------------------------------------------------------
+    This catalog was the last writer    The catalog, from which the head was written. Only new segments are listed.
+    The head can be read                The head and the claims. With claims, an unlisted segment may fill a hole.
+    The head is missing                 The claims. Rule 1 spares the segments that the catalog has from earlier heads.
+    The head is corrupt                 The same. The head may have listed the apparent losers, so only those that the
+                                        catalog already had are returned as superseded.
+    There is no head and no claim       Kafka's leader epochs. A writer refuses the partition if becoming its owner
+                                        would change the records that readers get.
+"""
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
@@ -21,7 +37,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import ListedSegment, load_row, rows_from_head
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import covers
+from tierd.base.offset_ranges import Span, covers
 from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.heads import Head
 from tierd.remote.segment.manifest import EpochStart
@@ -43,6 +59,30 @@ class LoadedPartition:
     superseded: tuple[CatalogSegment, ...]
     """The partition's owner schedules these for deletion."""
     faulty: tuple[FaultySegment, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _CatalogRows:
+    """The segments of a partition that the catalog had before the load."""
+
+    finished: list[CatalogSegment]
+    """The readable ones."""
+    known_ids: set[Uuid]
+    """The readable ones, and those that are being deleted."""
+    interrupted_ids: frozenset[Uuid]
+    """The uploads without a recorded outcome. They are evaluated like new segments."""
+
+    @classmethod
+    def read(cls, catalog: Catalog, part: PartitionId) -> "_CatalogRows":
+        rows = catalog.segments(part)
+        return cls(
+            finished=[row for row in rows if row.state is CopyState.COPY_FINISHED],
+            known_ids={row.remote.segment_id for row in rows if row.state is not CopyState.COPY_STARTED},
+            interrupted_ids=frozenset(row.remote.segment_id for row in rows if row.state is CopyState.COPY_STARTED),
+        )
+
+    def has(self, segment_id: Uuid) -> bool:
+        return segment_id in self.known_ids or segment_id in self.interrupted_ids
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,78 +111,105 @@ class PartitionLoader:
 
         *runs* comes from all claims. *faults* are the known faults, if this catalog was the last writer. Otherwise
         *listed* must be the complete listing. *is_head_corrupt* means that the head cannot be parsed.
-        Raises StartRefused, before it changes the catalog, if a head would change what readers of the partition see.
+        Raises StartRefused, before it adds a segment, if a head would change what readers of the partition see.
         """
-        head, is_complete = head and limit_to_own_run(head, runs), faults is None
-        if is_complete:
-            self._forget_abandoned(part, listed)
-        rows = {row.remote.segment_id: row for row in self.catalog.segments(part)}
-        known = {key for key, row in rows.items() if row.state is not CopyState.COPY_STARTED}
-        # Interrupted uploads are not in `known`, so they are evaluated like new segments.
-        finished = [row for row in rows.values() if row.state is CopyState.COPY_FINISHED]
-        new = self._new_rows(part, listed, head, known)
-        if faults is None:
-            faults = find_faults([*finished, *new], (info for segment in listed for info in segment.objects.values()))
-        criteria = replace(OverlapCriteria.of(head, runs, faults), expiry=self._load_expiry(part, head, is_complete))
-        if not is_complete:  # the catalog takes the place of the head, which the last run has written from it
-            criteria = replace(
-                criteria,
-                has_owner=True,
-                head_epoch=runs[-1].epoch if runs else None,
-                in_head=frozenset(row.remote.segment_id for row in finished),
-                interrupted=frozenset(rows.keys() - known),
-            )
-        elif head is not None:
-            criteria = replace(criteria, fills_holes=bool(runs) and not criteria.prefer_head)
-        else:  # a row that was built from a head has no owner epoch
-            from_heads = frozenset(row.remote.segment_id for row in finished if row.owner_epoch is None)
-            criteria = replace(criteria, confirmed=from_heads, has_owner=criteria.has_owner or is_head_corrupt)
-        selection = self._select([*finished, *new], criteria)
-        log_start = 0 if head is None else head.log_start
-        # The head may still list expired segments that are deleted. Only live and kept ones are lost.
-        stored_from = 0 if head is None else head.stored_from
-        deleted = {r.remote.segment_id for r in new if r.remote.next_base <= stored_from and _is_head_only(r)}
-        authoritative = tuple(row for row in selection.authoritative if row.remote.segment_id not in deleted)
-        added = [row for row in authoritative if row.remote.segment_id not in known]
-        if added:
-            self.catalog.mark_copy_finished(*added)  # also creates the partition's row, with its remote end offset
-        if listed or head:
-            self.catalog.ensure_partition(part, listed[0].name.topic if listed else head.topic if head else "")
+        is_last_writer = faults is not None
         if head is not None:
-            self._apply_head_offsets(part, head)
-        lost = (row for row in authoritative if row.remote.segment_id in selection.unreadable)
-        faulty = [FaultySegment(row, faults[row.remote.segment_id]) for row in lost if row.remote.next_base > log_start]
-        superseded = [row for row in selection.superseded if row.remote.segment_id not in deleted]
-        if is_head_corrupt:  # it may have listed the apparent losers, so delete only those that this catalog had
-            superseded = [row for row in superseded if row.remote.segment_id in rows]
-        return LoadedPartition(authoritative, tuple(superseded), tuple(faulty))
+            head = limit_to_own_run(head, runs)
+        if not is_last_writer:
+            self._forget_abandoned(part, listed)
 
-    def _load_expiry(self, part: PartitionId, head: Head | None, is_complete: bool) -> Expiry | None:
-        """Add the head's record to the catalog's, and return the one that decides about unlisted segments."""
+        existing = _CatalogRows.read(self.catalog, part)
+        new = self._load_new_rows(part, listed, head, existing.known_ids)
+        candidates = [*existing.finished, *new]
+        if faults is None:
+            listed_objects = (info for segment in listed for info in segment.objects.values())
+            faults = find_faults(candidates, listed_objects)
+
+        expiry = self._load_expiry(part, head, is_last_writer=is_last_writer)
+        criteria = replace(OverlapCriteria.of(head, runs, faults), expiry=expiry)
+        if is_last_writer:
+            criteria = _with_catalog_as_head(criteria, existing)
+        elif head is None:
+            criteria = _without_head(criteria, existing, is_head_corrupt=is_head_corrupt)
+        else:
+            has_claims = bool(runs) and not criteria.prefer_head
+            criteria = replace(criteria, fills_holes=has_claims)
+        selection = self._select(candidates, criteria)
+
+        deleted_ids = _find_deleted_entries(new, head)
+        authoritative = tuple(row for row in selection.authoritative if row.remote.segment_id not in deleted_ids)
+        added = [row for row in authoritative if row.remote.segment_id not in existing.known_ids]
+        self._store(part, listed, head, added)
+
+        superseded = [row for row in selection.superseded if row.remote.segment_id not in deleted_ids]
+        if is_head_corrupt:
+            superseded = [row for row in superseded if existing.has(row.remote.segment_id)]
+        return LoadedPartition(authoritative, tuple(superseded), _list_faulty(authoritative, faults, head))
+
+    def _forget_abandoned(self, part: PartitionId, listed: Sequence[ListedSegment]) -> None:
+        """Cancel the deletion of each failed upload whose manifest has arrived since: another owner may rely on it.
+
+        Its row is removed, so that it is evaluated like a new segment.
+        """
+        committed_ids = {segment.name.segment_id for segment in listed if segment.committed}
+        for row in self.catalog.segments(part, CopyState.DELETE_STARTED):
+            is_failed_upload = not row.manifest_bytes
+            if is_failed_upload and row.remote.segment_id in committed_ids:
+                self.catalog.mark_delete_finished(row)
+
+    def _load_new_rows(
+        self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, known_ids: set[Uuid]
+    ) -> list[CatalogSegment]:
+        """Return rows for the committed segments that the catalog lacks, including those that only the head has."""
+        head_entries = {} if head is None else {entry.segment_id: entry for entry in head.entries}
+        new = []
+        for segment in listed:
+            if segment.name.segment_id not in known_ids:
+                row = load_row(self.bucket.store, self.bucket.keys, segment, head_entries)
+                if row is not None:
+                    new.append(row)
+
+        gaps_in_head: list[Span] = []
+        if head is not None:
+            loaded_ids = known_ids | {row.remote.segment_id for row in new}
+            new += rows_from_head(self.bucket.keys, head, except_for=loaded_ids)
+            gaps_in_head = [(gap.start, gap.stop) for gap in head.gaps]
+            self.catalog.gaps.add(part, gaps_in_head)
+
+        # The selection ignores the segments in the head's accepted gaps. Do the same for gaps that the head lacks.
+        def is_in_unpublished_gap(remote: RemoteSegment) -> bool:
+            is_in_gap = self.catalog.gaps.covers(part, remote.base, remote.next_base)
+            return is_in_gap and not covers(gaps_in_head, remote.base, remote.next_base)
+
+        return [row for row in new if not is_in_unpublished_gap(row.remote)]
+
+    def _load_expiry(self, part: PartitionId, head: Head | None, *, is_last_writer: bool) -> Expiry | None:
+        """Add the head's record of expired offsets to the catalog's, and return the result for rule 5."""
         if head is not None and head.expiry is not None:
             self.catalog.expiries.load(part, head.expiry.truncate_to(head.log_start))
-        if (expiry := self.catalog.expiries.get(part)) is None:
+        expiry = self.catalog.expiries.get(part)
+        if expiry is None:
             return None
         if head is not None:
             return expiry.fit_to(head.log_start, head.erased_end)
-        row = None if is_complete else self.catalog.partition(part)
-        return None if row is None else expiry.fit_to(row.log_start or 0, self.catalog.erased.of(part))
-
-    def _forget_abandoned(self, part: PartitionId, listed: Sequence[ListedSegment]) -> None:
-        """Cancel the deletion of each failed upload whose manifest has arrived since: another owner may rely on it."""
-        committed = {segment.name.segment_id for segment in listed if segment.committed}
-        for row in self.catalog.segments(part, CopyState.DELETE_STARTED):
-            if not row.manifest_bytes and row.remote.segment_id in committed:
-                self.catalog.mark_delete_finished(row)
+        if not is_last_writer:  # Another writer may have deleted or erased those offsets for good.
+            return None
+        partition = self.catalog.partition(part)
+        if partition is None:
+            return None
+        return expiry.fit_to(partition.log_start or 0, self.catalog.erased.of(part))
 
     def _select(self, rows: Sequence[CatalogSegment], criteria: OverlapCriteria) -> SegmentSelection:
         """Select the segments. A writer is about to give the partition a head or claim, so it selects as an owner."""
-        newest = find_history_segment(rows, criteria)
-        current = select_segments(rows, criteria, self.read_epochs(self.bucket, newest.remote) if newest else ())
+        history_segment = find_history_segment(rows, criteria)
+        epochs = () if history_segment is None else self.read_epochs(self.bucket, history_segment.remote)
+        current = select_segments(rows, criteria, epochs)
         if criteria.has_owner or self.is_read_only:
             return current
         owned = select_segments(rows, replace(criteria, has_owner=True))
-        if (conflict := _describe_conflict(current.readable, owned.readable)) is not None:
+        conflict = _describe_conflict(current.readable, owned.readable)
+        if conflict is not None:
             remote = rows[0].remote
             raise StartRefused(
                 f"cannot continue {remote.topic}-{remote.part.partition} in {self.bucket.url}: {conflict}. Aiven's "
@@ -151,25 +218,18 @@ class PartitionLoader:
             )
         return owned
 
-    def _new_rows(
-        self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, known: set[Uuid]
-    ) -> list[CatalogSegment]:
-        """Return rows for the committed segments that are not in the catalog."""
-        head_entries = {entry.segment_id: entry for entry in head.entries} if head else {}
-        found = [segment for segment in listed if segment.name.segment_id not in known]
-        fresh = [load_row(self.bucket.store, self.bucket.keys, segment, head_entries) for segment in found]
-        new = [row for row in fresh if row is not None]
-        published = [(gap.start, gap.stop) for gap in head.gaps] if head else []
+    def _store(
+        self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, added: Sequence[CatalogSegment]
+    ) -> None:
+        """Write the *added* segments, the partition and the head's offsets to the catalog."""
+        if added:
+            self.catalog.mark_copy_finished(*added)  # also creates the partition's row, with its remote end offset
+        if listed:
+            self.catalog.ensure_partition(part, listed[0].name.topic)
+        elif head is not None:
+            self.catalog.ensure_partition(part, head.topic)
         if head is not None:
-            loaded = {*known, *(row.remote.segment_id for row in new)}
-            new += rows_from_head(self.bucket.keys, head, except_for=loaded)
-            self.catalog.gaps.add(part, published)
-
-        def is_in_unpublished_gap(remote: RemoteSegment) -> bool:
-            span = remote.base, remote.next_base
-            return self.catalog.gaps.covers(part, *span) and not covers(published, *span)
-
-        return [row for row in new if not is_in_unpublished_gap(row.remote)]
+            self._apply_head_offsets(part, head)
 
     def _apply_head_offsets(self, part: PartitionId, head: Head) -> None:
         self.catalog.erased.advance({part: head.erased_to})
@@ -186,16 +246,55 @@ class PartitionLoader:
             self.catalog.set_copied_to(part, head.copied_to)
 
 
+def _with_catalog_as_head(criteria: OverlapCriteria, existing: _CatalogRows) -> OverlapCriteria:
+    """Treat the catalog's readable segments as a head of the last run."""
+    return replace(
+        criteria,
+        has_owner=True,
+        head_epoch=criteria.runs[-1].epoch if criteria.runs else None,
+        in_head=frozenset(row.remote.segment_id for row in existing.finished),
+        interrupted=existing.interrupted_ids,
+    )
+
+
+def _without_head(criteria: OverlapCriteria, existing: _CatalogRows, *, is_head_corrupt: bool) -> OverlapCriteria:
+    # A row that was built from a head's entry has no owner epoch.
+    from_earlier_heads = frozenset(row.remote.segment_id for row in existing.finished if row.owner_epoch is None)
+    return replace(criteria, confirmed=from_earlier_heads, has_owner=criteria.has_owner or is_head_corrupt)
+
+
+def _find_deleted_entries(new: Sequence[CatalogSegment], head: Head | None) -> set[Uuid]:
+    """Return the expired segments that the head still lists after their objects were deleted. They are not lost."""
+    stored_from = 0 if head is None else head.stored_from
+    return {row.remote.segment_id for row in new if row.remote.next_base <= stored_from and _is_head_only(row)}
+
+
 def _is_head_only(row: CatalogSegment) -> bool:
+    """Return whether the segment should have objects, but its row comes from the head's entry alone."""
     return row.remote.size_bytes > 0 and row.manifest_bytes == 0
+
+
+def _list_faulty(
+    authoritative: Sequence[CatalogSegment], faults: Mapping[Uuid, Fault], head: Head | None
+) -> tuple[FaultySegment, ...]:
+    """Return the authoritative segments that cannot be read, and have offsets from the log start offset on."""
+    log_start = 0 if head is None else head.log_start
+    faulty = (row for row in authoritative if row.remote.segment_id in faults and row.remote.next_base > log_start)
+    return tuple(FaultySegment(row, faults[row.remote.segment_id]) for row in faulty)
 
 
 def _describe_conflict(current: Sequence[CatalogSegment], owned: Sequence[CatalogSegment]) -> str | None:
     """Return why the *owned* segments differ from those that readers see now, or None if they have the same records."""
     for first, second in pairwise(current):
-        if overlap(first, second):
+        if overlap(first, second):  # An owner selects only one of them.
             return f"{first.remote.log_key} and {second.remote.log_key} overlap in part, and readers need both"
-    now, then = ({(r.remote.base, r.remote.next_base, r.remote.epochs): r for r in rows} for rows in (current, owned))
-    for row in (row for content, row in then.items() if content not in now):
-        return f"{row.remote.log_key} has records that an unclean leader election discarded"
+    current_contents = set(map(_identify_records, current))
+    for row in owned:
+        if _identify_records(row) not in current_contents:
+            return f"{row.remote.log_key} has records that an unclean leader election discarded"
     return None
+
+
+def _identify_records(row: CatalogSegment) -> Hashable:
+    """Return a value that is equal for two segments if they have the same offsets and leader epochs."""
+    return row.remote.base, row.remote.next_base, row.remote.epochs

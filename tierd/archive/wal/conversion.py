@@ -1,7 +1,11 @@
-"""Converts the WAL to ordinary segments in a local directory (LAYOUT.md, "Recovering from the WAL"). Blocking.
+"""Converts the write-ahead log to ordinary segments in a local directory. Blocking.
 
-1. `downloads` yields the objects in order, and `range_splitter` passes their batches to each partition's `spool`.
-2. `segment_builder` checks and indexes each complete file. Only then does a partition need its producer state.
+`plan.py` decides which offsets are wanted, and explains what happens after each kind of damage.
+
+1. `downloads.py` yields the objects in order, `range_filter.py` selects their valid ranges, and `range_splitter.py`
+   passes the batches to each partition's `spool.py`. The spool keeps the first copy of each wanted offset.
+2. `segment_builder.py` checks and indexes each complete file. Only then does a partition need its producer state.
+3. The planned offsets that are in no segment by now are lost, once `confirm_losses` has read the bucket again.
 """
 
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -53,8 +57,10 @@ def convert_wal(
     segment_bytes = segment_bytes or SEGMENT_BYTES
     wanted = RangeFilter(plan, (item for item in plan.partitions.values() if item.added or item.holes))
     disk.mkdir(directory)
-    _check_free_space(bucket, wanted, directory, disk, None if keeps_files else 2 * segment_bytes)
-    builders, spools = {}, {}
+    max_partition_bytes = None if keeps_files else 2 * segment_bytes
+    _check_free_space(bucket, wanted, directory, disk, max_partition_bytes)
+    builders = {}
+    spools = {}
     for key, item in wanted.partitions.items():
         folder = directory / f"{item.part.topic_id.raw.hex()}-{item.part.partition}"
         builders[key] = SegmentBuilder(bucket, disk, item, on_segment)
@@ -89,11 +95,14 @@ class _Download:
     def __init__(
         self, wanted: RangeFilter, spools: dict[bytes, PartitionSpool], on_progress: Callable[[int, int], None]
     ) -> None:
-        self._wanted, self._spools, self._on_progress = wanted, spools, on_progress
+        self._wanted = wanted
+        self._spools = spools
+        self._on_progress = on_progress
         self._objects = wanted.select_objects()
         self._sinks: dict[bytes, RangeSink] = {}
         self._total_bytes = sum(info.size for info in self._objects.values())
-        self._done_bytes = self._unflushed_bytes = 0
+        self._done_bytes = 0
+        self._unflushed_bytes = 0
         self._was_needed = True
 
     def run(self, bucket: Bucket, plan: WalPlan) -> list[str]:
@@ -143,7 +152,8 @@ def _check_free_space(
     bucket: Bucket, wanted: RangeFilter, directory: Path, disk: Disk, max_partition_bytes: int | None
 ) -> None:
     """Raise DiskFull. The preambles are read only if the sizes of the objects leave a doubt."""
-    objects, free_bytes = wanted.select_objects(), disk.free_bytes(directory)
+    objects = wanted.select_objects()
+    free_bytes = disk.free_bytes(directory)
     overhead_bytes = _PARTITION_OVERHEAD_BYTES * len(wanted.partitions)
     if overhead_bytes + _HIGH_COMPRESSION_RATIO * sum(info.size for info in objects.values()) <= free_bytes:
         return

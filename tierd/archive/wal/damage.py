@@ -1,4 +1,9 @@
-"""Names the missing and corrupt objects of the WAL. Released objects do not count. No I/O."""
+"""Names the missing and corrupt objects of the write-ahead log. No I/O.
+
+A hole in the sequence numbers may be a failed upload. An object is therefore missing only if it is named: as `previous`
+in a later header, or as the end of the log. Released objects are not reported. These messages only explain a loss;
+which offsets are lost follows from the plan (`plan.py`).
+"""
 
 from tierd.archive.wal.downloads import WalObject
 from tierd.archive.wal.plan import WalPlan

@@ -1,10 +1,29 @@
-"""The producer state, transactions and leader epochs of a partition while its WAL is converted. No I/O.
+"""The producer state, aborted transactions and leader epochs of a partition while its write-ahead log is converted.
 
-Readers already hide a transaction that is open where a gap begins. Its batches after the gap, and those of one that may
-have begun in the gap, get markerless index entries, so that a COMMIT marker cannot expose a part of a transaction.
+Segments need these for their index files, and the write-ahead log has only batches, so they are rebuilt by replaying
+the batches in offset order. No I/O. `plan.py` explains the recovery.
+
+After lost offsets, a COMMIT marker must not expose the surviving part of a transaction to read_committed consumers.
+Readers already hide the batches of a transaction that is open where a gap begins. This module hides those after the
+gap. It decides for each producer, at its first transactional batch or marker after the loss:
+
+    That is                                                         The transaction
+    a marker                                                        has no batches after the gap
+    a batch with sequence number 0                                  is whole: the producer starts here in this epoch
+    a batch that continues the producer's epoch and sequence        is whole: no batch of the producer is lost
+    number, if it had no open transaction before the gap
+    any other batch                                                 may be *partial*, and is hidden up to its marker
+
+The producer's later transactions are whole. A partial one is hidden by a *markerless* entry in the index of aborted
+transactions, which covers its batches in one segment and says that the outcome is unknown. If its marker is an ABORT in
+the same segment, it gets an ordinary entry. The batches stay in the log in either case.
+
+Only this partition is protected. The transaction's records in other partitions stay visible, so a recovery with a loss
+warns that transactions may be incomplete.
 """
 
 from dataclasses import replace
+from typing import NamedTuple
 
 from tierd.archive.segments.transaction_history import OpenTransaction, TransactionOutcome, merge_entries, read_marker
 from tierd.remote.segment.epoch_start import EpochStart
@@ -16,73 +35,112 @@ from tierd.storage.state.producer_state import ProducerStateManager, aborted_ent
 from tierd.storage.view import LogSeed
 
 
+class _NextBatch(NamedTuple):
+    """What a producer's next batch has if none is missing before it."""
+
+    producer_epoch: int
+    base_sequence: int
+
+
 class LogHistory:
+    """Call `add` for each batch, `close_segment` at the end of each segment, and `skip_gap` at missing offsets."""
+
     def __init__(self, offset: int, seed: LogSeed | None) -> None:
+        """*seed* is the state at *offset*, from the last archived segment."""
         self.next_offset = offset
         """The end of the last segment."""
         self._producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot) if seed else (), 0)
         self._epochs = list(parse_epochs(seed.leader_epochs)) if seed else []
         self._aborted: list[AbortedEntry] = []
-        self._expected: dict[int, tuple[int, int]] | None = None
-        """After a loss, the epoch and sequence number with which a producer proves that none of its batches is lost."""
+        """The index entries of the current segment."""
+        self._follows_loss = False
+        self._expected: dict[int, _NextBatch] = {}
+        """By producer id, for those that had no open transaction before the last loss."""
         self._is_partial: dict[int, bool] = {}
         """For each producer that has appeared since the loss, whether its current transaction may lack batches."""
         self._hidden: dict[int, OpenTransaction] = {}
+        """By producer id, the batches of partial transactions in the current segment."""
 
     @property
     def leader_epoch(self) -> int:
         return self._epochs[-1].epoch if self._epochs else -1
 
     def skip_gap(self, *, is_loss: bool) -> None:
-        """Forget the producers, whose sequence numbers are out of date."""
+        """Forget the producers, whose sequence numbers are out of date. Deleted and purged offsets are no loss."""
         if is_loss:
-            idle = (item for item in self._producers.producers if item.txn_first_offset is None)
-            whole = (item for item in idle if not self._is_partial.get(item.producer_id))
-            self._expected = {item.producer_id: (item.epoch, item.next_sequence) for item in whole}
+            self._follows_loss = True
+            self._expected = self._list_next_batches()
             self._is_partial = {}
         self._producers = ProducerStateManager()
 
+    def _list_next_batches(self) -> dict[int, _NextBatch]:
+        """Leave out the producers that are in a transaction, including one that an earlier loss has hidden."""
+        next_batches = {}
+        for producer in self._producers.producers:
+            is_in_transaction = producer.txn_first_offset is not None or self._is_partial.get(producer.producer_id)
+            if not is_in_transaction:
+                next_batches[producer.producer_id] = _NextBatch(producer.epoch, producer.next_sequence)
+        return next_batches
+
     def add(self, header: BatchHeader, batch: bytes | memoryview) -> None:
-        """*batch* is read only for a control batch."""
+        """Apply the next batch. *batch* is read only for a control batch."""
         if header.leader_epoch > self.leader_epoch:
             self._epochs = [entry for entry in self._epochs if entry.start_offset < header.base_offset]
             self._epochs.append(EpochEntry(header.leader_epoch, header.base_offset))
         if not header.has_producer:
             return
-        if self._expected is not None and header.transactional and self._hide_if_partial(header, self._expected):
-            header = replace(header, attributes=header.attributes & ~TRANSACTIONAL)  # it must not stay open
+        if self._follows_loss and header.transactional:
+            if header.control:
+                self._is_partial[header.producer_id] = False  # Its next transaction begins after the gap.
+            elif self._is_in_partial_transaction(header):
+                self._hide(header)
+                # The producer state must not treat it as open, because its own index entry ends it.
+                header = replace(header, attributes=header.attributes & ~TRANSACTIONAL)
         ended = apply_batch(self._producers, header, batch, 0)
-        if header.control and (entry := self._end_hidden(header, batch) or aborted_entry(ended)):
-            self._aborted.append(entry)
+        if header.control:
+            index_entry = self._end_hidden(header, batch)
+            if index_entry is None:
+                index_entry = aborted_entry(ended)
+            if index_entry is not None:
+                self._aborted.append(index_entry)
 
     def close_segment(self, stop: int) -> tuple[LogSeed, list[AbortedEntry]]:
         """Return the state at *stop*, and the transaction index of the batches since the last call."""
-        hidden = [transaction.markerless_entry(TransactionOutcome.UNKNOWN) for transaction in self._hidden.values()]
-        aborted = self._aborted if self._expected is None else merge_entries([*self._aborted, *hidden])
-        self.next_offset, self._aborted, self._hidden = stop, [], {}
+        aborted = self._aborted
+        if self._follows_loss:
+            hidden = [transaction.markerless_entry(TransactionOutcome.UNKNOWN) for transaction in self._hidden.values()]
+            aborted = merge_entries([*aborted, *hidden])
+        self.next_offset = stop
+        self._aborted = []
+        self._hidden = {}
         return LogSeed(encode_snapshot(self._producers.entries()), encode_epochs(self._epochs)), aborted
 
     def list_epochs_from(self, base: int) -> tuple[EpochStart, ...]:
+        """Return the leader epochs of the offsets from *base* on."""
         by_start = {max(base, entry.start_offset): entry.epoch for entry in self._epochs}
         return tuple(EpochStart(epoch, start) for start, epoch in by_start.items())
 
-    def _hide_if_partial(self, header: BatchHeader, expected: dict[int, tuple[int, int]]) -> bool:
+    def _is_in_partial_transaction(self, header: BatchHeader) -> bool:
+        """Apply the table in the module's docstring to a producer's first batch, and remember the result."""
         producer_id = header.producer_id
-        if header.control:
-            self._is_partial[producer_id] = False
-            return False
-        continues = expected.get(producer_id) == (header.producer_epoch, header.base_sequence)
-        if not self._is_partial.setdefault(producer_id, header.base_sequence != 0 and not continues):
-            return False
-        first = self._hidden[producer_id].first_offset if producer_id in self._hidden else header.base_offset
-        self._hidden[producer_id] = OpenTransaction(producer_id, first, header.last_offset)
-        return True
+        if producer_id not in self._is_partial:
+            is_first_of_epoch = header.base_sequence == 0
+            is_next_batch = self._expected.get(producer_id) == _NextBatch(header.producer_epoch, header.base_sequence)
+            self._is_partial[producer_id] = not is_first_of_epoch and not is_next_batch
+        return self._is_partial[producer_id]
+
+    def _hide(self, header: BatchHeader) -> None:
+        earlier = self._hidden.get(header.producer_id)
+        first_offset = header.base_offset if earlier is None else earlier.first_offset
+        self._hidden[header.producer_id] = OpenTransaction(header.producer_id, first_offset, header.last_offset)
 
     def _end_hidden(self, marker: BatchHeader, batch: bytes | memoryview) -> AbortedEntry | None:
-        if (transaction := self._hidden.pop(marker.producer_id, None)) is None:
+        """Return the index entry of the hidden batches that *marker* ends, or None if this segment has none."""
+        transaction = self._hidden.pop(marker.producer_id, None)
+        if transaction is None:
             return None
         if read_marker(marker, batch).outcome is not TransactionOutcome.ABORTED:
             return transaction.markerless_entry(TransactionOutcome.UNKNOWN)
-        oldest = self._producers.first_open
-        last_stable = marker.next_offset if oldest is None else oldest[0]
+        oldest_open = self._producers.first_open
+        last_stable = marker.next_offset if oldest_open is None else oldest_open[0]
         return AbortedEntry(marker.producer_id, transaction.first_offset, marker.base_offset, last_stable)

@@ -1,14 +1,46 @@
-"""Decides which offsets the WAL adds to the segments (LAYOUT.md, "Recovering from the WAL"). Downloads no batches."""
+"""Decides what a recovery takes from the write-ahead log (WAL). It downloads no batches.
+
+`tiering/wal/writer.py` explains the whole rule and its terms. A recovery must never look complete when it is not. If it
+only collected the objects that it finds, a lost object would go unnoticed. So it first derives from the newest readable
+state (`tail.py`) and the segments (`stored_logs.py`) which offsets the objects *must* have. `conversion.py` then turns
+the objects into segments, and every planned offset that it does not get is reported as lost.
+
+For example, let a partition's segments end at 100, and let its state have `logged_end` 180 and `log_end` 200:
+
+    0 to 99     are in segments. If a recent one is missing, that is a *hole*, which the WAL may be able to fill.
+    100 to 179  are *added*: the WAL must have them.
+    180 to 199  are *unlogged*: they were assigned, but had not reached the bucket.
+
+Three things reduce the plan. Deleted and retired topics, and offsets below the log start offset, are left out, so that
+nothing deleted or erased comes back. So are the gaps that were accepted as lost earlier. Finally, the offsets from a
+later run's first append on belong to that run (`later_runs.py`).
+
+    Event                                 What the recovery does
+    An earlier object, or a chunk of      It reports the added offsets that no other object has as lost, and keeps the
+    one, is missing or corrupt            later ones. `log_history.py` hides the transactions that may lack a part.
+    The newest object is missing, or its  It uses the newest state that is readable, in an object or in the WAL record.
+    state is corrupt                      If that is an earlier one, it reports the end of every partition as unknown.
+    The newest objects were deleted       It cannot notice that, because they look like objects that were never written.
+    before anything named them            A recovery therefore states the time of its cut.
+    A fenced run's object arrived after   It ignores the object, which is *void* (`tail.py`). Nothing in it was
+    the successor's listing               acknowledged as being in the bucket.
+    A running daemon deletes an object    It reads the heads again before it reports a loss (`confirm_losses`), and
+    during the recovery                   starts over if the records have only moved.
+    The bucket does not respond, or a     It fails, because that proves no loss.
+    decryption key is missing
+
+remote/LAYOUT.md ("Recovering from the WAL") has the protocol.
+"""
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.wal.later_runs import LaterRuns
-from tierd.archive.wal.logged_ends import expects_wal, has_wal_keys, read_intact_claim, read_last_run
+from tierd.archive.wal.presence import expects_wal, has_wal_keys, read_intact_claim, read_last_run
 from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
 from tierd.archive.wal.tail import WalTail, read_wal_tail
 from tierd.base.errors import RemoteUnavailable
@@ -32,11 +64,16 @@ class WalChanged(RemoteUnavailable):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionPlan:
+    """What the WAL contributes to one partition."""
+
     part: PartitionId
     topic: str
     stored: StoredLog
+    """What the bucket has of the partition without the WAL."""
     since: WalPosition
+    """The partition's ranges in earlier objects are ignored."""
     log_start: int
+    """The offsets below this one are deleted or erased, according to the head or the WAL."""
     end: int
     """The end offset of the segments and the WAL together. It is not below `log_start`."""
     added: Sequence[Span]
@@ -81,8 +118,10 @@ def plan_conversion(
     claims: Sequence[OwnerClaim] | None = None,
 ) -> WalPlan | None:
     """Like `read_plan`, but return None if the bucket has no WAL."""
-    if not has_wal_keys(bucket) and not expects_wal(read_last_run(bucket) if claims is None else claims):
-        return None
+    if not has_wal_keys(bucket):
+        known_claims = read_last_run(bucket) if claims is None else claims
+        if not expects_wal(known_claims):
+            return None
     return read_plan(bucket, wants, claims)
 
 
@@ -91,9 +130,11 @@ def read_plan(
 ) -> WalPlan:
     """Plan the conversion of the wanted partitions. Blocking. Raise RemoteUnavailable or NewerFormat.
 
-    The segments are read after the state, which relies on them. Next to a running daemon, they may end after the cut.
+    The segments are read after the state, because the state relies on the segments that existed when it was written.
+    While a daemon is running, they may therefore end after the cut.
     """
-    claims = _read_claims(bucket) if claims is None else claims
+    if claims is None:
+        claims = _read_claims(bucket)
     tail = read_wal_tail(bucket, claims)
     wanted = [
         PartitionKey(state.topic, part.topic_id, part.partition)
@@ -106,18 +147,29 @@ def read_plan(
 def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[PartitionId, StoredLog]) -> WalPlan:
     """Plan the partitions that are in both *stored* and the state. No I/O."""
     later = LaterRuns(claims, tail.state_position.epoch)
-    states = (state for part, state in tail.state.items() if part in stored)
-    partitions = {state.part: _plan_partition(state, later, stored[state.part]) for state in states}
+    partitions = {}
+    for part, state in tail.state.items():
+        if part in stored:
+            partitions[part] = _plan_partition(state, later, stored[part])
     return WalPlan(tail=tail, claims=claims, partitions=partitions)
 
 
 def _plan_partition(state: PartitionState, later: LaterRuns, stored: StoredLog) -> PartitionPlan:
-    limit = later.find_first_append(state.part)
-    logged_end = min(state.logged_end, limit)
-    log_start = max(stored.log_start, min(state.log_start, limit))
+    # The state says nothing about the offsets that a later run has assigned, not even that they are deleted.
+    superseded_from = later.find_first_append(state.part)
+    logged_start = min(state.log_start, superseded_from)
+    logged_end = min(state.logged_end, superseded_from)
+    assigned_end = min(state.log_end, superseded_from)
+
+    log_start = max(stored.log_start, logged_start)
     end = max(stored.end, logged_end, log_start)
-    accepted = [(gap.start, gap.stop) for gap in stored.gaps]
-    reused_from = later.find_first_reused(state.part)
+    accepted_gaps = [(gap.start, gap.stop) for gap in stored.gaps]
+
+    def select_wanted(spans: Iterable[Span]) -> list[Span]:
+        undeleted = intersect(spans, log_start, end)
+        return subtract(undeleted, accepted_gaps)
+
+    reused_from = max(later.find_first_reused(state.part), state.log_start)
     return PartitionPlan(
         part=state.part,
         topic=state.topic,
@@ -125,10 +177,10 @@ def _plan_partition(state: PartitionState, later: LaterRuns, stored: StoredLog) 
         since=state.since,
         log_start=log_start,
         end=end,
-        added=subtract(intersect([(stored.end, logged_end)], log_start, end), accepted),
-        holes=subtract(intersect(stored.holes, log_start, end), accepted),
-        unlogged=_to_span(end, min(state.log_end, limit)),
-        reused=_to_span(max(reused_from, state.log_start), state.logged_end),
+        added=select_wanted([(stored.end, logged_end)]),
+        holes=select_wanted(stored.holes),
+        unlogged=_to_span(end, assigned_end),
+        reused=_to_span(reused_from, state.logged_end),
     )
 
 
@@ -142,9 +194,19 @@ def confirm_losses(bucket: Bucket, plan: WalPlan, lost: Mapping[PartitionId, Seq
         return
     current = plan_conversion(bucket, lambda _, part: part in lost) or plan
     for part, spans in lost.items():
-        before, now = plan.partitions[part], current.partitions.get(part)
-        if now is None or now.since != before.since or subtract(spans, [*now.holes, *now.added, *now.stored.lost]):
-            raise WalChanged(f"the write-ahead log of {before.key} changed while it was being read; try again")
+        planned = plan.partitions[part]
+        if not _is_still_lost(spans, planned, current.partitions.get(part)):
+            raise WalChanged(f"the write-ahead log of {planned.key} changed while it was being read; try again")
+
+
+def _is_still_lost(lost: Sequence[Span], planned: PartitionPlan, current: PartitionPlan | None) -> bool:
+    if current is None:  # The topic was deleted, or the partition no longer needs the WAL.
+        return False
+    if current.since != planned.since:  # The partition was logged again, in later objects.
+        return False
+    in_no_segment = [*current.holes, *current.added, *current.stored.lost]
+    uploaded_or_deleted = subtract(lost, in_no_segment)
+    return not uploaded_or_deleted
 
 
 def retry_if_changed(read: Callable[[], T]) -> T:

@@ -1,4 +1,8 @@
-"""Decides which ranges of each WAL object count for the partitions of a plan. No I/O."""
+"""Decides which ranges of each object of the write-ahead log a recovery uses. No I/O.
+
+A range is used only if its object is at or after the partition's `since`, and not after the state that the plan is
+based on. Its offsets are used only below the first append of every later run (`later_runs.py`).
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -16,15 +20,20 @@ class RangeFilter:
     def __init__(self, plan: WalPlan, partitions: Iterable[PartitionPlan]) -> None:
         self.partitions = {to_row_key(item.part): item for item in partitions}
         self._plan = plan
-        self._starts = {key: (item.holes or item.added)[0][0] for key, item in self.partitions.items()}
+        self._starts = {key: _find_first_wanted(plan) for key, plan in self.partitions.items()}
         self._waiting = sorted(self.partitions, key=lambda key: self.partitions[key].since, reverse=True)
+        """The partitions whose `since` `advance_to` has not reached, with the next one last."""
         self._active: list[bytes] = []
+        """The others."""
         self._epoch = -1
+        """The epoch of the last position that was passed to `advance_to`."""
 
     def select_objects(self) -> dict[WalPosition, ObjectInfo]:
+        """Return the objects that may have ranges of the partitions, in order."""
         if not self.partitions:
             return {}
-        first, tail = min(item.since for item in self.partitions.values()), self._plan.tail
+        first = min(plan.since for plan in self.partitions.values())
+        tail = self._plan.tail
         return {position: info for position, info in tail.objects.items() if first <= position <= tail.state_position}
 
     def is_needed(self, found: WalObject) -> bool:
@@ -38,15 +47,22 @@ class RangeFilter:
                 yield key, size_bytes
 
     def advance_to(self, position: WalPosition) -> dict[bytes, int]:
-        """Return the offset below which a partition's ranges count, for each that is new or may have changed.
+        """Return the offset below which a partition's ranges are used from the object at *position* on.
 
-        No range counts before the partition's `since`, or from a later run's first append on.
+        The result has only the partitions whose `since` is reached now, or all reached ones if the epoch has changed.
         """
-        unchanged = len(self._active) if position.epoch == self._epoch else 0
+        unchanged_count = len(self._active) if position.epoch == self._epoch else 0
         self._epoch = position.epoch
         while self._waiting and self.partitions[self._waiting[-1]].since <= position:
             self._active.append(self._waiting.pop())
-        if not (changed := self._active[unchanged:]):
+        changed = self._active[unchanged_count:]
+        if not changed:
             return {}
         later = LaterRuns(self._plan.claims, position.epoch)
         return {key: later.find_first_append(self.partitions[key].part) for key in changed}
+
+
+def _find_first_wanted(plan: PartitionPlan) -> int:
+    spans = plan.holes or plan.added  # The holes precede the added offsets.
+    start, _ = spans[0]
+    return start

@@ -1,6 +1,20 @@
-"""Finds the objects of the write-ahead log that count, and the state at its end. Blocking; downloads no batches."""
+"""Finds the valid objects of the write-ahead log (WAL), and the state at its end. Blocking; downloads no batches.
 
-from collections.abc import Mapping, Sequence
+`tiering/wal/writer.py` explains the whole rule and its terms. Two mistakes must not happen here.
+
+The first is to use an object that a fenced run has uploaded too late. Its successor has not seen it, and may have
+assigned the same offsets to other records. Each run therefore stores the last position that it has found in its claim,
+as `wal_last`. Later objects of earlier epochs are *void*, and are ignored. If the claim of epoch 5 has `wal_last`
+(3, 40), then object (3, 41) is void. None of its records was acknowledged as being in the bucket, because the claim
+check after its upload finds the successor's fence.
+
+The second is to take an earlier object for the end because the newest is lost. So the end, `last`, is the highest
+position that any of three sources names: the listing, the WAL record, and the claims. The state comes from the newest
+object in which it is readable, or from the record if that has a later one. If the state is from before `last`, the end
+is *unknown*, and a recovery must report that, unless a later run has already decided where the logs continue.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import CorruptFile
@@ -20,6 +34,7 @@ from tierd.remote.wal.tables import PartitionState
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WalTail:
     record: WalRecord | None = None
+    """None if it is missing or corrupt."""
     objects: Mapping[WalPosition, ObjectInfo] = field(default_factory=dict)
     """The listed objects that are not void, in order. Those before the record's `first` are included."""
     last: WalPosition = WAL_START
@@ -38,22 +53,37 @@ class WalTail:
 
     @property
     def has_unknown_end(self) -> bool:
+        """Whether any partition may have had more records than `state` shows."""
         return self.state_position < self.last and not self.is_continued
 
 
 def read_wal_tail(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
     """*claims* are those of the bucket, in order. Raise RemoteUnavailable or NewerFormat."""
-    tail = _read_record(bucket, claims)  # first, so that a running daemon cannot make it later than the listing
+    # The record is read first, so that a running daemon cannot make it name an object that the listing has missed.
+    from_record = _read_record(bucket, claims)
     listed = list_wal_objects(bucket)
     objects = {position: info for position, info in listed.items() if not is_void(position, claims)}
-    runs = [claim for claim in claims if claim.wal_last is not None]
-    last = max([tail.last, *objects, *(run.wal_last or WAL_START for run in runs)])
-    has_disappeared = runs and runs[-1].writes_wal and tail.record is None and not objects
-    if has_disappeared:  # the record precedes such a claim, so the run's objects may be gone too
-        last = WalPosition(runs[-1].epoch, 1)
+    runs = [claim for claim in claims if claim.wal_last is not None]  # Fences and release 0.2.0 have none.
+    last = _find_last_position(from_record, objects, runs)
     is_continued = any(run.topics and run.epoch > last.epoch for run in runs)
-    tail = replace(tail, objects=objects, last=last, is_continued=is_continued)
-    for position, info in reversed(objects.items()):
+    tail = replace(from_record, objects=objects, last=last, is_continued=is_continued)
+    return _read_newest_state(bucket, tail)
+
+
+def _find_last_position(
+    from_record: WalTail, objects: Collection[WalPosition], runs: Sequence[OwnerClaim]
+) -> WalPosition:
+    is_wal_absent = from_record.record is None and not objects
+    if is_wal_absent and runs and runs[-1].writes_wal:
+        # The record is created before such a claim. Whatever has removed it may have removed the run's objects too.
+        return WalPosition(runs[-1].epoch, 1)
+    found_by_runs = [run.wal_last or WAL_START for run in runs]
+    return max([from_record.last, *objects, *found_by_runs])
+
+
+def _read_newest_state(bucket: Bucket, tail: WalTail) -> WalTail:
+    """Return *tail* with the state of its newest readable object, unless the record has supplied a later one."""
+    for position, info in reversed(list(tail.objects.items())):
         if position < tail.state_position:
             break
         try:
@@ -78,16 +108,18 @@ def list_wal_objects(bucket: Bucket, after: WalPosition | None = None) -> dict[W
 
 
 def is_void(position: WalPosition, claims: Sequence[OwnerClaim]) -> bool:
-    """Return whether the object has arrived after the next run listed the WAL."""
-    found = None
+    """Return whether the object has arrived after the next run listed the WAL. *claims* are in order."""
+    found_by_next_run = None
     for claim in reversed(claims):
         if claim.epoch <= position.epoch:
             break
-        found = claim.wal_last or found
-    return found is not None and position > found
+        if claim.wal_last is not None:
+            found_by_next_run = claim.wal_last
+    return found_by_next_run is not None and position > found_by_next_run
 
 
 def _read_record(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
+    """Return the tail as far as the WAL record knows it. The state of a void object is not used."""
     key = bucket.keys.wal_record
 
     def read() -> WalTail:

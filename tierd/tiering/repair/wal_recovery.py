@@ -1,7 +1,20 @@
-"""Uploads the records that only the write-ahead log has as ordinary segments, between a run's fence and its claim.
+"""Uploads the records that only the write-ahead log (WAL) has as ordinary segments, when a daemon starts. Blocking.
 
-The segments of a partition are committed in order, and the head records a gap before any segment passes it. After a
-crash at any step, the next start therefore continues at the uploaded end. Blocking.
+`tiering/wal/writer.py` explains the whole rule and its terms, and `archive/wal/plan.py` what is taken from the objects.
+This runs if a local log lacks or contradicts the WAL, as on a new host. It runs after the run's fence, so the previous
+owner can acknowledge nothing more, and before its claim, which must state where each log continues. The rest of the
+startup then sees only segments. No WAL object is deleted or changed here.
+
+A crash may interrupt it at any step. The next start then plans again from the end of the uploaded segments, and does
+not examine the offsets below. That end must therefore never pass something that is still to be recovered or reported:
+
+- The segments of a partition are uploaded in parallel, but *committed*, by writing their manifests, in offset order.
+- Before a segment that follows lost offsets is committed, the partition's head records them as lost.
+- Before a segment with a hidden transaction (`log_history.py`) is committed, a notice in the bucket reports it.
+
+Lost offsets that no segment follows are left to the startup comparison, which knows that the WAL had assigned them.
+
+Each commit and each head needs a recent claim check, so a later fence ends the recovery with ClaimLost.
 """
 
 import logging
@@ -11,6 +24,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
@@ -48,6 +62,11 @@ _RECENT_SEGMENTS = 16
 _LOG_INTERVAL_MS = 10_000
 
 
+class _Upload(NamedTuple):
+    future: Future[None]
+    size_bytes: int
+
+
 class WalRecovery:
     """One attempt. The newest claim of *found* must be this run's fence.
 
@@ -73,32 +92,41 @@ class WalRecovery:
         window = UploadWindow(bucket.transfers, lambda: context.options.remote)
         self._resources = create_resources(bucket, context.catalog, context.clock, context.options, window)
         self._superseded = {row.remote.segment_id for row in found.superseded}
+        """The segments that a new head must not list."""
         self._faulty = {segment.row.remote.segment_id for segment in found.faulty}
-        stored = {part: self._add_segments(part, stored) for part, stored in found.wal.lacking.items()}
+        """The damaged segments. One is superseded when the WAL replaces it."""
+        stored = {part: self._add_recent_segments(part, stored) for part, stored in found.wal.lacking.items()}
         self._plan = build_plan(found.wal.tail, found.claims, stored)
-        self._uploads: deque[tuple[Future[None], int]] = deque()
-        """The uploads in progress, oldest first, with their sizes."""
+        self._uploads: deque[_Upload] = deque()
+        """The uploads that have not been waited for, oldest first."""
         self._last_uploads: dict[PartitionId, Future[None]] = {}
+        """For each partition, the upload after which its next segment may be committed."""
         self._logged_ms = context.clock.monotonic_ms()
 
     def run(self) -> None:
-        """Raise ClaimLost, UploadCancelled, DiskFull, OSError and the errors of the bucket."""
+        """Store the startup's notices about the WAL, then the segments, and then the final heads.
+
+        Raise ClaimLost, UploadCancelled, DiskFull, OSError and the errors of the bucket.
+        """
         with self._context.bucket.transfers.group() as group:
             list(group.imap(self._context.unverified.store_now, self._found.wal.unverified))
             if self._plan.partitions:
-                self._convert()
+                self._convert_and_upload()
                 list(group.imap(self._write_head, self._plan.partitions.values()))
 
-    def _add_segments(self, part: PartitionId, stored: StoredLog) -> StoredLog:
+    def _add_recent_segments(self, part: PartitionId, stored: StoredLog) -> StoredLog:
+        """Return *stored* with the last intact segments, and the holes among them that the WAL may fill."""
         committed = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
-        recent = [row for row in committed if row.remote.segment_id not in self._superseded][-_RECENT_SEGMENTS:]
+        current = [row for row in committed if row.remote.segment_id not in self._superseded]
+        recent = current[-_RECENT_SEGMENTS:]
         intact = [row for row in recent if row.remote.segment_id not in self._faulty]
         spans = [(row.remote.base, row.remote.next_base) for row in intact]
         holes = uncovered(spans, recent[0].remote.base, stored.end) if recent else []
         return replace(stored, segments=intact, holes=holes)
 
-    def _convert(self) -> None:
-        bucket, plan = self._context.bucket, self._plan
+    def _convert_and_upload(self) -> None:
+        bucket = self._context.bucket
+        plan = self._plan
         directory = self._context.options.state_dir / WAL_STAGING
         fields = {"partitions": len(plan.partitions), "as_of": format_utc(plan.cut_ms or 0)}
         log.warning("recovering records from the write-ahead log", extra=fields)
@@ -114,8 +142,8 @@ class WalRecovery:
                     on_progress=self._on_progress,
                     keeps_files=False,
                 )
-                for upload, _ in self._uploads:
-                    upload.result()
+                for upload in self._uploads:
+                    upload.future.result()
         finally:
             shutil.rmtree(directory, ignore_errors=True)
         for message in result.damage:
@@ -126,17 +154,23 @@ class WalRecovery:
     def _on_progress(self, done_bytes: int, total_bytes: int) -> None:
         if self._context.stopping:
             raise UploadCancelled("the recovery from the write-ahead log was interrupted")
-        if (now_ms := self._context.clock.monotonic_ms()) - self._logged_ms >= _LOG_INTERVAL_MS:
+        now_ms = self._context.clock.monotonic_ms()
+        if now_ms - self._logged_ms >= _LOG_INTERVAL_MS:
             self._logged_ms = now_ms
             log.info("reading the write-ahead log: %d of %d MiB", done_bytes // MIB, total_bytes // MIB)
 
     def _start_upload(self, group: TaskGroup, segment: ConvertedSegment) -> None:
-        uploads = self._uploads
-        upload = group.submit(self._upload, segment, self._last_uploads.get(segment.part))
-        self._last_uploads[segment.part] = upload
-        uploads.append((upload, segment.entry.size_bytes))
-        while len(uploads) > 2 * group.width or sum(size for _, size in uploads) > _MAX_UPLOADING_BYTES:
-            uploads.popleft()[0].result()
+        """Submit the upload, and hold up the conversion while too many are in progress."""
+        future = group.submit(self._upload, segment, self._last_uploads.get(segment.part))
+        self._last_uploads[segment.part] = future
+        self._uploads.append(_Upload(future, segment.entry.size_bytes))
+        while self._has_too_many_uploads(group):
+            self._uploads.popleft().future.result()
+
+    def _has_too_many_uploads(self, group: TaskGroup) -> bool:
+        if len(self._uploads) > 2 * group.width:
+            return True
+        return sum(upload.size_bytes for upload in self._uploads) > _MAX_UPLOADING_BYTES
 
     def _upload(self, segment: ConvertedSegment, previous: Future[None] | None) -> None:
         """Upload *segment*, and commit it after the *previous* one of its partition."""
@@ -149,22 +183,27 @@ class WalRecovery:
         if segment.entry.size_bytes:
             self._disk.unlink(segment.log_path)
             self._disk.unlink(segment.indexes_path)
-        else:  # only the head stores an empty range
+        else:  # A range without batches has no objects, so only the head stores it.
             self._write_head(self._plan.partitions[segment.part])
 
     def _prepare_commit(self, segment: ConvertedSegment) -> None:
         """Store what a later attempt, which starts after *segment*, would not find out again."""
-        catalog, entry = self._context.catalog, segment.entry
+        catalog = self._context.catalog
+        entry = segment.entry
         plan = self._plan.partitions[segment.part]
         for start, stop in segment.hidden:
             reason = UnverifiedReason.TRANSACTION_OUTCOME
             self._context.unverified.store_now(UnverifiedOffsets(plan.topic, plan.part, start, stop, reason))
-        self._superseded.update(catalog.ids_in(plan.part, entry.base, entry.next_base) & self._faulty)
+        replaced = catalog.ids_in(plan.part, entry.base, entry.next_base) & self._faulty
+        self._superseded.update(replaced)
         row = catalog.partition(plan.part)
-        if entry.base > max(plan.stored.log_start, 0 if row is None else row.copied_to or 0):
+        uploaded_end = 0 if row is None else row.copied_to or 0
+        skips_offsets = entry.base > max(plan.stored.log_start, uploaded_end)
+        if skips_offsets:  # They are lost or deleted, and the head must say which.
             self._write_head(plan, continues_at=entry.base)
 
     def _create_uploader(self, converted: ConvertedSegment) -> SegmentUploader:
+        """Present the files to the ordinary uploader as a log with one closed segment, under the fence's epoch."""
         entry = converted.entry
         segment = IndexedSegment(
             base=entry.base,
@@ -217,7 +256,9 @@ class WalRecovery:
         committed = self._context.catalog.segments(plan.part, CopyState.COPY_FINISHED)
         entries = tuple(to_head_entry(row) for row in committed if row.remote.segment_id not in self._superseded)
         spans = [(entry.base, entry.next_base) for entry in entries]
-        lost = subtract(intersect(plan.added, 0, continues_at), spans)
+        passed = intersect(plan.added, 0, continues_at)
+        lost = subtract(passed, spans)
+        uploaded_end = max([plan.stored.end, *(entry.next_base for entry in entries)])
         old = old or self._build_first_head(plan)
         return replace(
             old,
@@ -226,7 +267,7 @@ class WalRecovery:
             node=None,
             updated_ms=self._context.clock.now_ms(),
             log_start=plan.log_start,
-            copied_to=max([plan.stored.end, *(stop for _, stop in spans)]) or None,
+            copied_to=uploaded_end or None,
             lost=tuple(merge_spans([*old.lost, *lost])),
             entries=entries,
         )

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.archive.wal.logged_ends import has_wal
+from tierd.archive.wal.presence import has_wal
 from tierd.archive.wal.view.report import WalReport
 from tierd.base.ids import Uuid
 from tierd.config.topic_names import matches_any

@@ -81,7 +81,11 @@ class KafkaAdmin:
         self._client_servers = ""
 
     def open(self) -> AdminClient:
-        """Return the underlying client, which a renewal of certificates replaces. Raises like `create_client`."""
+        """Return the underlying client. Raises like `create_client`.
+
+        Keep the reference until its requests have ended. Another thread may replace the client, and the requests of a
+        destroyed one never end.
+        """
         with self._opening:
             client = self._client
             if client is None:
@@ -94,7 +98,8 @@ class KafkaAdmin:
 
     def reconnect(self, addresses: Iterable[str]) -> None:
         """Replace the connections. The new ones may also start at these brokers. Raises like `create_client`."""
-        self._replace_client(",".join([self.properties["bootstrap.servers"], *addresses]))
+        with self._opening:
+            self._replace_client(",".join([self.properties["bootstrap.servers"], *addresses]))
 
     def _replace_client(self, servers: str) -> AdminClient:
         tls = self._load_tls()
@@ -180,13 +185,15 @@ class KafkaAdmin:
 
     def describe_topics(self, names: Collection[str]) -> dict[str, DescribedTopic | KafkaError]:
         """Unlike the metadata, the errors distinguish a topic that does not exist from one that is denied."""
-        responses = self.open().describe_topics(TopicCollection(list(names)), request_timeout=self.timeout_s)
+        client = self.open()
+        responses = client.describe_topics(TopicCollection(list(names)), request_timeout=self.timeout_s)
         results = {name: attempt(response.result) for name, response in responses.items()}
         return {name: topic if isinstance(topic, KafkaError) else _summarize(topic) for name, topic in results.items()}
 
     def describe_configs(self, names: Collection[str]) -> dict[str, Mapping[str, ConfigEntry] | KafkaError]:
         resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
-        responses = self.open().describe_configs(resources, request_timeout=self.timeout_s)
+        client = self.open()
+        responses = client.describe_configs(resources, request_timeout=self.timeout_s)
         return {resource.name: attempt(response.result) for resource, response in responses.items()}
 
     def list_offsets(
@@ -198,9 +205,18 @@ class KafkaAdmin:
         """Query all leaders at once."""
         remaining = (confluent_kafka.TopicPartition(name.topic, name.partition) for name in partitions)
         responses: dict[confluent_kafka.TopicPartition, Future[ListOffsetsResultInfo]] = {}
+        client = self.open()
         while specs := {name: spec() for name in islice(remaining, _LIST_BATCH)}:
-            responses |= self.open().list_offsets(specs, isolation_level=isolation, request_timeout=self.timeout_s)
-        return {TopicPartition(name.topic, name.partition): attempt(item.result) for name, item in responses.items()}
+            responses |= client.list_offsets(specs, isolation_level=isolation, request_timeout=self.timeout_s)
+        return {TopicPartition(name.topic, name.partition): _await_offset(item) for name, item in responses.items()}
+
+
+def _await_offset(response: Future[ListOffsetsResultInfo]) -> ListOffsetsResultInfo | KafkaError:
+    """If the request to a leader fails, librdkafka gives its partitions an invalid offset and no error."""
+    result = attempt(response.result)
+    if not isinstance(result, KafkaError) and result.offset == confluent_kafka.OFFSET_INVALID:
+        return KafkaError(KafkaError._TRANSPORT, "the partition's leader did not respond")
+    return result
 
 
 def _select_for_librdkafka(properties: Mapping[str, str]) -> dict[str, str]:

@@ -160,7 +160,8 @@ class ClusterClient:
             else:
                 errors[name] = self._admin.format_error(topic)
         try:
-            cluster = self._admin.open().describe_cluster(request_timeout=self._admin.timeout_s).result()
+            client = self._admin.open()
+            cluster = client.describe_cluster(request_timeout=self._admin.timeout_s).result()
         except KafkaException as error:
             raise self._admin.explain_unavailable(error.args[0]) from error
         return TopicLookup(str(cluster.cluster_id), topic_ids, errors, partition_counts)

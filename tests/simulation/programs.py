@@ -53,6 +53,7 @@ def install():
         for module in pkgutil.walk_packages([f"{kio.schema.__path__[0]}/{api}"], f"kio.schema.{api}."):
             importlib.import_module(module.name)
     GroupOffsetClient.fetch = _fetch_group_offsets
+    admin.KafkaAdmin._open_offset_client = lambda _: None  # the simulated admin client lists the offsets
     ClusterRequests.list_groups = lambda _: GroupListing({})
     ClusterRequests.describe_acls = ClusterRequests.describe_quotas = ClusterRequests.describe_users = lambda _: []
     store_factory.FileStore = Client

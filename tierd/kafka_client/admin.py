@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import confluent_kafka
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
@@ -30,6 +30,9 @@ from tierd.kafka_client.tls import TlsConfig, is_tls_property, load_broker_tls, 
 from tierd.kafka_client.token_cache import TokenUnavailable
 from tierd.kafka_client.token_login import create_token_cache, is_token_login
 
+if TYPE_CHECKING:
+    from tierd.kafka_client.offset_query_client import OffsetQueryClient, OffsetResults
+
 T = TypeVar("T")
 
 TIMEOUT_S: Final = 10.0
@@ -42,7 +45,7 @@ DENIED: Final = (
 )
 _NO_RESPONSE: Final = (KafkaError._TIMED_OUT, KafkaError._MSG_TIMED_OUT, KafkaError._TRANSPORT)
 _LIST_BATCH: Final = 300
-"""The partitions in one call of `list_offsets`, whose CPU time in librdkafka grows with the square of that number."""
+"""The partitions in one call of librdkafka's `list_offsets`, whose CPU time grows with the square of that number."""
 _MAX_ERROR_CHARS: Final = 600
 _RETIREMENT_S: Final = 60.0
 """How much longer than the request timeout a client is kept after a renewal has replaced it."""
@@ -79,6 +82,7 @@ class KafkaAdmin:
         self._client: AdminClient | None = None
         self._client_tls: TlsConfig | None = None
         self._client_servers = ""
+        self._offset_client: OffsetQueryClient | None = None
 
     def open(self) -> AdminClient:
         """Return the underlying client. Raises like `create_client`.
@@ -113,7 +117,7 @@ class KafkaAdmin:
 
     def close(self) -> None:
         """Drop the connections. The next request opens new ones."""
-        self._client = self.connection_error = None
+        self._client = self._offset_client = self.connection_error = None
 
     def create_client(self, kind: Callable[[Any], T], properties: Mapping[str, str]) -> T:
         """Create a producer, consumer or admin client, which keeps the certificates of this moment.
@@ -176,11 +180,13 @@ class KafkaAdmin:
     def fetch_metadata(self, topic: str | None = None) -> ClusterMetadata:
         """Return the metadata of all topics, or of one. Raises KafkaException.
 
-        This also refreshes the leaders. Otherwise librdkafka keeps querying a cached leader, whatever its errors.
+        This also refreshes the leaders. Otherwise `list_offsets` keeps querying a cached leader, whatever its errors.
         """
         metadata = self.open().list_topics(topic, self.timeout_s)
         self.poll()
         self._outdated_error = self.connection_error
+        if (offset_client := self._offset_client) is not None:
+            offset_client.update_leaders(metadata, has_all_topics=topic is None)
         return metadata
 
     def describe_topics(self, names: Collection[str]) -> dict[str, DescribedTopic | KafkaError]:
@@ -198,11 +204,33 @@ class KafkaAdmin:
 
     def list_offsets(
         self,
-        partitions: Iterable[TopicPartition],
+        partitions: Collection[TopicPartition],
         spec: Callable[[], OffsetSpec] = OffsetSpec.latest,
         isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
-    ) -> dict[TopicPartition, ListOffsetsResultInfo | KafkaError]:
+    ) -> "OffsetResults":
         """Query all leaders at once."""
+        if (client := self._open_offset_client()) is None:
+            return self._list_offsets_with_librdkafka(partitions, spec, isolation)
+        unknown = [name for name in partitions if not client.is_known(name)]
+        refreshed = attempt(self.fetch_metadata) if unknown else None
+        results = client.list_offsets(partitions, spec()._value, isolation)
+        return results | dict.fromkeys(unknown, refreshed) if isinstance(refreshed, KafkaError) else results
+
+    def _open_offset_client(self) -> "OffsetQueryClient | None":
+        """Return None if only librdkafka can connect with the properties."""
+        from tierd.kafka_client.offset_query_client import OffsetQueryClient  # loads kio, which is slow
+
+        with self._opening:
+            try:
+                self._offset_client = self._offset_client or OffsetQueryClient(self.properties, self.timeout_s)
+            except UsageError:
+                return None
+            return self._offset_client
+
+    def _list_offsets_with_librdkafka(
+        self, partitions: Iterable[TopicPartition], spec: Callable[[], OffsetSpec], isolation: IsolationLevel
+    ) -> "OffsetResults":
+        """This can crash the process; see `offset_query_client`."""
         remaining = (confluent_kafka.TopicPartition(name.topic, name.partition) for name in partitions)
         responses: dict[confluent_kafka.TopicPartition, Future[ListOffsetsResultInfo]] = {}
         client = self.open()

@@ -189,7 +189,7 @@ def _check_claim_after_upload(rule, real, writer, cut):
 
 
 def _ignore_wal(catalog, request, tail, *_, **__):
-    return pkgutil.resolve_name(f"{_STARTUP}.wal_check:WalFindings")(tail=tail)
+    return pkgutil.resolve_name(f"{_STARTUP}.wal_comparison:WalComparison")(tail=tail)
 
 
 def _list_wal_holds(rule, real, *words):
@@ -227,7 +227,7 @@ RULES = {
     "own-before-manifest": fencing_check(_OWNERSHIP, "require_can_commit"),
     "own-after-manifest": fencing_check(_OWNERSHIP, "confirm_commit"),
     "own-periodic": ownership_check("base_tierer"),
-    "own-before-head": ownership_check("publisher", "own_tierer", "gap_manager"),
+    "own-before-head": ownership_check("publisher", "own_tierer", "own_backups", "gap_manager"),
     "own-before-eviction": ownership_check("evictor", "evict_command", "manager"),
     "own-before-delete": ownership_check("remote_deleter"),
     "own-before-report": ownership_check("backlog_reports"),
@@ -283,7 +283,7 @@ RULES = {
     "wal-coverage": wrapping("tierd.tiering.wal.release_policy:ReleasePolicy", "iter_holds", _list_wal_holds),
     "wal-void": decision("tierd.archive.wal.tail", "is_void", otherwise=False),
     "wal-unknown-end": wrapping("tierd.archive.wal.plan", "read_wal_tail", _find_unknown_end),
-    "wal-recovery": decision(f"{_STARTUP}.bucket_reconciler", "check_wal", otherwise=_ignore_wal),
+    "wal-recovery": decision(f"{_STARTUP}.bucket_reconciler", "compare_wal", otherwise=_ignore_wal),
     "wal-commit": wrapping("tierd.broker.transactions.cut_rules:BucketTransactions", "confirm", _run_step),
     "wal-before-segment": decision("tierd.tiering.core.upload_policy", "_wait_for_cut", otherwise=None),
     "wal-erasure": decision("tierd.tiering.erase.wal_objects:WalObjects", "find_current", otherwise=[]),

@@ -74,13 +74,13 @@ class OwnModeHandlers:
             m.PublishHead.handled_by(lambda request, _: tierer.publish_head(request.part)),
             m.HoldUploads.handled_by(lambda request, _: tierer.scheduler.wait_until_idle(request.part)),
             m.VerifyRange.handled_by(self._verify_range),
-            m.WriteBackup.handled_by(lambda request, _: tierer.write_backup(request.series, request.raw)),
-            m.WriteCoverage.handled_by(lambda request, _: tierer.write_coverage(request.report)),
+            m.WriteBackup.handled_by(lambda request, _: tierer.backups.write(request.series, request.raw)),
+            m.WriteCoverage.handled_by(lambda request, _: tierer.backups.write_coverage(request.report)),
             m.RecordUnverified.handled_by(lambda request, _: tierer.context.unverified.record_all(request.ranges)),
             m.FlushMetadata.handled_by(self._flush_metadata),
-            m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
-            m.ChooseResumePoint.handled_by(lambda request, _: tierer.choose_resume_point(request.logs)),
-            m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.read_kafka_snapshot(request.series)),
+            m.ReadBackup.handled_by(lambda request, _: tierer.backups.read(request.series)),
+            m.ChooseResumePoint.handled_by(lambda request, _: tierer.backups.choose_resume_point(request.logs)),
+            m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.backups.read_kafka_snapshot(request.series)),
         )
 
     async def _open(self, message: m.Open, _: Call) -> OpenReport:

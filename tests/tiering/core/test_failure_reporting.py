@@ -134,10 +134,10 @@ def test_group_and_access_files_recover_from_a_lost_response(tmp_path, series, o
 
         harness.store.after = lose_response
         with pytest.raises(RequestRefused):
-            await harness.tierer.write_backup(series, b"first")
+            await harness.tierer.backups.write(series, b"first")
         assert reported(harness) == [(operation, "bucket", str(REFUSAL))]
         harness.store.after = lambda request, key: None
-        await harness.tierer.write_backup(series, encode_groups(0, ()))
+        await harness.tierer.backups.write(series, encode_groups(0, ()))
         assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)

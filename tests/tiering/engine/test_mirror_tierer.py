@@ -254,8 +254,8 @@ def test_leader_epochs_of_the_source_are_dropped():
 def test_own_groups_and_coverage_never_reach_the_bucket(run):
     async def work(mirror):
         before = {info.key for info in mirror.store.list(KEYS.prefix)}
-        await mirror.tierer.write_backup(Series.GROUPS, b"offsets")
-        await mirror.tierer.write_coverage(CoverageReport())
+        await mirror.tierer.backups.write(Series.GROUPS, b"offsets")
+        await mirror.tierer.backups.write_coverage(CoverageReport())
         assert KEYS.coverage not in {info.key for info in mirror.store.list(KEYS.prefix)} | before
         assert not list(mirror.store.list(KEYS.numbered_folder(Series.GROUPS)))
 

@@ -14,13 +14,12 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.archive_id import ARCHIVE
-from tierd.remote.metadata.coverage_report import CoverageReport
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_ids import TopicHistory
-from tierd.remote.object_keys import Series
 from tierd.tiering.commit_history.fetched_source import FetchedOffsetsTopic
 from tierd.tiering.engine.mirror_wal import MirrorWal
+from tierd.tiering.engine.own_backups import MirrorBackups
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.engine.periodic_jobs import Job
 from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
@@ -43,6 +42,7 @@ _START_POLL_S = 0.1
 class MirrorTierer(OwnTierer):
     """Call `open`, keep both `archive_` methods running, and pass on the fetcher's progress with `source_changed`."""
 
+    _backups_class = MirrorBackups
     _found_unbound = False
     """Whether this process has seen the archive without a source cluster. A write's response can be lost."""
 
@@ -184,16 +184,8 @@ class MirrorTierer(OwnTierer):
     def _prepare_topic_file(self, file: TopicFile) -> TopicFile:
         """Describe the topic as watch mode would, so that no reader applies the mirror's own settings to it."""
         config = {"cleanup.policy": "compact"} if file.topic_id in self.context.compacted_in_source else {}
-        retired_ms = self._retired.get(file.topic_id)
+        retired_ms = self.logs.retired.get(file.topic_id)
         return replace(file, config=config, adopted=True, mirror_config=file.config, retired_ms=retired_ms)
-
-    async def write_backup(self, series: Series, raw: bytes) -> None:
-        """Discard the offsets of the mirror's own consumers, because readers would prefer them to the source's."""
-        if series is not Series.GROUPS:
-            await super().write_backup(series, raw)
-
-    async def write_coverage(self, report: CoverageReport) -> None:
-        """Discard a report that knows only the local logs. The node report has the recovery points."""
 
     # --- retiring -----------------------------------------------------------------------------------------------------
     async def retire_topic(self, topic_id: Uuid) -> None:
@@ -204,7 +196,7 @@ class MirrorTierer(OwnTierer):
         for view in [view for view in self.context.views.values() if view.id.topic_id == topic_id]:
             await self.retention.evictor.require_copies(view)
         await self._flush()
-        self._retired.setdefault(topic_id, self.context.clock.now_ms())
+        self.logs.retired.setdefault(topic_id, self.context.clock.now_ms())
         await self.publisher.rewrite_topic(topic_id)
         await self._flush()
 
@@ -219,7 +211,7 @@ class MirrorTierer(OwnTierer):
         super().topic_removed(topic_id)
 
     def topic_changed(self, topic: TopicState) -> None:
-        if self._retired.pop(topic.topic_id, None) is not None:  # the source has it after all
+        if self.logs.retired.pop(topic.topic_id, None) is not None:  # the source has it after all
             self.context.catalog.mark_topic_dirty(topic.topic_id)
         super().topic_changed(topic)
 

@@ -68,7 +68,7 @@ from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
 from tierd.tiering.startup.response_timer import ResponseTimer
 from tierd.tiering.startup.run_record import is_own_fence
-from tierd.tiering.startup.wal_check import WalFindings, check_wal
+from tierd.tiering.startup.wal_comparison import WalComparison, compare_wal
 from tierd.tiering.startup.witnesses import (
     BucketWitness,
     DataWitness,
@@ -109,7 +109,7 @@ class Reconciliation:
     """According to the topic files."""
     retired: Mapping[Uuid, int] = field(default_factory=dict)
     """When each topic was retired by a mirror."""
-    wal: WalFindings = field(default_factory=WalFindings)
+    wal: WalComparison = field(default_factory=WalComparison)
     group_file_version: GroupVersion = NO_VERSION
     has_groups_in_wal: bool = False
     """Whether the WAL has later group offsets than the newest group file."""
@@ -119,6 +119,30 @@ class Reconciliation:
     @property
     def newest(self) -> OwnerClaim | None:
         return self.claims[-1] if self.claims else None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _BucketMetadata:
+    """What is read before the segments are listed."""
+
+    topic_files: Mapping[Uuid, StoredTopic]
+    heads: HeadListing
+    are_partitions_known: bool
+    """False if the bucket may have partitions that an incremental load would not list."""
+    wal_tail: WalTail
+    groups: StoredGroupBackup | None
+    access: StoredAccessBackup | None
+
+    @property
+    def partition_counts(self) -> dict[Uuid, int]:
+        return {topic_id: file.state.partitions for topic_id, file in self.topic_files.items()}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _LoadedSegments:
+    superseded: tuple[CatalogSegment, ...]
+    faulty: tuple[FaultySegment, ...]
+    heads: HeadPlan
 
 
 @dataclass(slots=True)
@@ -163,21 +187,60 @@ class BucketReconciler:
 
         Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable.
         """
+        claims = self._check_identity_and_owner(request)
+        forget_claimed(self.catalog, {str(claim.incarnation) for claim in claims if claim.topics})
+        metadata = self._read_metadata(request, claims)
+        segments = self._load_segments(request, claims, metadata)
+        topics = self._list_unretired_topics(metadata)
+        wal = self._compare_wal(request, claims, metadata.wal_tail, topics, segments.faulty)
+        groups_in_wal = self._describe_wal_groups(metadata.wal_tail, claims, metadata.groups)
+        bucket = BucketWitness(
+            topics=topics,
+            retired=set(self._retired),
+            files=metadata.topic_files,
+            claims=[claim for claim in claims if claim.incarnation != request.identity.incarnation],
+            diverged=self._check_divergence(request),
+            assigned=wal.assigned,
+            groups=groups_in_wal or metadata.groups,
+            access=metadata.access,
+        )
+        found = Reconciliation(
+            claims=tuple(claims),
+            superseded=segments.superseded,
+            repairs=self._list_repairs(request, bucket),
+            faulty=segments.faulty,
+            corrupt_heads=self._corrupt_heads,
+            heads=segments.heads,
+            partition_counts=metadata.partition_counts,
+            retired=self._retired,
+            wal=wal,
+            group_file_version=_to_version(metadata.groups),
+            has_groups_in_wal=groups_in_wal is not None,
+        )
+        return self._add_wal_groups(request, found)
+
+    # --- the phases of `run` -----------------------------------------------------------------------------------------
+    def _check_identity_and_owner(self, request: OpenRequest) -> list[OwnerClaim]:
+        """Return the claims, oldest first. Raise StartRefused unless this run may have the bucket."""
         try:
-            found, claims = self._read_identity(request)
+            archive, claims = self._read_identity(request)
         except (ArchiveMissing, CorruptFile):
-            if (key := restore_identity_object(self.bucket, self.catalog, request.identity.holder)) is None:
+            restored_key = restore_identity_object(self.bucket, self.catalog, request.identity.holder)
+            if restored_key is None:
                 raise
-            self._restored_objects.append(Repair(RepairKind.REWRITE_OBJECT, key))
-            found, claims = self._read_identity(request)
+            self._restored_objects.append(Repair(RepairKind.REWRITE_OBJECT, restored_key))
+            archive, claims = self._read_identity(request)
         newest = claims[-1] if claims else None
-        check_mode(self.bucket, found, claims, request)
+        check_mode(self.bucket, archive, claims, request)
         check_owner(self.bucket, newest, request, self._server_ms)
         if self.catalog.get(ARCHIVE_ID) is None:
-            found = self._load_archive_id(found, request)
-        if found is not None:
-            save_archive(self.catalog, found)
-        forget_claimed(self.catalog, {str(claim.incarnation) for claim in claims if claim.topics})
+            archive = self._load_archive_id(archive, request)
+        if archive is not None:
+            save_archive(self.catalog, archive)
+        return claims
+
+    def _read_metadata(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> _BucketMetadata:
+        """Read in parallel what does not depend on the segments, and load the topic files into the catalog."""
         with self.bucket.transfers.group() as group:
             reading_tail = group.submit(self._read_wal_tail, request, claims)
             listing_heads = group.submit(self._list_heads)
@@ -186,57 +249,57 @@ class BucketReconciler:
             reading_access = group.submit(self.read_access_backup) if request.host.access else None
             local_topics = {topic.topic_id for topic in request.topics}
             files = self._load_topics(local_topics, promotes=request.role is Role.PROMOTION)
-            listing = listing_heads.result()
-            is_known = _knows_partitions(self.catalog, request, listing_folders.result(), files)
-            groups = None if reading_groups is None else reading_groups.result()
-            access = None if reading_access is None else reading_access.result()
-            tail = reading_tail.result()
+            return _BucketMetadata(
+                topic_files=files,
+                heads=listing_heads.result(),
+                are_partitions_known=_knows_partitions(self.catalog, request, listing_folders.result(), files),
+                groups=None if reading_groups is None else reading_groups.result(),
+                access=None if reading_access is None else reading_access.result(),
+                wal_tail=reading_tail.result(),
+            )
+
+    def _load_segments(
+        self, request: OpenRequest, claims: list[OwnerClaim], metadata: _BucketMetadata
+    ) -> _LoadedSegments:
+        """List the segments into the catalog, and resolve the uploads that a crash has interrupted."""
         self._corrupt_heads = {}
-        parts, heads = self._load_partitions(request, claims, listing, is_known=is_known)
+        partitions, heads = self._load_partitions(
+            request, claims, metadata.heads, is_known=metadata.are_partitions_known
+        )
         require_keys_decrypt(self.catalog, self.bucket)
-        superseded = tuple(row for part in parts for row in part.superseded)
+        superseded = tuple(row for partition in partitions for row in partition.superseded)
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
-        faulty = tuple(segment for part in parts for segment in part.faulty)
-        counts = {topic_id: file.state.partitions for topic_id, file in files.items()}
-        topics = [topic for topic in recover_topics(self.catalog, counts) if topic.topic_id not in self._retired]
+        faulty = tuple(segment for partition in partitions for segment in partition.faulty)
+        return _LoadedSegments(superseded=superseded, faulty=faulty, heads=heads)
+
+    def _list_unretired_topics(self, metadata: _BucketMetadata) -> list[TopicState]:
+        topics = recover_topics(self.catalog, metadata.partition_counts)
+        return [topic for topic in topics if topic.topic_id not in self._retired]
+
+    def _compare_wal(
+        self,
+        request: OpenRequest,
+        claims: Sequence[OwnerClaim],
+        tail: WalTail,
+        topics: Sequence[TopicState],
+        faulty: Iterable[FaultySegment],
+    ) -> WalComparison:
+        """Find what only the WAL has. If that cannot be decrypted, raise before a fence stops its writer."""
         damaged = {segment.row.remote.part for segment in faulty}
-        wal = check_wal(self.catalog, request, tail, claims, topics=topics, retired=self._retired, damaged=damaged)
+        wal = compare_wal(self.catalog, request, tail, claims, topics=topics, retired=self._retired, damaged=damaged)
         if _is_resumed(request) or self._is_wal_recovered(claims):
-            wal = replace(wal, lacking={}, unverified=())
+            return replace(wal, lacking={}, unverified=())
+        newest = claims[-1] if claims else None
         if wal.lacking and not is_own_fence(newest, request):
             from tierd.tiering.startup.wal_key_check import require_wal_keys  # few starts need the WAL's readers
 
             require_wal_keys(self.bucket, wal, claims)
-        logged_groups = self._describe_wal_groups(tail, claims, groups)
-        bucket = BucketWitness(
-            topics=topics,
-            retired=set(self._retired),
-            files=files,
-            claims=[claim for claim in claims if claim.incarnation != request.identity.incarnation],
-            diverged=self._check_divergence(request),
-            assigned=wal.assigned,
-            groups=logged_groups or groups,
-            access=access,
-        )
-        repairs = (
-            *self._compare(request, bucket),
-            *map(_to_head_repair, self._corrected_heads.values()),
-            *self._restored_objects,
-        )
-        found_in_bucket = Reconciliation(
-            claims=tuple(claims),
-            superseded=superseded,
-            repairs=repairs,
-            faulty=faulty,
-            corrupt_heads=self._corrupt_heads,
-            heads=heads,
-            partition_counts=counts,
-            retired=self._retired,
-            wal=wal,
-            group_file_version=_to_version(groups),
-            has_groups_in_wal=logged_groups is not None,
-        )
-        return self._add_wal_groups(request, found_in_bucket)
+        return wal
+
+    def _list_repairs(self, request: OpenRequest, bucket: BucketWitness) -> tuple[Repair, ...]:
+        compared = self._compare(request, bucket)
+        corrected_heads = [_to_head_repair(stored) for stored in self._corrected_heads.values()]
+        return (*compared, *corrected_heads, *self._restored_objects)
 
     def _is_wal_recovered(self, claims: Sequence[OwnerClaim]) -> bool:
         return self.recovered is not None and self.recovered.claims[-1:] == tuple(claims[-1:])

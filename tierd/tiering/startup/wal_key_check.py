@@ -16,12 +16,12 @@ from tierd.remote.object_keys import WalPosition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.preamble import Preamble, read_preamble
-from tierd.tiering.startup.wal_check import WalFindings
+from tierd.tiering.startup.wal_comparison import WalComparison
 
 _MAX_MESSAGE_CHARS = 1000
 
 
-def require_wal_keys(bucket: Bucket, found: WalFindings, claims: Sequence[OwnerClaim]) -> None:
+def require_wal_keys(bucket: Bucket, found: WalComparison, claims: Sequence[OwnerClaim]) -> None:
     """Raise StartRefused if a needed key is missing or wrong. Raise RemoteUnavailable."""
     plan = build_plan(found.tail, claims, found.lacking)
     wanted = RangeFilter(plan, (item for item in plan.partitions.values() if item.added))

@@ -22,7 +22,7 @@ from tierd.tiering.startup.log_divergence import local_epochs, unclaimed_first_a
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WalFindings:
+class WalComparison:
     tail: WalTail = field(default_factory=WalTail)
     assigned: Mapping[PartitionId, int] = field(default_factory=dict)
     """The end of the offsets that the WAL knows, including those that it does not have."""
@@ -35,7 +35,7 @@ class WalFindings:
         return bool(self.lacking or self.unverified)
 
 
-def check_wal(
+def compare_wal(
     catalog: Catalog,
     request: OpenRequest,
     tail: WalTail,
@@ -44,10 +44,10 @@ def check_wal(
     topics: Sequence[TopicState],
     retired: Collection[Uuid],
     damaged: Collection[PartitionId],
-) -> WalFindings:
+) -> WalComparison:
     """The catalog must have been loaded after *tail* was read. The *damaged* partitions have incomplete segments."""
     if not tail.state and not tail.has_unknown_end:
-        return WalFindings(tail=tail)
+        return WalComparison(tail=tail)
     ended = {*retired, *(topic.topic_id for topic in topics if topic.deleted_ms is not None)}
     stored = {part: _describe_stored(catalog, part) for part in tail.state if part.topic_id not in ended}
     plan = build_plan(tail, claims, stored)
@@ -70,7 +70,7 @@ def check_wal(
         known = (offline | _list_writers_logs(request, plan)) - lacking.keys()
         live = [topic for topic in topics if topic.topic_id not in ended]
         unverified += (end for end in _list_ends(catalog, live, assigned) if end.part not in known)
-    return WalFindings(tail=tail, assigned=assigned, lacking=lacking, unverified=unverified)
+    return WalComparison(tail=tail, assigned=assigned, lacking=lacking, unverified=unverified)
 
 
 def _describe_stored(catalog: Catalog, part: PartitionId) -> StoredLog:

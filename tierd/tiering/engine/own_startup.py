@@ -1,0 +1,345 @@
+"""Opens the bucket in own and mirror mode: has it claimed, and passes what was found to the tierer's components.
+
+`tiering/core/ownership.py` explains claims. If the claim is still pending when `open` returns, its result is applied
+later. Event loop only.
+"""
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from tierd.archive.catalog.catalog import ARCHIVE_ID
+from tierd.archive.catalog.topic_state import TopicState
+from tierd.archive.wal.tail import WalTail
+from tierd.base.clock import format_utc
+from tierd.base.disk import Disk
+from tierd.base.errors import ArchiveNotFound, CorruptFile
+from tierd.base.ids import Uuid
+from tierd.config.state_files import WAL_STAGING
+from tierd.remote.backends import describe_backend
+from tierd.remote.errors import RequestRefused
+from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.status.failures import BUCKET_ERRORS, Operation
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.status.views import ClaimState, TopicOrigin
+from tierd.tiering.core.bucket_probe import report_capabilities
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.engine.local_logs import LocalLogs
+from tierd.tiering.metadata.group_and_acl_backups import describe_access_backup, describe_groups_backup
+from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.metadata.wal_group_tracker import WalGroupTracker
+from tierd.tiering.model.options import OpenReport, OpenRequest
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
+from tierd.tiering.repair.checker import IntegrityChecker
+from tierd.tiering.reports.notice_tracker import NoticeTracker
+from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, recover_topics
+from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
+from tierd.tiering.startup.encryption_key_check import require_key_ids
+from tierd.tiering.startup.response_timer import ResponseTimer
+from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.wal.record_keeper import WalRecordKeeper
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _CatalogTopics:
+    """The topics of which the catalog has later settings or more partitions than the broker's registry."""
+
+    repairs: tuple[Repair, ...]
+    registered: Mapping[Uuid, TopicState]
+    """All topics, as the registry has them."""
+    merged: Mapping[Uuid, TopicState]
+    """Those that the repairs change."""
+
+    @property
+    def current(self) -> tuple[TopicState, ...]:
+        return tuple({**self.registered, **self.merged}.values())
+
+
+@dataclass(slots=True, kw_only=True)
+class OwnStartup:
+    context: TiererContext
+    disk: Disk
+    logs: LocalLogs
+    publisher: MetadataPublisher
+    scheduler: UploadScheduler
+    integrity: IntegrityChecker
+    notices: NoticeTracker
+    wal_record: WalRecordKeeper
+    wal_groups: WalGroupTracker
+    writes_wal: bool
+    spawn: Callable[[Coroutine[Any, Any, None]], None]
+    on_late_repairs: Callable[[tuple[Repair, ...]], None]
+    _acquirer: ClaimAcquirer | None = None
+
+    async def open(self, request: OpenRequest) -> OpenReport:
+        """Raises StartRefused. If the bucket is unreachable, returns with the claim pending."""
+        self._prepare_state_directory()
+        reconciler = self._create_reconciler()
+
+        # The catalog is about to get the registry's topics, so it must first contribute its own settings.
+        from_catalog = _compare_topics_with_catalog(reconciler, request)
+        request = replace(request, topics=from_catalog.current)
+        self._record_local_state(request)
+
+        result = await self._acquire_claim(reconciler, request)
+        self.context.claim_status.claim = result.claim  # without a notification, because the report contains the claim
+        self._apply_claim_result(result)
+        self._report_merged_topics(from_catalog)
+
+        if result.reconciliation is not None:
+            await self._repair_manifests(result.reconciliation)  # before any offsets are reported as lost
+            await self._record_kept_tails(result.repairs)
+            await self._report_wal(result.reconciliation.wal.tail)
+        return self._build_report(request, result, from_catalog)
+
+    async def close(self) -> None:
+        """Stop the attempts of a pending claim."""
+        if self._acquirer is not None:
+            await self._acquirer.close()
+
+    # --- before the claim ---------------------------------------------------------------------------------------------
+    def _prepare_state_directory(self) -> None:
+        context = self.context
+        require_key_ids(context.catalog, context.bucket.ring)
+        staging = context.options.state_dir / WAL_STAGING
+        shutil.rmtree(staging, ignore_errors=True)  # a crash may have left records there
+
+    def _create_reconciler(self) -> BucketReconciler:
+        context = self.context
+        return BucketReconciler(
+            context.bucket,
+            context.catalog,
+            context.clock,
+            ResponseTimer(context.clock),
+            context.options.settle_ms,
+            topic_defaults=context.options.topics,
+            is_mirror=context.options.mirror is not None,
+            read_group_backup=partial(describe_groups_backup, context.bucket),
+            read_access_backup=partial(describe_access_backup, context.bucket),
+        )
+
+    def _record_local_state(self, request: OpenRequest) -> None:
+        context = self.context
+        for topic in request.topics:
+            is_dirty = context.catalog.set_topic(topic)
+            if topic.deleted_ms is not None and not is_dirty:
+                context.local.tombstone_written(topic.topic_id)  # the previous run exited before it could report this
+        for view in request.views:
+            context.views.put(view)
+
+    # --- the claim ----------------------------------------------------------------------------------------------------
+    async def _acquire_claim(self, reconciler: BucketReconciler, request: OpenRequest) -> ClaimResult:
+        context = self.context
+        self._acquirer = ClaimAcquirer(
+            reconciler,
+            request,
+            timeout_ms=context.options.startup_timeout_ms,
+            retry_ms=context.options.retry_ms,
+            fence_wait_ms=context.options.fence_wait_ms,
+            blocking=context.blocking,
+            writes_wal=self.writes_wal,
+            recover_wal=self._recover_wal,
+            on_result=self._on_late_claim_result,
+            on_error=self._on_claim_error,
+        )
+        try:
+            result = await self._acquirer.acquire()
+        except (CorruptFile, RequestRefused) as error:
+            raise ArchiveNotFound(f"cannot read the archive metadata in {context.bucket.url}: {error}") from error
+        if result.claim.state is ClaimState.HELD:
+            self._acquirer = None  # it has nothing left to do, and holds the first view of every partition
+        if result.reconciliation is not None:
+            require_key_ids(context.catalog, context.bucket.ring)  # again, for the segments just loaded from the bucket
+        return result
+
+    def _recover_wal(self, found: Reconciliation) -> None:
+        """Blocking."""
+        from tierd.tiering.repair.wal_recovery import WalRecovery
+
+        WalRecovery(self.context, self.disk, found, self.publisher.quarantine_head).run()
+
+    def _on_claim_error(self, error: BaseException, full_bucket_epoch: int | None) -> None:
+        context = self.context
+        context.claim_status.full_bucket_epoch = full_bucket_epoch
+        if context.claim_status.run is None:  # do not notify the broker yet: `open` reports the claim
+            context.failures.failed(Operation.CLAIM, error)
+        else:
+            context.claim_status.record_failure(context.bucket.url, error)
+
+    def _on_late_claim_result(self, result: ClaimResult) -> None:
+        self._apply_claim_result(result)
+        if result.repairs:
+            self.on_late_repairs(result.repairs)
+
+    def _apply_claim_result(self, result: ClaimResult) -> None:
+        """Apply the result of a claim attempt, either at startup or when the bucket has become reachable."""
+        context = self.context
+        is_held = result.claim.state is ClaimState.HELD
+        context.claim_status.run = result.run
+        if is_held:
+            # Send these first: when the claim arrives, the broker starts these logs at the remote end offset.
+            for part in result.run.waiting:
+                context.notify_broker(part)
+        context.claim_status.update(result.claim)
+        self._drop_deleted_topics(result.repairs)
+        if not is_held:
+            return
+        if result.reconciliation is not None:
+            self._apply_reconciliation(result.reconciliation)
+        self._begin_uploads()
+
+    def _drop_deleted_topics(self, repairs: tuple[Repair, ...]) -> None:
+        orphaned = {repair.topic_id for repair in select_repairs(repairs, RepairKind.KEEP_ORPHANED_RECORDS)}
+        for repair in select_repairs(repairs, RepairKind.DELETE_TOPIC):
+            assert repair.topic_id is not None
+            self.logs.drop_views(repair.topic_id)
+            if repair.topic_id not in orphaned:  # otherwise the broker deletes it after the quarantine
+                self.context.local.tombstone_written(repair.topic_id)
+
+    def _begin_uploads(self) -> None:
+        context = self.context
+        for view in context.views.values():
+            if view.settings.remote_storage_enable:
+                self.logs.record_partition(view)
+        if describe_backend(context.bucket.url).needs_probe:
+            self.spawn(report_capabilities(context))
+        self.scheduler.wake_all()
+
+    # --- what the bucket contains -------------------------------------------------------------------------------------
+    def _apply_reconciliation(self, found: Reconciliation) -> None:
+        context = self.context
+        if found.superseded:
+            due_ms = context.now_ms() + context.options.age_guard_ms
+            context.catalog.mark_delete_started(*found.superseded, due_ms=due_ms)
+        self._record_losses(found)
+        self.wal_record.claims = found.claims
+        self.wal_groups.load(found, context.claim.epoch)
+        self._drop_retired_topics(found)
+        self._drop_diverged_logs(found)
+        context.corrupt_heads.update(found.corrupt_heads)
+        for part, stored in found.heads.known.items():
+            self.publisher.remember(part, stored)
+        self._repair_topics(found)
+
+    def _drop_retired_topics(self, found: Reconciliation) -> None:
+        self.logs.retired.update(found.retired)
+        for repair in select_repairs(found.repairs, RepairKind.RETIRE_TOPIC):
+            assert repair.topic_id is not None
+            self.logs.drop_views(repair.topic_id)
+
+    def _drop_diverged_logs(self, found: Reconciliation) -> None:
+        views = self.context.views
+        self.logs.diverged = frozenset(repair.part for repair in select_repairs(found.repairs, RepairKind.DISCARD_LOG))
+        for view in [view for view in views.values() if self.logs.awaits_reset(view)]:
+            log.warning("quarantining local records that diverge from the bucket", extra={"partition": str(view.name)})
+            views.remove(view.id)
+
+    def _repair_topics(self, found: Reconciliation) -> None:
+        for repair in select_repairs(found.repairs, RepairKind.REWRITE_TOPIC_FILE):
+            assert repair.topic_id is not None
+            self.context.catalog.mark_topic_dirty(repair.topic_id)
+        for repair in select_repairs(found.repairs, RepairKind.TAKE_SETTINGS):
+            assert repair.state is not None
+            self._take_settings(repair.state)
+
+    def _take_settings(self, topic: TopicState) -> None:
+        known = self.context.catalog.topic(topic.topic_id)
+        if known is not None and known[0].deleted_ms is None:
+            merged = topic.with_settings(topic.settings.merge_later(known[0].settings))  # a client may have been faster
+            self.context.catalog.set_topic(merged)  # dirty: the file may lack some partitions or settings
+            self._report_newer_topic(known[0], merged)
+
+    def _report_newer_topic(self, old: TopicState, new: TopicState) -> None:
+        """Make the broker replace its state *old* of a topic with *new*."""
+        if new.deleted_ms is not None:
+            return
+        if (old.config, old.adopted) != (new.config, new.adopted):
+            self.logs.drop_views(new.topic_id)  # they have the old settings; the broker resends them
+        origin = TopicOrigin(created_ms=new.created_ms, adopted=new.adopted is not False, partitions=new.partitions)
+        is_readopted = old.created_ms != new.created_ms
+        self.context.local.topic_is_newer(new.topic_id, new.settings, origin if is_readopted else None)
+
+    async def _repair_manifests(self, reconciliation: Reconciliation) -> None:
+        for segment in reconciliation.faulty:
+            view = self.context.views.get(segment.row.remote.part)
+            if view is not None and await self.integrity.repair_manifest(view, segment.row, segment.fault):
+                self.context.losses.clear(view.id, [segment.row])
+
+    def _record_losses(self, reconciliation: Reconciliation) -> None:
+        """Record the incomplete segments that the startup scan found. Superseded segments are not losses."""
+        losses = self.context.losses
+        for superseded in reconciliation.superseded:
+            losses.clear(superseded.remote.part, [superseded])
+        for segment in reconciliation.faulty:
+            part, segment_id = segment.row.remote.part, segment.row.remote.segment_id
+            if part in self.context.views:
+                losses.record_listing(
+                    part, self.context.views.name_of(part), [segment.row], {segment_id: segment.fault}
+                )
+
+    # --- reporting ----------------------------------------------------------------------------------------------------
+    def _report_merged_topics(self, from_catalog: _CatalogTopics) -> None:
+        for topic_id in from_catalog.merged:
+            stored = self.context.catalog.topic(topic_id)
+            if stored is not None:
+                current, _ = stored
+                self._report_newer_topic(from_catalog.registered[topic_id], current)
+
+    async def _record_kept_tails(self, repairs: tuple[Repair, ...]) -> None:
+        await self.context.unverified.record_all(
+            UnverifiedOffsets(str(kept.topic), kept.part, kept.start, kept.stop, UnverifiedReason.KEPT_TAIL)
+            for kept in select_repairs(repairs, RepairKind.REPORT_KEPT_TAIL)
+        )
+
+    async def _report_wal(self, tail: WalTail) -> None:
+        """Log where the WAL ends, and load the notices of its recovery, so that the first status has them."""
+        for error in tail.errors:
+            log.error("the write-ahead log is damaged: %s", error)
+        if tail.cut_ms is not None:
+            log.info("found a write-ahead log", extra={"last": str(tail.last), "as_of": format_utc(tail.cut_ms)})
+        if tail.cut_ms is not None or tail.has_unknown_end:
+            with suppress(TimeoutError, *BUCKET_ERRORS):  # a periodic job repeats it
+                async with asyncio.timeout(self.context.options.startup_timeout_ms / 1000):
+                    await self.notices.tick()
+
+    def _build_report(self, request: OpenRequest, result: ClaimResult, from_catalog: _CatalogTopics) -> OpenReport:
+        context = self.context
+        rows = context.catalog.partitions()
+        topics: list[TopicState] = []
+        claims: tuple[OwnerClaim, ...] = ()
+        if result.reconciliation is not None:
+            topics = recover_topics(context.catalog, result.reconciliation.partition_counts)
+            claims = result.reconciliation.claims
+        earlier_claims = [claim for claim in claims if claim.incarnation != request.identity.incarnation]
+        archive_id = context.catalog.get(ARCHIVE_ID)
+        return OpenReport(
+            claim=result.claim,
+            remotes={row.part: context.remote(row.part) for row in rows},
+            topics=tuple(topic for topic in topics if topic.topic_id not in self.logs.retired),
+            waiting=() if result.claim.state is ClaimState.HELD else result.run.waiting,
+            repairs=(*from_catalog.repairs, *result.repairs),
+            archive_id=None if archive_id is None else Uuid.parse(archive_id),
+            claimed_ms=max((claim.claimed_ms for claim in earlier_claims), default=None),
+            was_mirrored=any(claim.mirror for claim in claims),
+            fences=len(claims) - len(earlier_claims),
+        )
+
+
+def _compare_topics_with_catalog(reconciler: BucketReconciler, request: OpenRequest) -> _CatalogTopics:
+    all_repairs = reconciler.compare_locally(replace(request, views=()))
+    repairs = (
+        *select_repairs(all_repairs, RepairKind.TAKE_SETTINGS),
+        *select_repairs(all_repairs, RepairKind.RESTORE_PARTITIONS),
+    )
+    return _CatalogTopics(
+        repairs=repairs,
+        registered={topic.topic_id: topic for topic in request.topics},
+        merged={repair.state.topic_id: repair.state for repair in repairs if repair.state is not None},
+    )

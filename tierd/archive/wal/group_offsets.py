@@ -1,5 +1,10 @@
 """Reads own mode's group offsets at the end of the write-ahead log: the newest group file plus later changes.
 
+A *group file* is a periodic snapshot of all offsets. An object's *section* has either all offsets too, or the changes
+between two revisions (`broker/groups/offset_changes.py`). The sections are read from the newest back to a full one or
+to the group file, and the newest value of each offset wins. If the revisions do not connect, or the newest object is
+lost, some offsets may be out of date. They are still returned, but marked as incomplete, which the caller reports.
+
 Blocking. Functions raise RemoteUnavailable and NewerFormat.
 """
 
@@ -54,9 +59,12 @@ def find_newest_section(
 ) -> tuple[int, GroupSection] | None:
     """Return the epoch and the beginning of the last readable section, if it is later than the *stored* group file."""
     for position in _list_candidates(tail, claims, stored):
-        if (section := _parse(_read_section(bucket, tail, position), position, max_groups=1)) is not None:
-            is_later = GroupVersion(position.epoch, section.revision) > stored
-            return (position.epoch, section) if is_later and section.file.log_ends else None
+        section = _parse(_read_section(bucket, tail, position), position, max_groups=1)
+        if section is None:
+            continue
+        is_later = GroupVersion(position.epoch, section.revision) > stored
+        has_offsets_topic = bool(section.file.log_ends)
+        return (position.epoch, section) if is_later and has_offsets_topic else None
     return None
 
 
@@ -102,12 +110,14 @@ def _merge(
 ) -> tuple[tuple[GroupOffsets, ...], bool]:
     """Return the offsets, and whether the *sections*, newest first, connect to a full one or to the file *base*."""
     offsets = _NewestOffsets()
-    needed = NO_VERSION
+    needed = NO_VERSION  # The version on which the last applied section builds.
     has_hole = False
     for epoch, section in sections:
-        if (version := GroupVersion(epoch, section.revision)) <= stored:
+        version = GroupVersion(epoch, section.revision)
+        if version <= stored:
             break
-        has_hole |= version < needed
+        if version < needed:
+            has_hole = True
         offsets.add_section(section)
         if section.since is None:
             return offsets.to_groups(), not has_hole

@@ -33,7 +33,10 @@ class SegmentBuilder:
     def __init__(
         self, bucket: Bucket, disk: Disk, plan: PartitionPlan, on_segment: Callable[[ConvertedSegment], None]
     ) -> None:
-        self._bucket, self._disk, self._plan, self._on_segment = bucket, disk, plan, on_segment
+        self._bucket = bucket
+        self._disk = disk
+        self._plan = plan
+        self._on_segment = on_segment
         self._history: LogHistory | None = None
         self._segments: list[ConvertedSegment] = []
         self.damage: list[str] = []
@@ -98,7 +101,9 @@ class SegmentBuilder:
         history = self._history = self._find_history(base)
         if history.next_offset < base:
             purged = [(gap.start, gap.stop) for gap in self._plan.stored.gaps if gap.purged_by is not None]
-            history.skip_gap(is_loss=bool(uncovered(purged, max(history.next_offset, self._plan.log_start), base)))
+            first_undeleted = max(history.next_offset, self._plan.log_start)
+            lost = uncovered(purged, first_undeleted, base)
+            history.skip_gap(is_loss=bool(lost))
         return history
 
     def _find_history(self, offset: int) -> LogHistory:

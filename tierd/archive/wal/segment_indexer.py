@@ -42,7 +42,11 @@ class SegmentIndexer:
     """Describes the leading valid batches of a segment with offsets [base, stop), and adds them to *history*."""
 
     def __init__(self, read: Read, base: int, stop: int, history: LogHistory, where: str) -> None:
-        self._read, self._base, self._stop, self._history, self._where = read, base, stop, history, where
+        self._read = read
+        self._base = base
+        self._stop = stop
+        self._history = history
+        self._where = where
         self._largest_at = -1
         self.builder = IndexBuilder(base)
         self.next_offset = base

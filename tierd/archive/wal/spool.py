@@ -1,5 +1,8 @@
 """Collects the needed batches of one partition in `.log` files, from ranges that may repeat or arrive out of order.
 
+Ranges repeat after a failed upload, and are out of order while a partition is logged again. The spool keeps the first
+copy of each offset that the plan wants. A hole among the segments is filled completely or not at all.
+
 No file stays open. Blocking; raises DiskFull and OSError.
 """
 
@@ -56,9 +59,12 @@ class PartitionSpool:
         segment_bytes: int,
         on_file: Callable[[SpooledFile], None],
     ) -> None:
-        self._plan, self._disk, self._segment_bytes, self._on_file = plan, disk, segment_bytes, on_file
+        self._plan = plan
+        self._disk = disk
+        self._segment_bytes = segment_bytes
+        self._on_file = on_file
         self._missing: list[Span] = [*plan.holes, *plan.added]
-        """It includes the offsets of the current file."""
+        """The wanted offsets that no closed file has. They include those of the current file."""
         self._closed: list[SpooledFile] = []
         self._limit = 0
         self._file = SpooledFile(directory, -1, -1)
@@ -120,7 +126,8 @@ class PartitionSpool:
         if start != file.stop or is_full or stop - file.base > MAX_RELATIVE or start == self._plan.stored.end:
             self._close_file()
             file = self._file = SpooledFile(file.directory, start, start)
-        file.stop, file.append_ms = stop, append_ms
+        file.stop = stop
+        file.append_ms = append_ms
         if len(batches) < _UNBUFFERED_BYTES:
             self._buffer += batches
         else:

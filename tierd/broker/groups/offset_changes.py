@@ -1,4 +1,10 @@
-"""Adds the changes of committed offsets to each cut of the write-ahead log. Event loop thread only."""
+"""Adds the committed group offsets to each cut of the write-ahead log. Event loop thread only.
+
+The offsets are read at the instant of the cut, so they match its records. The first section has all of them. A later
+one has only the changes since the last *confirmed* cut, so a failed upload loses none. Each section states the
+coordinator's *revision*, a count of changes, and the revision that it builds on, from which a recovery notices a
+missing section (`archive/wal/group_offsets.py`).
+"""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -28,11 +34,17 @@ class OffsetChanges(CutListener):
         self._offsets = offsets
         self._list_log_ends = list_log_ends
         self._unloadable: list[int] | None = None
+        """The shards that `prepare_cut` could not load. None before it has tried."""
         self._new: _Changes = {}
+        """The changes after the last cut."""
         self._unconfirmed: _Changes = {}
-        self._cut_revision = self._confirmed_revision = 0
-        self._cut_has_log = self._has_base = False
-        """Nothing keeps the objects from before `__consumer_offsets` exists, so changes cannot build on them."""
+        """The changes between the last confirmed cut and the last cut."""
+        self._cut_revision = 0
+        self._confirmed_revision = 0
+        self._cut_has_log = False
+        """Whether `__consumer_offsets` existed at the last cut."""
+        self._has_base = False
+        """Whether changes can build on a written section. Nothing keeps those from before `__consumer_offsets`."""
         coordinator.on_offsets_changed = self._add
 
     def _add(self, shard: Shard, group: str, partitions: Iterable[tuple[str, int]]) -> None:
@@ -52,15 +64,20 @@ class OffsetChanges(CutListener):
         for key, partitions in self._new.items():
             self._unconfirmed.setdefault(key, set()).update(partitions)
         self._new = {}
-        revision = self._cut_revision = coordinator.revision
+        revision = coordinator.revision
+        self._cut_revision = revision
         since: int | None = self._confirmed_revision
         commits, deleted = self._read_changes()
         if is_full or not self._has_base:
-            commits = snapshot_offsets(filter(None, map(coordinator.loaded, range(self._offsets.count() or 0))))
-            if all(map(coordinator.loaded, self._unloadable or ())):
+            shards = map(coordinator.loaded, range(self._offsets.count() or 0))
+            commits = snapshot_offsets(filter(None, shards))
+            # A section without `since` replaces all offsets, so it must not lack those of an unloadable shard.
+            has_all_shards = all(map(coordinator.loaded, self._unloadable or ()))
+            if has_all_shards:
                 since = None
         is_change = bool(commits) or revision != self._confirmed_revision
-        taken_ms, log_ends = coordinator.wall_ms(), self._list_log_ends()
+        taken_ms = coordinator.wall_ms()
+        log_ends = self._list_log_ends()
         self._cut_has_log = bool(log_ends)
 
         def encode() -> list[WalSection]:
@@ -72,17 +89,19 @@ class OffsetChanges(CutListener):
 
     def _read_changes(self) -> tuple[Collection[tuple[str, Commits]], list[OffsetKey]]:
         """Return the current values of the unconfirmed offsets, and the keys of those that are deleted."""
-        commits, deleted = [], list[OffsetKey]()
+        commits = []
+        deleted: list[OffsetKey] = []
         for (index, group), partitions in self._unconfirmed.items():
             shard = self._coordinator.loaded(index)
             assert shard is not None
             current = shard.commits.get(group, {})
             changed = sorted(partitions)
-            commits.append((group, {tp: current[tp] for tp in changed if tp in current}))
-            deleted += ((group, *tp) for tp in changed if tp not in current)
+            commits.append((group, {name: current[name] for name in changed if name in current}))
+            deleted += ((group, *name) for name in changed if name not in current)
         return commits, deleted
 
     def on_confirmed(self, logged_end: Callable[[PartitionId], int], position: WalPosition | None) -> None:
         self._unconfirmed = {}
         self._confirmed_revision = self._cut_revision
-        self._has_base |= self._cut_has_log and position is not None
+        if self._cut_has_log and position is not None:
+            self._has_base = True

@@ -1,6 +1,15 @@
 """Limits the overdue batches in a cut, and has the rest uploaded as segments where it can. Event loop thread only.
 
-Batches that were appended since the previous cut are always logged, so a steady load never becomes a backlog.
+After an outage, one cut with everything that has piled up could be too large to ever succeed. So a cut takes a limited
+amount of *overdue* batches: those that an earlier cut should have logged, and those that are being logged again. It
+takes the partitions with the fewest such bytes first, and *defers* the others. Their segments are rolled and uploaded
+as usual. If that would not help, they are logged in *pieces*, one partition per cut.
+
+Batches that were appended since the previous cut are not overdue, so a steady load never becomes a backlog. The
+exceptions are a cut that is late, and a mirror that is catching up.
+
+Deferring breaks no promise. Until the batches are in the bucket, the partition's `logged_end` stays below its
+`log_end`, so they are not acknowledged as being there, and a recovery reports the difference.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Set
@@ -60,16 +69,19 @@ class Backlog:
     def choose_limits(self, cursors: Iterable[Cursor], demands: CutDemands, *, is_late: bool) -> ByteLimits:
         """If the cut *is_late*, all batches that are not logged are overdue."""
         found = [overdue for cursor in cursors for overdue in _find_overdue(cursor, demands, is_late)]
-        limits, total_bytes, has_piece = ByteLimits(), 0, False
+        limits = ByteLimits()
+        total_bytes = 0
+        has_piece = False
         self._deferred = []
         for overdue in sorted(found, key=lambda overdue: overdue.size_bytes):
             total_bytes += overdue.size_bytes
             if total_bytes <= OVERDUE_BYTES:
                 continue
             part = overdue.cursor.partition.id
-            is_retried = part in self._left_out  # it may fail again, so it must not take the turn of another
+            is_retried = part in self._left_out  # It may fail again, so it must not take the turn of another.
             gets_piece = part in self._without_segments and (is_retried or not has_piece)
-            has_piece |= gets_piece and not is_retried
+            if gets_piece and not is_retried:
+                has_piece = True
             of_kind = limits.repeated if overdue.is_repeated else limits.new
             of_kind[overdue.cursor] = OVERDUE_BYTES + overdue.recent_bytes if gets_piece else 0
             self._deferred.append(overdue)
@@ -100,6 +112,7 @@ class Backlog:
         return {cursor: ends[cursor] for cursor in moving if cursor.logged_end < ends.get(cursor, 0)}
 
     def _select_due(self) -> list[_Overdue]:
+        """Return the deferred batches, but those of a mirror that is catching up only once per `_CATCH_UP_ROLL_MS`."""
         now_ms = self._clock.monotonic_ms()
         others = [overdue for overdue in self._deferred if not overdue.is_catching_up]
         self._next_roll_ms = self._next_roll_ms or now_ms + _CATCH_UP_ROLL_MS
@@ -110,7 +123,9 @@ class Backlog:
 
 
 def _find_overdue(cursor: Cursor, demands: CutDemands, is_late: bool) -> Iterator[_Overdue]:
-    part, log = cursor.partition.id, cursor.partition.log
+    """Yield what the limit applies to: the repetition, and the new span unless a request requires it."""
+    part = cursor.partition.id
+    log = cursor.partition.log
     if cursor.repetition is not None:
         yield _Overdue(cursor, _measure(cursor, *cursor.find_repeated_span()), is_repeated=True)
     is_catching_up = part in demands.catching_up and log.log_end > cursor.cut_end
@@ -118,7 +133,8 @@ def _find_overdue(cursor: Cursor, demands: CutDemands, is_late: bool) -> Iterato
     if overdue_end <= cursor.logged_end:
         return
     start, stop = cursor.find_new_span()
-    if demands.required_ends.get(part, 0) <= start < overdue_end:
+    is_required = start < demands.required_ends.get(part, 0)
+    if start < overdue_end and not is_required:
         size_bytes = _measure(cursor, start, min(overdue_end, stop))
         yield _Overdue(cursor, size_bytes, _measure(cursor, overdue_end, stop), is_catching_up=is_catching_up)
 

@@ -1,4 +1,17 @@
-"""How far the WAL has one partition, and which of its batches come next. Event loop thread only."""
+"""How far the write-ahead log (WAL) has one partition, and which of its batches come next. Event loop thread only.
+
+`cutter.py` takes the cuts. A cursor's `logged_end` becomes the promise that the bucket has all offsets below it, so it
+must never skip a record. It passes only offsets that a confirmed cut has logged, that segments have, that are deleted,
+or that the local log has lost. Planning a step does not move it; `advance` does, once the step is in the bucket.
+
+A cut takes up to two spans of a partition:
+
+    uploaded_end              logged_end        log_end
+    | repeated span, if any   | new span        |
+
+A *repetition* logs the first span again, so that the earlier objects can be deleted or no longer have to be trusted. It
+may take several cuts. The partition's `since` rises only with the last of them, so a crash in between loses nothing.
+"""
 
 from collections.abc import Container
 from dataclasses import dataclass
@@ -37,6 +50,7 @@ class Cursor:
     """As of the last confirmed cut."""
     repetition: Repetition | None = None
     rewinds: int = 0
+    """The number of times that a mirror had shortened the log at the last cut."""
     _mark: LogMark | None = None
     """The log's end at the last `_locate_appended`."""
 
@@ -47,11 +61,11 @@ class Cursor:
     def open(cls, partition: Partition, stored: LoggedEnd | None, sequence: int) -> "Cursor":
         """Continue after *stored* if the local log has the same history, and otherwise after the uploaded end."""
         log = partition.log
-        if stored is not None and stored.offset <= log.log_end:
-            is_deleted = stored.offset <= log.log_start
-            if is_deleted or log.epoch_at(stored.offset - 1) == stored.leader_epoch:
-                return cls(partition, log.log_end, stored.offset, rewinds=partition.rewinds)
-        return cls(partition, log.log_end, repetition=Repetition(0, 0, sequence), rewinds=partition.rewinds)
+        if stored is not None and _continues(partition, stored):
+            return cls(partition, cut_end=log.log_end, logged_end=stored.offset, rewinds=partition.rewinds)
+        # An empty repetition makes the first confirmed step raise `since`, so that earlier objects are not used.
+        repetition = Repetition(start=0, stop=0, sequence=sequence)
+        return cls(partition, cut_end=log.log_end, repetition=repetition, rewinds=partition.rewinds)
 
     @property
     def uploaded_end(self) -> int:
@@ -60,15 +74,18 @@ class Cursor:
 
     @property
     def is_behind(self) -> bool:
+        """Whether the previous cut has left offsets unlogged."""
         return self.logged_end < self.cut_end
 
     def repeat(self, sequence: int) -> None:
-        self.repetition = Repetition(0, self.logged_end, sequence)
+        """Begin to log the partition again, in the objects from *sequence* on."""
+        self.repetition = Repetition(start=0, stop=self.logged_end, sequence=sequence)
 
     def follow_rewind(self, sequence: int) -> None:
         """Start over if a mirror has shortened the log. Its source may now send the records in other batches."""
         if self.rewinds != self.partition.rewinds:
-            self.rewinds, self.logged_end = self.partition.rewinds, 0
+            self.rewinds = self.partition.rewinds
+            self.logged_end = 0
             self.repeat(sequence)
 
     def find_new_span(self) -> Span:
@@ -86,15 +103,23 @@ class Cursor:
         log = self.partition.log
         new_span = self.find_new_span()
         appended = self._locate_appended(new_span) if new_bytes == UNLIMITED_BYTES else None
-        ranges, logged_end = self._locate(new_span, new_bytes) if appended is None else ([appended], appended.stop)
-        repetition, since_sequence = self.repetition, None
+        if appended is None:
+            ranges, logged_end = self._locate(new_span, new_bytes)
+        else:
+            ranges = [appended]
+            logged_end = appended.stop
+
+        repetition = self.repetition
+        since_sequence = None
         if repetition is not None:
             repeated, next_offset = self._locate(self.find_repeated_span(), repeated_bytes)
             ranges = repeated + ranges
-            repetition = repetition._replace(start=next_offset)
-            if next_offset >= repetition.stop:
+            if next_offset >= repetition.stop:  # This step completes it.
                 since_sequence = repetition.sequence
                 repetition = None
+            else:
+                repetition = repetition._replace(start=next_offset)
+
         epoch = log.epoch_at(logged_end - 1)
         update = PartitionUpdate(
             part=self.partition.id,
@@ -104,11 +129,12 @@ class Cursor:
             leader_epoch=_UNKNOWN_EPOCH if epoch is None else epoch,
             ranges=tuple(map(_describe_range, ranges)),
             since_sequence=since_sequence,
-            passes_gap=appended is None and any(start < logged_end and new_span[0] < stop for start, stop in log.gaps),
+            passes_gap=appended is None and self._has_gap_in(new_span[0], logged_end),
         )
         return Step(update, repetition)
 
     def plan_failure(self, error: str) -> Step:
+        """Return a step without ranges, for which the tierer leaves the partition out and reports *error*."""
         partition = self.partition
         update = PartitionUpdate(
             part=partition.id, log_start=partition.log.log_start, log_end=self.cut_end, error=error
@@ -117,13 +143,18 @@ class Cursor:
 
     def advance(self, step: Step) -> None:
         """Apply a step that is in the bucket."""
-        self.logged_end, self.repetition = step.update.logged_end, step.repetition
+        self.logged_end = step.update.logged_end
+        self.repetition = step.repetition
         self.partition.logged_end = self.logged_end
+
+    def _has_gap_in(self, start: int, stop: int) -> bool:
+        return any(gap_start < stop and start < gap_stop for gap_start, gap_stop in self.partition.log.gaps)
 
     def _narrow(self, start: int, stop: int, passed: Container[Span] = ()) -> Span:
         """Skip what segments have, and end before a gap that may still be filled, unless it is to be *passed*."""
         log = self.partition.log
-        start, stop = max(start, self.uploaded_end), min(stop, log.log_end)
+        start = max(start, self.uploaded_end)
+        stop = min(stop, log.log_end)
         for gap_start, gap_stop in log.found_gaps:
             if start < gap_stop and (gap_start, gap_stop) not in passed:
                 stop = min(stop, gap_start)
@@ -131,7 +162,8 @@ class Cursor:
 
     def _locate_appended(self, span: Span) -> SegmentRange | None:
         """The fast path, which reads no file: *span* is what the active segment has gained since the previous cut."""
-        before, after = self._mark, mark_end(self.partition.log)
+        before = self._mark
+        after = mark_end(self.partition.log)
         self._mark = after
         if before is None or before.segment is not after.segment or before.offset == after.offset:
             return None
@@ -140,11 +172,26 @@ class Cursor:
         return SegmentRange(after.segment, before.position, after.position - before.position, *span)
 
     def _locate(self, span: Span, max_bytes: int) -> tuple[list[SegmentRange], int]:
-        """Select nothing if the search itself finds a gap, which would be logged as offsets without records."""
+        """Return about *max_bytes* from the start of *span*, and the offset after them."""
+        start, stop = span
+        if not max_bytes:
+            return [], start
         log = self.partition.log
-        gaps = log.gaps
-        found = locate_ranges(log, *span, max_bytes) if max_bytes else None
-        return ([], span[0]) if found is None or log.gaps != gaps else found
+        known_gaps = log.gaps
+        found = locate_ranges(log, start, stop, max_bytes)
+        if log.gaps != known_gaps:  # The search has found a gap, which would be logged as offsets without records.
+            return [], start
+        return found
+
+
+def _continues(partition: Partition, stored: LoggedEnd) -> bool:
+    """Return whether the local log has the records that the bucket has before *stored*, or has deleted them."""
+    log = partition.log
+    if stored.offset > log.log_end:
+        return False
+    if stored.offset <= log.log_start:
+        return True
+    return log.epoch_at(stored.offset - 1) == stored.leader_epoch
 
 
 def _describe_range(found: SegmentRange) -> LocalRange:

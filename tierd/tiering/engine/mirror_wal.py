@@ -1,4 +1,9 @@
-"""Adds a description of a mirror's source to each WAL object (remote/LAYOUT.md, "Write-ahead log"). Event loop only.
+"""Adds a description of a mirror's source to each object of the write-ahead log. Event loop thread only.
+
+A recovery of a mirror needs the source's group offsets, and a *recovery point* for each partition: a time up to which
+the log has everything that the source had. The objects carry both as sections (remote/LAYOUT.md, "Write-ahead log").
+Each object repeats them, so only the newest one's are needed. It is not released until they are stored as ordinary
+objects too.
 
 Recovery points lag behind the records. Objects are therefore also written after the last change, until the points have
 passed it. From then on, only the node report advances them.
@@ -142,12 +147,16 @@ class MirrorWal:
             self._is_release_wanted.clear()
 
     async def _store_newest_sections(self) -> None:
-        context, position, sections = self._context, self._needed, self._logged.sections
+        context = self._context
+        position = self._needed
+        sections = self._logged.sections
         if sections is None or not context.held:
             return
         async with self._metadata.lock:
             await context.blocking(partial(store_source_files, context.bucket, sections))
-        if await self._reporter.write() and self._needed == position:
+        is_report_written = await self._reporter.write()
+        has_later_object = self._needed != position
+        if is_report_written and not has_later_object:
             self._needed = None
 
 

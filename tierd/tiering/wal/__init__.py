@@ -1,1 +1,1 @@
-"""Writes and deletes the objects of the write-ahead log (remote/LAYOUT.md, "Write-ahead log")."""
+"""Writes and deletes the objects of the write-ahead log. Start with `writer.py`, which explains the whole rule."""

@@ -226,7 +226,7 @@ RULES = {
     ),
     "own-before-manifest": fencing_check(_OWNERSHIP, "require_can_commit"),
     "own-after-manifest": fencing_check(_OWNERSHIP, "confirm_commit"),
-    "own-periodic": ownership_check("base_tierer"),
+    "own-periodic": ownership_check("presence_check"),
     "own-before-head": ownership_check("publisher", "own_tierer", "own_backups", "gap_manager"),
     "own-before-eviction": ownership_check("evictor", "evict_command", "manager"),
     "own-before-delete": ownership_check("remote_deleter"),

@@ -8,8 +8,10 @@ from random import Random
 
 import pytest
 
+from kit.builders.watch_archive import START_MS, WatchArchive
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.inventory import END, KEYS, PART, PLAIN, InventoryHarness, head_of
+from tierd.api import open_archive
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
@@ -85,6 +87,21 @@ def test_reader_does_not_change_what_a_later_scan_finds(harness: InventoryHarnes
     assert deleted in harness.inventory.deleted_topics
     harness.scan()
     assert harness.inventory.deleted_topics == {}
+
+
+def test_bucket_with_only_recoverable_topics_can_be_scanned_again(tmp_path: Path) -> None:
+    archive = WatchArchive(tmp_path / "bucket")
+    log = archive.add_topic("t")
+    log.data(START_MS)
+    archive.upload()
+    archive.put_head(log)
+    tombstone = TopicFile(
+        topic="t", topic_id=log.topic_id, partitions=1, created_ms=1, config={}, epoch=9, deleted_ms=2
+    )
+    put_topic(archive.store, archive.keys, tombstone)
+    with open_archive(archive.url) as opened:
+        scans = [ArchiveContents(opened.reader.inventory) for _ in range(2)]
+    assert [list(contents.recoverable) for contents in scans] == [["t"], ["t"]]
 
 
 def test_added_and_deleted_segments_are_detected(harness: InventoryHarness) -> None:

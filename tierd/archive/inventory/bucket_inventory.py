@@ -259,7 +259,7 @@ class BucketInventory:
         deleted = {topic_id: topics.pop(topic_id) for topic_id in deleted_ids}
         # Without its head, the leftovers of a deleted partition may be superseded or erased.
         recoverable = {part for part in by_head if part.topic_id in deleted} if self._options.scans_deleted else set()
-        if not topics and names is None and self.catalog.partitions():
+        if not topics and not recoverable and names is None and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
         outdated: list[_ScanInputs] = []

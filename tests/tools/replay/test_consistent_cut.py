@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter, defaultdict
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -11,6 +12,7 @@ from kit.harnesses.cli import tierd
 from tierd.api import open_archive
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused, UsageError
+from tierd.base.ids import Uuid
 from tierd.tools.replay.consistent_cut import ReplayCut, check_left_out
 from tierd.tools.replay.progress import Progress, Span
 
@@ -195,3 +197,27 @@ def test_partition_does_not_continue_inside_a_transaction_that_is_open_at_the_cu
         assert "an earlier run has replayed records after the cut in a-0" in target.replay("consistent")["limits"]
     target.replay("plain")
     assert target.offsets["a"] == [0, 1, 2]
+
+
+def test_segments_are_listed_after_the_reports_are_read(tmp_path):
+    source = Source(tmp_path / "bucket", Random(0), 1)
+    source.advance(0)
+    with open_archive(source.archive.url) as archive:
+        cut = ReplayCut(archive.reader, Selection())
+        topics = [cut.archive.topic(name) for name in NAMES]
+        source.logs["a"].data(START_MS)
+        source.now_ms += 10_000
+        source.advance(0)
+        cut.apply(topics)
+        assert cut.time.time_ms > START_MS
+        assert cut.stops(topics[0]) == {0: 1}
+
+
+def test_topic_that_was_replaced_after_its_lookup_is_refused(tmp_path):
+    source = Source(tmp_path / "bucket", Random(0), 1)
+    source.advance(0)
+    with open_archive(source.archive.url) as archive:
+        cut = ReplayCut(archive.reader, Selection())
+        predecessor = replace(cut.archive.topic("a"), topic_id=Uuid(b"p" * 16))
+        with pytest.raises(StartRefused, match="topic a was replaced"):
+            cut.apply([predecessor])

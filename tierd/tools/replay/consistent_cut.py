@@ -26,11 +26,11 @@ from tierd.tiering.download.segment_prefix import producers_after
 from tierd.tools.replay.progress import Progress
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
 from tierd.tools.restore.cut.consistent.cut_finder import explain_unreadable
-from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
+from tierd.tools.restore.cut.consistent.cut_planner import plan_consistent_cut
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
-from tierd.tools.restore.plan import PartitionRestorePlan, plan_topics
+from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, plan_topics
 from tierd.tools.restore.topic_selection import TopicSelection
 
 LeftOut = tuple[int, int, int]
@@ -54,7 +54,7 @@ class ReplayCut:
     ) -> None:
         """*wanted* and *excluded* are the command's topic patterns.
 
-        Raises UsageError if *selection* has a filter, which would split transactions, and RemoteUnavailable.
+        Raises UsageError if *selection* has a filter, which would split transactions.
         """
         if replace(selection, until_ms=None) != Selection():
             raise UsageError("--consistent replays whole topics, so it cannot be combined with any filter but --until")
@@ -68,7 +68,7 @@ class ReplayCut:
             consistent=True,
             assumed_archived=tuple(sorted(set(assumed))),
         )
-        self._planner = CutPlanner(self._bucket, self._request, falls_back=not skip_missing)
+        self._falls_back = not skip_missing
         self._cuts: dict[PartitionId, PartitionCut] = {}
         self.archive = ArchiveReader(
             archive.inventory,
@@ -104,13 +104,13 @@ class ReplayCut:
         return {n: self._cuts[PartitionId(topic.topic_id, n)].stop for n in range(len(topic.partitions))}
 
     def apply(self, topics: Sequence[ArchivedTopic]) -> None:
-        """Make all later reads of *topics* end at the cut. Raises as `CutPlanner.cut` does."""
-        bucket, request, contents = self._bucket, self._request, self.archive.contents(item.name for item in topics)
-        topics = [self.archive.topic(item.name) for item in topics]
-        plan = plan_topics(contents, request, TopicSelection(topics, frozenset()))
-        plan, time = self._planner.cut(plan, lambda _: None)
-        self.metadata, self.time = self._planner.read_metadata(plan, time)
-        parts = list(plan.partitions)
+        """Make all later reads of *topics* end at the cut. Raises as `plan_consistent_cut` does."""
+        bucket = self._bucket
+        cut = plan_consistent_cut(bucket, self._request, lambda: self._list_logs(topics), falls_back=self._falls_back)
+        self.metadata, self.time = cut.metadata, cut.time
+        topics = [planned.topic for planned in cut.plan.topics]
+        contents = self.archive.contents(topic.name for topic in topics)
+        parts = list(cut.plan.partitions)
         logs = [load_partition_log(contents, item, n) for item in topics for n in range(len(item.partitions))]
         with bucket.transfers.group() as group:
             found = group.imap(lambda at: set(_find_open(bucket, parts[at], logs[at])), range(len(parts)))
@@ -120,6 +120,16 @@ class ReplayCut:
                 self._cuts[part.source] = PartitionCut(part.log_end if part.is_cut else log.log_end, firsts)
         for topic in topics:
             self._stop_before_open(topic)
+
+    def _list_logs(self, topics: Sequence[ArchivedTopic]) -> RestorePlan:
+        """Scan again, because the scan that found *topics* is older than the node reports."""
+        self.archive.rescan()
+        contents = self.archive.contents(topic.name for topic in topics)
+        listed = [self.archive.topic(topic.name) for topic in topics]
+        for checked, current in zip(topics, listed, strict=True):
+            if current.topic_id != checked.topic_id:  # the checks of the target apply to the earlier one
+                raise StartRefused(f"topic {checked.name} was replaced in the archive just now; repeat the command")
+        return plan_topics(contents, self._request, TopicSelection(listed, frozenset()))
 
     def _stop_before_open(self, topic: ArchivedTopic) -> None:
         """End each partition before the open transactions that no record follows, or in a standby run before all."""

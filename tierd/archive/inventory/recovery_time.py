@@ -1,7 +1,24 @@
 """The time to which a consistent recovery returns, for `restore`, `replay` and `status`. No I/O.
 
-A partition's recovery point is the time through which it is completely archived. In watch mode and mirror mode, each
-tierd publishes those of its partitions in a status object in the bucket, its node report.
+A partition's *recovery point* is the time through which it is completely archived. In watch mode and mirror mode, each
+tierd publishes those of its partitions in a status object in the bucket, its *node report*. If several nodes report a
+partition, as after a change of its leader, the latest point counts.
+
+The time must not be later than the point of any partition to which a recovered transaction may have written. It is
+therefore the oldest point, with these exceptions:
+
+| Topic or partition                         | Treatment                                                              |
+|--------------------------------------------|------------------------------------------------------------------------|
+| Has a point, but no segment yet            | Counts like any other                                                  |
+| Has no point                               | Rules out a recovery (`without_point`), unless watch mode shows that   |
+|                                            | the topic was created after the time                                   |
+| Deleted, or replaced by a newer namesake   | Does not count, because its point never advances. It is named in       |
+|                                            | `ended_topics` if it is not archived through the time                  |
+| Displaced                                  | Does not count: it only keeps records that Kafka has truncated         |
+| Assumed by the operator to be archived     | Does not count                                                         |
+| Selected for archiving, but not archived   | Does not count, and is named in `unarchived_topics`                    |
+
+tierd/tools/restore/cut/consistent/cut_planner.py explains the whole rule.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -73,45 +90,55 @@ def find_recovery_time(
     until_ms: int | None = None,
     assumed_archived: Collection[str] = (),
 ) -> RecoveryTime | None:
-    """Return the latest time through which the bucket has all *topics*, or None if none of them has a point.
-
-    Deleted and displaced topics do not count, nor do those in *assumed_archived*.
-    """
+    """Return the latest time through which the bucket has all *topics*, or None if none of them has a point."""
     reported = [point for report in reports for point in report.recovery_points or () if _is_valid(point)]
-    # Partitions that the bucket does not have yet count too, because a transaction may have written to them.
-    times = find_latest_times(reported)
+    point_times = find_latest_times(reported)
     described = {} if settings is None else settings.by_id()
+
     deleted = list(_find_deleted(topics, reported, described))
     displaced = [topic for topic in topics if is_displaced(topic.original_name, topic.topic_id)]
-    ignored = {topic.topic_id for topic in (*deleted, *displaced)}
-    live = {
-        item.topic_id: item for item in topics if item.topic_id not in ignored and item.name not in assumed_archived
-    }
-    points = sorted(
-        PartitionPoint(time_ms, TopicPartition(live[part.topic_id].name, part.partition), part)
-        for part, time_ms in times.items()
-        if part.topic_id in live
-    )
-    if ignored and not live and reported:  # any time after the deletions will do
-        points = [_find_newest(reported)]
+    ignored_ids = {topic.topic_id for topic in (*deleted, *displaced)}
+    live = [topic for topic in topics if topic.topic_id not in ignored_ids and topic.name not in assumed_archived]
+
+    points = _list_points(live, point_times)
+    has_only_ignored_topics = bool(ignored_ids) and not live
+    if has_only_ignored_topics and reported:
+        points = [_find_newest(reported)]  # any time after the deletions will do
     if not points:
         return None
-    oldest, newest_ms = points[0], points[-1].time_ms
+    oldest = points[0]
+    newest_ms = points[-1].time_ms
     cut_ms = oldest.time_ms if until_ms is None else min(oldest.time_ms, until_ms)
-    incomplete = [topic for topic in live.values() if any(part not in times for part in topic.partition_ids)]
+
+    incomplete = [topic for topic in live if any(part not in point_times for part in topic.partition_ids)]
     # A mirror knows only when it first saw a topic, which may have had records for a long time by then.
     if not is_mirrored(reports):
-        incomplete = [item for item in incomplete if not _is_created_after(item, described.get(item.topic_id), cut_ms)]
-    ended = (topic for topic in deleted if any(times.get(part, -1) < cut_ms for part in topic.partition_ids))
+        incomplete = [
+            topic for topic in incomplete if not _is_created_after(topic, described.get(topic.topic_id), cut_ms)
+        ]
+    ended = (topic for topic in deleted if any(point_times.get(part, -1) < cut_ms for part in topic.partition_ids))
     return RecoveryTime(
         time_ms=cut_ms,
         oldest=oldest,
         newest_ms=newest_ms,
         has_live_topics=bool(live),
-        without_point={part: name for part, name in name_partitions(incomplete).items() if part not in times},
+        without_point={part: name for part, name in name_partitions(incomplete).items() if part not in point_times},
         stale=[point.name for point in points if point.time_ms < newest_ms - MAX_LAG_MS],
         ended_topics=tuple(topic.name for topic in ended),
         unarchived_topics=tuple(sorted(_find_unarchived(topics, reports, described.values(), cut_ms))),
+    )
+
+
+def _list_points(topics: Iterable[RecoveredTopic], point_times: Mapping[PartitionId, int]) -> list[PartitionPoint]:
+    """Return the points of *topics*, oldest first.
+
+    They include the partitions that the bucket does not have yet, because a transaction may have written to those.
+    """
+    names = {topic.topic_id: topic.name for topic in topics}
+    return sorted(
+        PartitionPoint(time_ms, TopicPartition(names[part.topic_id], part.partition), part)
+        for part, time_ms in point_times.items()
+        if part.topic_id in names
     )
 
 
@@ -142,10 +169,10 @@ def _find_deleted(
     topics: Iterable[RecoveredTopic], points: Iterable[RecoveryPoint], described: Mapping[Uuid, KafkaTopicSettings]
 ) -> Iterator[RecoveredTopic]:
     """Yield the topics that Kafka has reported as deleted, or whose name has passed to a newer topic."""
-    current = {point.topic: point.topic_id for point in sorted(points, key=lambda point: point.time_ms)}
+    current_ids = {point.topic: point.topic_id for point in sorted(points, key=lambda point: point.time_ms)}
     for topic in topics:
         topic_id = topic.topic_id
-        is_replaced = topic.original_name != topic.name and current.get(topic.original_name, topic_id) != topic_id
+        is_replaced = topic.original_name != topic.name and current_ids.get(topic.original_name, topic_id) != topic_id
         is_deleted_in_kafka = topic_id in described and described[topic_id].deleted_ms is not None
         if is_replaced or topic.has_tombstone or is_deleted_in_kafka:
             yield topic
@@ -158,18 +185,22 @@ def _find_unarchived(
     cut_ms: int,
 ) -> set[str]:
     """Return the topics whose brokers have had no running tierd. A mirror's recovery points wait for a new topic."""
-    found = {name for report in reports if report.written_ms >= cut_ms for name in report.new_topics}
-    found -= {topic.topic for topic in described}
-    found -= {topic.original_name for topic in topics}
+    recent_reports = (report for report in reports if report.written_ms >= cut_ms)
+    unarchived = {name for report in recent_reports for name in report.new_topics}
+    unarchived -= {topic.topic for topic in described}  # the loop below decides about these
+    unarchived -= {topic.original_name for topic in topics}
     selections = [report.selection for report in reports if report.selection is not None and not report.mirror]
-    archived = {point.topic_id for report in reports for point in report.recovery_points or ()}
-    archived.update(topic.topic_id for topic in topics)
+    archived_ids = {point.topic_id for report in reports for point in report.recovery_points or ()}
+    archived_ids.update(topic.topic_id for topic in topics)
     for topic in described:
-        if topic.deleted_ms is not None or topic.topic_id in archived:
+        if topic.deleted_ms is not None or topic.topic_id in archived_ids:
             continue
-        if any(item.explain_exclusion(topic.topic, is_compacted=topic.is_compacted) is None for item in selections):
-            found.add(topic.topic)
-    return found
+        exclusions = (
+            selection.explain_exclusion(topic.topic, is_compacted=topic.is_compacted) for selection in selections
+        )
+        if any(exclusion is None for exclusion in exclusions):
+            unarchived.add(topic.topic)
+    return unarchived
 
 
 def _is_created_after(topic: RecoveredTopic, described: KafkaTopicSettings | None, time_ms: int) -> bool:
@@ -178,6 +209,7 @@ def _is_created_after(topic: RecoveredTopic, described: KafkaTopicSettings | Non
     Its creation time is that of a replica's directory, which is too late if the partition has moved. If Kafka has no
     topic ids, it is only the time at which tierd first saw the topic.
     """
-    if topic.created_ms < time_ms or (described is not None and described.kafka_topic_id is None):
+    is_creation_time_unknown = described is not None and described.kafka_topic_id is None
+    if topic.created_ms < time_ms or is_creation_time_unknown:
         return False
     return not topic.may_predate(time_ms)

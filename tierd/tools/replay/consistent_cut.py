@@ -1,14 +1,28 @@
 """`tierd replay --consistent`: ends the logs where `tierd restore --consistent` would. Blocking.
 
-A transaction that is open at the cut is *left out* if records to replay follow its first one. It cannot be sent later
-without changing the order of the partition. The checkpoint that passes it therefore names it, and a later run is
-refused unless it leaves that transaction out too. A standby run ends each partition before its open transactions, so
-it leaves none out.
+tierd/tools/restore/cut/consistent/cut_planner.py explains the cut. A replay adds one problem: a later run may continue
+the same target up to a later cut, and must then neither lose records nor change their order.
+
+The replay sends only committed records, so it skips a transaction that is open at the cut. Suppose that T is such a
+transaction, and that the records x and y are committed:
+
+    source     x  T  y  T | cut        a restore gives x and y
+
+- A normal run sends x and y, and T is *left out*. If T commits later, it can no longer be put before y. The
+  *checkpoint*, which is the replay's record of its progress in the target, therefore names T. A later run is refused
+  unless T was aborted, or is open at that run's cut too.
+- A `--standby` run ends the partition before T, so it can always be continued. It sends only x, and reports that the
+  target is not consistent yet.
+- If no record to replay follows the first one of T, every run ends before T, and nothing is left out.
+
+Records cannot be taken back from a target. If an earlier run has sent records after the cut, or a part of T, the
+partition does not continue, and the cut is reported as not guaranteed.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import UNREADABLE, MissingRecords
@@ -16,25 +30,28 @@ from tierd.archive.records.partition_log import PartitionCut, PartitionLog, load
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.transactions import TransactionOutcomes
 from tierd.archive.segments.transaction_history import TransactionOutcome
-from tierd.base.errors import CorruptFile, StartRefused, UsageError
+from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.errors import NotFound
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import open_transactions
-from tierd.tiering.download.segment_prefix import producers_after
 from tierd.tools.replay.progress import Progress
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
-from tierd.tools.restore.cut.consistent.cut_finder import explain_unreadable
 from tierd.tools.restore.cut.consistent.cut_planner import plan_consistent_cut
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
+from tierd.tools.restore.cut.consistent.log_scanner import read_producers_after
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, plan_topics
 from tierd.tools.restore.topic_selection import TopicSelection
 
-LeftOut = tuple[int, int, int]
-"""The partition, first offset and producer id of a transaction."""
+
+class LeftOut(NamedTuple):
+    """A transaction that is open at a cut. It equals the plain tuple that `Progress.left_out` stores."""
+
+    partition: int
+    first_offset: int
+    producer_id: int
 
 
 class ReplayCut:
@@ -59,12 +76,13 @@ class ReplayCut:
         if replace(selection, until_ms=None) != Selection():
             raise UsageError("--consistent replays whole topics, so it cannot be combined with any filter but --until")
         self._bucket = archive.inventory.bucket
-        self._is_standby, self._is_at_least_once = standby, at_least_once
+        self._is_standby = standby
+        self._is_at_least_once = at_least_once
         self._request = RestoreRequest(
             url=self._bucket.url,
             wanted=wanted,
             excluded=excluded,
-            until_ms=selection.until_ms and int(selection.until_ms),
+            until_ms=None if selection.until_ms is None else int(selection.until_ms),
             consistent=True,
             assumed_archived=tuple(sorted(set(assumed))),
         )
@@ -101,25 +119,19 @@ class ReplayCut:
 
     def stops(self, topic: ArchivedTopic) -> dict[int, int]:
         """Return the offset before which each partition ends."""
-        return {n: self._cuts[PartitionId(topic.topic_id, n)].stop for n in range(len(topic.partitions))}
+        numbers = range(len(topic.partitions))
+        return {number: self._cuts[PartitionId(topic.topic_id, number)].stop for number in numbers}
 
     def apply(self, topics: Sequence[ArchivedTopic]) -> None:
         """Make all later reads of *topics* end at the cut. Raises as `plan_consistent_cut` does."""
-        bucket = self._bucket
-        cut = plan_consistent_cut(bucket, self._request, lambda: self._list_logs(topics), falls_back=self._falls_back)
-        self.metadata, self.time = cut.metadata, cut.time
-        topics = [planned.topic for planned in cut.plan.topics]
-        contents = self.archive.contents(topic.name for topic in topics)
-        parts = list(cut.plan.partitions)
-        logs = [load_partition_log(contents, item, n) for item in topics for n in range(len(item.partitions))]
-        with bucket.transfers.group() as group:
-            found = group.imap(lambda at: set(_find_open(bucket, parts[at], logs[at])), range(len(parts)))
-            for part, log, transactions in zip(parts, logs, found, strict=True):
-                self.open.setdefault(part.source.topic_id, set()).update(transactions)
-                firsts = {producer_id: first for _, first, producer_id in transactions}
-                self._cuts[part.source] = PartitionCut(part.log_end if part.is_cut else log.log_end, firsts)
-        for topic in topics:
-            self._stop_before_open(topic)
+        cut = plan_consistent_cut(
+            self._bucket, self._request, lambda: self._list_logs(topics), falls_back=self._falls_back
+        )
+        self.time = cut.time
+        self.metadata = cut.metadata
+        self._install_cuts(cut.plan)
+        for planned in cut.plan.topics:
+            self._stop_before_open(planned.topic)
 
     def _list_logs(self, topics: Sequence[ArchivedTopic]) -> RestorePlan:
         """Scan again, because the scan that found *topics* is older than the node reports."""
@@ -131,43 +143,70 @@ class ReplayCut:
                 raise StartRefused(f"topic {checked.name} was replaced in the archive just now; repeat the command")
         return plan_topics(contents, self._request, TopicSelection(listed, frozenset()))
 
+    def _install_cuts(self, plan: RestorePlan) -> None:
+        """End the reads where the truncated *plan* ends, and make them skip the transactions that are open there."""
+        topics = [planned.topic for planned in plan.topics]
+        contents = self.archive.contents(topic.name for topic in topics)
+        partitions = list(plan.partitions)
+        logs = [
+            load_partition_log(contents, topic, number) for topic in topics for number in range(len(topic.partitions))
+        ]
+        with self._bucket.transfers.group() as group:
+            found = group.imap(lambda pair: _find_open(self._bucket, *pair), list(zip(partitions, logs, strict=True)))
+            for partition, log, transactions in zip(partitions, logs, found, strict=True):
+                self.open.setdefault(partition.source.topic_id, set()).update(transactions)
+                stop = partition.log_end if partition.is_cut else log.log_end
+                first_offsets = {txn.producer_id: txn.first_offset for txn in transactions}
+                self._cuts[partition.source] = PartitionCut(stop, first_offsets)
+
     def _stop_before_open(self, topic: ArchivedTopic) -> None:
         """End each partition before the open transactions that no record follows, or in a standby run before all."""
-        firsts = {number: first for number, first, _ in sorted(self.open.get(topic.topic_id, ()), reverse=True)}
-        if not firsts:
+        transactions = sorted(self.open.get(topic.topic_id, ()), reverse=True)
+        first_open = {txn.partition: txn.first_offset for txn in transactions}  # the lowest comes last, and stays
+        if not first_open:
             return
-        reader = self.archive.read(topic.name, Selection(partitions=tuple(firsts)), firsts)
-        needed = dict(firsts)
+        record_ends = self._find_record_ends(topic, first_open)
+        for number, first_offset in sorted(first_open.items()):
+            partition = PartitionId(topic.topic_id, number)
+            cut = self._cuts[partition]
+            lowest_stop = first_offset if self._is_standby else record_ends[number]
+            stop = min((offset for offset in cut.left_out.values() if offset >= lowest_stop), default=cut.stop)
+            self._cuts[partition] = PartitionCut(stop, cut.left_out)
+            has_later_records = record_ends[number] > first_offset
+            if has_later_records and self._is_standby:
+                self._held_back.add(f"{topic.name}-{number}")
+            elif has_later_records:
+                self._interleaved.add(f"{topic.name}-{number}")
+
+    def _find_record_ends(self, topic: ArchivedTopic, starts: dict[int, int]) -> dict[int, int]:
+        """Return the offset after each partition's last record to replay from *starts* on. Missing records count."""
+        reader = self.archive.read(topic.name, Selection(partitions=tuple(starts)), starts)
+        ends = dict(starts)
         with closing(reader.events(skip_missing=True)) as events:
             for event in events:
                 if isinstance(event, MissingRecords):
-                    needed[event.partition] = event.stop or event.start
+                    ends[event.partition] = event.stop or event.start
                 elif event.records:
-                    needed[event.partition] = event.records.offsets[-1] + 1
-        for number, first in sorted(firsts.items()):
-            part = PartitionId(topic.topic_id, number)
-            cut, lowest = self._cuts[part], first if self._is_standby else needed[number]
-            stop = min((offset for offset in cut.left_out.values() if offset >= lowest), default=cut.stop)
-            self._cuts[part] = PartitionCut(stop, cut.left_out)
-            if needed[number] > first:
-                (self._held_back if self._is_standby else self._interleaved).add(f"{topic.name}-{number}")
+                    ends[event.partition] = event.records.offsets[-1] + 1
+        return ends
 
     def resume(self, topic: ArchivedTopic, progress: Progress) -> set[LeftOut]:
-        """Note where *progress* is past the cut, and return the transactions that this run may leave out.
-
-        A partition does not continue if an earlier run has begun to send a transaction that is open at the cut.
-        """
-        transactions, cuts = self.open.get(topic.topic_id, set()), self._cuts
-        begun = {n for n, first, _ in transactions - progress.left_out if first < progress.positions.get(n, 0)}
+        """Stop the partitions in which *progress* is past the cut. Return the transactions that may be left out."""
+        transactions = self.open.get(topic.topic_id, set())
+        not_left_out = (txn for txn in transactions if txn not in progress.left_out)
+        partly_sent = {
+            txn.partition for txn in not_left_out if txn.first_offset < progress.positions.get(txn.partition, 0)
+        }
         sent_to = {span.partition: span.source_stop for span in progress.spans}
         for number in range(len(topic.partitions)):
-            part = PartitionId(topic.topic_id, number)
-            if number in begun or sent_to.get(number, 0) > cuts[part].stop:
+            partition = PartitionId(topic.topic_id, number)
+            cut = self._cuts[partition]
+            if number in partly_sent or sent_to.get(number, 0) > cut.stop:
                 self._past.add(f"{topic.name}-{number}")
-                cuts[part] = PartitionCut(min(cuts[part].stop, progress.positions[number]), cuts[part].left_out)
+                self._cuts[partition] = PartitionCut(min(cut.stop, progress.positions[number]), cut.left_out)
         if self._is_at_least_once and progress.checkpoints:
             self._resumed.add(topic.name)
-        return {item for item in transactions if item[0] not in begun}
+        return {txn for txn in transactions if txn.partition not in partly_sent}
 
     def record_approximate(self, groups: Iterable[str]) -> None:
         """Name the *groups* whose offsets could not be translated exactly."""
@@ -193,7 +232,15 @@ class ReplayCut:
             ("--standby stopped early in {}; make the last run without it", self._held_back),
         )
         limits = [text.format(list_names(sorted(names))) for text, names in reasons if names]
-        return CutReport(self.time, self._request, with_gaps, limits, "replayed", has_groups, can_skip_missing=True)
+        return CutReport(
+            self.time,
+            self._request,
+            with_losses=with_gaps,
+            other_limits=limits,
+            participle="replayed",
+            has_groups=has_groups,
+            can_skip_missing=True,
+        )
 
 
 def check_left_out(
@@ -203,33 +250,33 @@ def check_left_out(
 
     Raises StartRefused if the run would silently lack a transaction that an earlier one left out.
     """
-    for item in sorted(progress.left_out.difference(cut.open.get(topic.topic_id, ()) if cut else ())):
-        log = load_partition_log(archive.contents([topic.name]), topic, item[0])
-        if not _is_aborted(archive.inventory.bucket, log, item):
+    open_at_cut = () if cut is None else cut.open.get(topic.topic_id, ())
+    for txn in map(LeftOut._make, sorted(progress.left_out.difference(open_at_cut))):
+        log = load_partition_log(archive.contents([topic.name]), topic, txn.partition)
+        if not _is_aborted(archive.inventory.bucket, log, txn):
             raise StartRefused(
-                f"an earlier run without --standby left out the transaction at offset {item[1]} of "
-                f"{topic.name}-{item[0]}, which cannot be added after the records that follow it. If clients already "
-                "use the target, stop replaying into it. To finish an interrupted run, use --consistent with the "
-                "--until that it printed. To replay to a later point, delete the target topic, or use --restart"
+                f"an earlier run without --standby left out the transaction at offset {txn.first_offset} of "
+                f"{topic.name}-{txn.partition}, which cannot be added after the records that follow it. If clients "
+                "already use the target, stop replaying into it. To finish an interrupted run, use --consistent with "
+                "the --until that it printed. To replay to a later point, delete the target topic, or use --restart"
             )
     return cut.resume(topic, progress) if cut else ()
 
 
-def _find_open(bucket: Bucket, part: PartitionRestorePlan, log: PartitionLog) -> Iterator[LeftOut]:
-    if not part.prefixes or not (part.is_cut or part.open_from is not None):
-        return
-    try:
-        producers = producers_after(bucket, part.prefixes, len(part.prefixes) - 1).entries()
-    except (NotFound, CorruptFile) as error:
-        raise explain_unreadable(part, error) from error
-    found = ((log.partition, first, producer_id) for first, producer_id in open_transactions(producers))
-    yield from (item for item in found if not _is_aborted(bucket, log, item))
+def _find_open(bucket: Bucket, partition: PartitionRestorePlan, log: PartitionLog) -> set[LeftOut]:
+    """Return the transactions that are open at the end of the truncated *partition*, unless *log* aborts them later."""
+    may_have_open = partition.is_cut or partition.open_from is not None
+    if not partition.prefixes or not may_have_open:
+        return set()
+    producers = read_producers_after(bucket, partition, len(partition.prefixes) - 1)
+    found = (LeftOut(log.partition, first, producer_id) for first, producer_id in open_transactions(producers))
+    return {txn for txn in found if not _is_aborted(bucket, log, txn)}
 
 
-def _is_aborted(bucket: Bucket, log: PartitionLog, transaction: LeftOut) -> bool:
-    _, first, producer_id = transaction
+def _is_aborted(bucket: Bucket, log: PartitionLog, txn: LeftOut) -> bool:
+    """Return False if the outcome is unreadable or not archived, because the transaction may have been committed."""
     with bucket.transfers.group() as group, suppress(*UNREADABLE):
-        for row in log.segments.rows(first, first + 1):
+        for row in log.segments.rows(txn.first_offset, txn.first_offset + 1):
             outcomes = TransactionOutcomes(bucket, group, log).in_segment(row.remote)
-            return outcomes.of(producer_id, first) is TransactionOutcome.ABORTED
+            return outcomes.of(txn.producer_id, txn.first_offset) is TransactionOutcome.ABORTED
     return False

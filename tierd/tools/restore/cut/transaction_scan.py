@@ -1,4 +1,12 @@
-"""Reads the segments of a restore, and finds the transactions in them. Both kinds of cut use it. Blocking."""
+"""Reads the segments of a restore, and finds the transactions in them. Both kinds of cut use it. Blocking.
+
+A Kafka transaction writes records to several partitions, and then ends with a COMMIT or ABORT *marker* in each. A cut
+must see every transaction that is open at its end, even one that began many segments earlier. Each scan therefore
+starts from the *producer snapshot* that is archived with the previous segment, which lists the open transactions.
+
+This module sees one partition at a time. `consistent/commit_boundaries.py` and `until/transaction_boundaries.py` decide
+which parts belong together.
+"""
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -28,7 +36,8 @@ SIMULTANEOUS_MS = 5
 """Markers that are this close belong to the same transaction, regardless of record timestamps."""
 
 
-class CutPointUnreadable(TierdError): ...
+class CutPointUnreadable(TierdError):
+    """A segment that decides where a log must end is missing or corrupt."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +60,7 @@ class Transaction:
     marker_ms: int = -1
     marker_epoch: int = -1
     bumps_epoch: bool = False
+    """Whether the marker has another epoch than the records, so that no later transaction can have theirs."""
     is_commit: bool = False
 
     @property
@@ -82,6 +92,7 @@ class TransactionScan:
     ended: list[Transaction] = field(default_factory=list)
     """In the order of their markers."""
     last_marker_ms: int = -1
+    """The time of the latest marker of any producer, or -1. All later batches were appended after it."""
 
     def load(self, producers: Iterable[ProducerEntry]) -> "TransactionScan":
         """Start from the state in a producer snapshot."""
@@ -101,46 +112,62 @@ class TransactionScan:
     def add(self, header: BatchHeader, batch: bytes | memoryview) -> bool:
         """Apply the next batch. Return whether it begins a transaction."""
         if header.control:
-            self.last_marker_ms, outcome = header.max_timestamp_ms, read_marker(header, batch).outcome
-            if outcome is not TransactionOutcome.UNKNOWN and (txn := self.open.pop(header.producer_id, None)):
-                marker = header.base_offset, header.max_timestamp_ms, header.producer_epoch
-                self.ended.append(txn.with_marker(*marker, is_commit=outcome is TransactionOutcome.COMMITTED))
-        elif header.transactional and header.producer_id not in self.open:
-            self.open[header.producer_id] = Transaction(
-                partition=self.partition,
-                producer_id=header.producer_id,
-                epoch=header.producer_epoch,
-                first=header.base_offset,
-                open_ms=header.max_timestamp_ms,
-                began_ms=None if header.delete_horizon else min(header.base_timestamp_ms, header.max_timestamp_ms),
-                not_before_ms=self.last_marker_ms,
-            )
-            return True
-        return False
+            self._add_marker(header, batch)
+            return False
+        if not header.transactional or header.producer_id in self.open:
+            return False
+        # Compaction replaces the base timestamp with the delete horizon.
+        began_ms = None if header.delete_horizon else min(header.base_timestamp_ms, header.max_timestamp_ms)
+        self.open[header.producer_id] = Transaction(
+            partition=self.partition,
+            producer_id=header.producer_id,
+            epoch=header.producer_epoch,
+            first=header.base_offset,
+            open_ms=header.max_timestamp_ms,
+            began_ms=began_ms,
+            not_before_ms=self.last_marker_ms,
+        )
+        return True
+
+    def _add_marker(self, header: BatchHeader, batch: bytes | memoryview) -> None:
+        self.last_marker_ms = header.max_timestamp_ms
+        outcome = read_marker(header, batch).outcome
+        if outcome is TransactionOutcome.UNKNOWN:
+            return
+        txn = self.open.pop(header.producer_id, None)
+        if txn is None:
+            return  # the transaction has no records in this partition
+        is_commit = outcome is TransactionOutcome.COMMITTED
+        self.ended.append(
+            txn.with_marker(header.base_offset, header.max_timestamp_ms, header.producer_epoch, is_commit=is_commit)
+        )
 
 
 class CutSegmentReader:
     """Opens segments for a scan, and sends the number and size of those read so far to *report*. Thread-safe."""
 
     def __init__(self, bucket: Bucket, report: Callable[[RestoreProgress], None]) -> None:
-        self._bucket, self._report, self._lock = bucket, report, threading.Lock()
-        self._read = self._bytes = 0
+        self._bucket = bucket
+        self._report = report
+        self._lock = threading.Lock()
+        self._segments = 0
+        self._bytes = 0
 
     @contextmanager
-    def open(self, plan: PartitionRestorePlan, at: int, transactions: TransactionScan) -> Iterator[Batches]:
-        """Load the producer state before `plan.prefixes[at]` into *transactions*, and yield the segment's batches.
+    def open(self, plan: PartitionRestorePlan, index: int, transactions: TransactionScan) -> Iterator[Batches]:
+        """Load the producer state before `plan.prefixes[index]` into *transactions*, and yield the segment's batches.
 
         Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable.
         """
-        prefix = plan.prefixes[at]
-        transactions.load(producers_before(self._bucket, plan.prefixes, at).entries())
+        prefix = plan.prefixes[index]
+        transactions.load(producers_before(self._bucket, plan.prefixes, index).entries())
         with remote_batches(self._bucket, prefix.segment, prefix.size_bytes) as batches:
             yield batches
         with self._lock:
-            self._read += 1
+            self._segments += 1
             self._bytes += prefix.size_bytes
             detail = f"finding the restore point of {plan.name}"
-            self._report(RestoreProgress(self._read, self._read, self._bytes, self._bytes, detail))
+            self._report(RestoreProgress(self._segments, self._segments, self._bytes, self._bytes, detail))
 
 
 def read_each(group: TaskGroup, read: Callable[[T], object], items: Iterable[T]) -> None:
@@ -153,9 +180,11 @@ def read_each(group: TaskGroup, read: Callable[[T], object], items: Iterable[T])
             return error
         return None
 
-    if errors := [error for error in group.imap(attempt, items) if error is not None]:
+    errors = [error for error in group.imap(attempt, items) if error is not None]
+    if errors:
         raise errors[0]
 
 
 def has_transactional_producer(producers: Iterable[ProducerEntry]) -> bool:
+    """Return whether a producer has written a marker or has an open transaction."""
     return any(entry.coordinator_epoch is not None or entry.txn_first_offset is not None for entry in producers)

@@ -1,1 +1,1 @@
-"""`--consistent`: all partitions end at one time on the brokers' clock, and split transactions lose their markers."""
+"""The consistent cut of `restore` and `replay`. Start with `cut_planner.py`, which explains the rule."""

@@ -1,13 +1,79 @@
-"""Cuts a plan for `--consistent`, and reads the group offsets that match the cut. Blocking.
+"""The consistent cut: where `restore --consistent` and `replay --consistent` end each partition. Blocking.
 
-The cut moves to an earlier time if the bucket lacks recent objects, or if only that lets the applications continue with
-exact results. Both methods raise CutPointUnreadable, KeyMissing, NewerFormat and RemoteUnavailable.
+The problem
+-----------
+tierd archives the partitions of a Kafka cluster independently, so after a disaster each has reached a different time.
+Recovering all that the bucket has could commit a transaction in one partition and abort it in another, or give a
+consumer group an offset past input whose output is lost. A *cut* is an end offset for every selected partition, with
+matching group offsets, such that:
+
+1. Each transaction is committed in all of its selected partitions or in none.
+2. Each group has the offsets that its last recovered transaction committed, and skips no input whose output is removed.
+3. No record is recovered without those that were committed before it was sent.
+
+The price is the newest records, which stay in the bucket. Nothing here writes to the bucket.
+
+The evidence
+------------
+Producers can give records any timestamp, so those are the last resort. The cut relies on the following:
+
+- A partition's *recovery point* is a time before which the bucket has every record that was committed to it. Each
+  tierd publishes those of its partitions in a status object in the bucket, its *node report*.
+- A *marker* is the COMMIT or ABORT batch that Kafka writes to each partition of a transaction. It has a broker's
+  timestamp. Brokers' clocks are assumed to agree within `MAX_CLOCK_SKEW_MS` (500 ms).
+- A *snapshot* is an archived poll of the groups' offsets, followed by the high watermarks of all partitions.
+- The *commit history* is an archive of the offset commits and markers in `__consumer_offsets`.
+
+The procedure
+-------------
+`plan_consistent_cut` is the only entry point, because the order of the first two steps is part of the rule.
+
+1. Read the node reports.
+2. List the segments. A report is written after the segments that it vouches for, so this listing has them. In the
+   other order, an upload and a report could happen in between, and the report would promise unlisted records.
+3. Choose the *time*: the oldest recovery point of the selected partitions, or `--until` if that is earlier
+   (`recovery_point.py`, and `recovery_time.py` in `archive/inventory`).
+4. If the bucket lacks segments that it should have, move the time before them (`fallback.py`).
+5. Turn the time into end offsets (`cut_finder.py`). A transaction whose markers are not all before the time loses all
+   of them, and so do later ones (`commit_boundaries.py`). Without its marker, a transaction is aborted by a restore and
+   left out by a replay. The markers in the commit history take part (`offset_logs.py`).
+6. Repeat step 5 at an earlier time if the commit history then covers more partitions of `__consumer_offsets`, or if
+   the cut needs records that an application purged before they were archived (`purged_ranges.py`).
+7. Derive each group's offsets from the commits that the cut keeps (`exact_offsets.py`).
+
+The time only moves back, where the recovery points still hold. A restore saves the end offsets and the time in its
+journal, so a resumed run skips steps 3 to 6 and gets the same cut even if the archive has grown.
+
+When the evidence is incomplete
+-------------------------------
+The cut refuses, moves back, or states its limit. `cut_report.py` prints those limits.
+
+| Event                                                    | Result                                                    |
+|----------------------------------------------------------|-----------------------------------------------------------|
+| A partition has no recovery point                        | Refused, unless its topic is in `--assume-archived`       |
+| Recovery points are over a day apart                     | Refused without `--until`                                 |
+| Own mode has continued a mirror's archive                | Refused without `--until`                                 |
+| Nothing is archived yet of a topic that should be        | Not guaranteed                                            |
+| Segments are missing, as in an unfinished copy           | Moves back by up to a day; beyond that, not guaranteed    |
+| The archive records a loss before the time               | Does not move back for it; not guaranteed                 |
+| A segment that decides the cut is unreadable             | Fails with CutPointUnreadable                             |
+| Markers cannot be matched with certainty                 | Gives up 30 s for certainty; beyond that, not guaranteed  |
+| Only producers' timestamps show where a log ended        | Uses a recent snapshot's high watermarks if one fits;     |
+|                                                          | otherwise not guaranteed, unless snapshots confirm them   |
+| The commit history ends before the time                  | With transactions, moves back by up to 5 minutes, or a    |
+|                                                          | day if its newest files are missing                       |
+| The commit history still cannot decide a group's offset  | The group is named as *inexact*. It gets a snapshot's     |
+|                                                          | older offset, and so repeats input instead of skipping it |
+| Kafka deleted a topic that is not archived to the time   | The topic is cut separately, outside the guarantee        |
+
+remote/LAYOUT.md has the formats, and summarizes the limits under "Restoring to a time".
 """
 
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import NamedTuple
 
 from tierd.archive.inventory.recovery_time import MAX_LAG_MS
 from tierd.base.ids import Uuid
@@ -16,7 +82,7 @@ from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.metadata.node_reports import NodeReport, read_nodes
 from tierd.remote.store_factory import Bucket
 from tierd.tools.restore.archived_metadata import ArchivedMetadata, read_metadata
 from tierd.tools.restore.cut.consistent.cut_finder import ConsistentCutFinder
@@ -35,8 +101,11 @@ from tierd.tools.restore.restorer import RestoreProgress
 @dataclass(frozen=True, slots=True)
 class ConsistentCut:
     plan: RestorePlan
+    """The logs, truncated at the cut."""
     time: ConsistentTime
+    """The time of the cut, and what limits its guarantee."""
     metadata: ArchivedMetadata
+    """The topic settings, and the group offsets at the cut."""
 
 
 def plan_consistent_cut(
@@ -48,163 +117,235 @@ def plan_consistent_cut(
     falls_back: bool = True,
     resumed: ConsistentTime | None = None,
 ) -> ConsistentCut:
-    """Read the node reports, call *list_logs*, choose the time, and cut. A *resumed* cut is already applied."""
-    planner = CutPlanner(bucket, request, falls_back=falls_back)
-    plan, time = planner.cut(list_logs(), report) if resumed is None else (list_logs(), resumed)
-    metadata, time = planner.read_metadata(plan, time)
-    return ConsistentCut(plan, time, metadata)
+    """Return the cut of the logs that *list_logs* returns. That must list the bucket, and not reuse an earlier listing.
+
+    Without *falls_back*, missing objects are reported but do not move the time. *resumed* is the time that an
+    interrupted restore chose, and *list_logs* must then return the logs already truncated at that run's end offsets.
+
+    Raises StartRefused, UsageError, CutPointUnreadable, KeyMissing, NewerFormat and RemoteUnavailable.
+    """
+    node_reports = list(read_nodes(bucket.store, bucket.keys))
+    plan = list_logs()  # only after the reports
+    planner = _CutPlanner(bucket, request, node_reports, report, falls_back=falls_back)
+    if resumed is not None:
+        return planner.add_group_offsets(_TruncatedLogs(plan, resumed))
+    time = choose_time(plan, node_reports, planner.settings, request)
+    truncated = planner.cut(plan, time)
+    return planner.add_group_offsets(truncated)
 
 
-class CutPlanner:
-    """Create it before the segments are listed: a later node report may cover segments that the listing lacks."""
+class _TruncatedLogs(NamedTuple):
+    plan: RestorePlan
+    time: ConsistentTime
 
-    def __init__(self, bucket: Bucket, request: RestoreRequest, *, falls_back: bool = True) -> None:
-        """Without *falls_back*, missing objects are only reported."""
-        self._falls_back = falls_back
+
+class _CutPlanner:
+    """Steps 4 to 7. A parameter named *plan* has the logs before the cut, unless it is part of `_TruncatedLogs`."""
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        request: RestoreRequest,
+        node_reports: list[NodeReport],
+        report: Callable[[RestoreProgress], None],
+        *,
+        falls_back: bool,
+    ) -> None:
         self._bucket = bucket
         self._request = request
-        self._reports = list(read_nodes(bucket.store, bucket.keys))
-        self._commits = OffsetLogReader(bucket, self._reports)
-        self._ends = EndOffsetHistory(read_end_offsets(bucket))
+        self._node_reports = node_reports
+        self._report = report
+        self._falls_back = falls_back
+        self._commit_history = OffsetLogReader(bucket, node_reports)
+        self._snapshots = EndOffsetHistory(read_end_offsets(bucket))
 
     @cached_property
-    def _settings(self) -> KafkaTopicFile | None:
+    def settings(self) -> KafkaTopicFile | None:
+        """Kafka's archived list of its topics, including those that tierd does not archive."""
         return read_kafka_topic_settings(self._bucket.store, self._bucket.keys)
 
-    def cut(self, plan: RestorePlan, report: Callable[[RestoreProgress], None]) -> tuple[RestorePlan, ConsistentTime]:
-        """Return *plan* truncated, and the time of the cut with its findings. Also raises as `choose_time` does.
+    # --- the time and the end offsets --------------------------------------------------------------------------------
+    def cut(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
+        """Truncate *plan* at *time* or earlier."""
+        fallback = Fallback(
+            self._bucket, self._snapshots, self._node_reports, self._request, is_allowed=self._falls_back
+        )
+        plan, time = fallback.apply(plan, _list_live_topics(plan, time), time)
+        truncated, found = self._cut_before_needed_purges(plan, time)
+        # The finder sees only the gaps inside a log, and not the absent offsets before or after it.
+        found = _with_gaps(
+            found, [item.partition for item in found.absent if item.is_outside_log and not item.is_avoided]
+        )
+        return _TruncatedLogs(truncated.with_partitions(self._cut_deleted_topics(plan, time, found)), found)
 
-        Deleted topics are cut separately, so that the markers which they never got do not move the other topics back.
+    def _cut_before_needed_purges(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
+        """Move back while a group would still have to read purged records. Those that cannot be dated become gaps."""
+        truncated = self._cut_within_history(plan, time)
+        while needed := self._find_needed_purges(plan, truncated):
+            datable = [(item.not_before_ms, item.partition) for item in needed if item.not_before_ms is not None]
+            if not datable:
+                return truncated._replace(time=_with_gaps(truncated.time, [item.partition for item in needed]))
+            earlier_ms, partition = min(datable)
+            earlier = _move_back(time, earlier_ms, f"the unconsumed records of {partition}")
+            truncated = self._cut_within_history(plan, earlier)
+        return truncated
+
+    def _cut_within_history(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
+        """Cut at *time*, or earlier if the commit history then covers more partitions of `__consumer_offsets`.
+
+        Without recent transactions, a snapshot's offsets only repeat input, which is not worth giving up records.
         """
-        time = choose_time(plan, self._reports, self._settings, self._request)
-        fallback = Fallback(self._bucket, self._ends, self._reports, self._request, is_allowed=self._falls_back)
-        plan, time = fallback.apply(plan, _list_live(plan, time), time)
-        truncated, found = self._cut_within_history(plan, time, report)
-        while needed := self._find_needed_ranges(plan, truncated, found):
-            if not (avoidable := [(time_ms, name) for name, time_ms in needed if time_ms is not None]):
-                found = replace(found, with_gaps=(*found.with_gaps, *(item.partition for item in needed)))
-                break
-            earlier_ms, name = min(avoidable)
-            earlier = replace(time, time_ms=earlier_ms, partition=None, moved_for=f"the unconsumed records of {name}")
-            truncated, found = self._cut_within_history(plan, earlier, report)
-        lacking = (item.partition for item in found.absent if item.is_outside_log and not item.is_avoided)
-        found = replace(found, with_gaps=tuple(dict.fromkeys((*found.with_gaps, *lacking))))
-        assert found.end_ms is not None
-        deleted = (part for part in plan.partitions if part.name.topic in time.deleted_topics)
-        others, _ = ConsistentCutFinder(self._bucket, replace(time, time_ms=found.end_ms), report).run(deleted)
-        return truncated.with_partitions(others), found
-
-    def read_metadata(self, plan: RestorePlan, cut: ConsistentTime) -> tuple[ArchivedMetadata, ConsistentTime]:
-        """Return the settings and offsets for a result of `cut`, perhaps of an earlier run, and its inexact groups."""
-        metadata = read_metadata(self._bucket, cut.offsets_ms)
-        logs = self._read_logs(plan, cut)
-        logs = replace(logs, logs={number: item for number, item in logs.logs.items() if number in cut.commit_ends})
-        logs = logs.select_usable(cut.time_ms, has_transactions=cut.has_transactions)
-        cut = replace(cut, has_commit_history=logs.has_all_partitions)
-        plans = (part for topic in _list_live(plan, cut) for part in topic.partitions)
-        offsets, inexact = find_exact_offsets(metadata.offsets, logs, plans, cut)
-        cut = replace(cut, inexact_groups=inexact)
-        cut = cut.with_inexact(self._find_missing_state(plan, cut, offsets), InexactReason.TOPIC_MISSING, 0)
-        return replace(metadata, offsets=offsets), cut
-
-    def _find_missing_state(self, plan: RestorePlan, cut: ConsistentTime, offsets: GroupFile | None) -> set[str]:
-        """Return the recovered groups of Kafka Streams applications that have an internal topic outside the plan."""
-        described = () if self._settings is None else self._settings.topics
-        _, after = self._ends.around(cut.time_ms)
-        existing = (item for item in described if item.deleted_ms is None or item.deleted_ms > cut.time_ms)
-        missing = {item.topic for item in existing if after is None or item.topic_id in after.offsets}
-        missing -= {planned.topic.original_name for planned in plan.topics}
-        groups = () if offsets is None else offsets.groups
-        names = {group.group for group in groups}
-        planned_ids = {planned.topic.topic_id for planned in plan.topics}
-        recovered = {group.group for group in groups if any(item.topic_id in planned_ids for item in group.offsets)}
-        return recovered.intersection(find_streams_owner(topic, names) for topic in missing)
-
-    def _cut_within_history(
-        self, plan: RestorePlan, time: ConsistentTime, report: Callable[[RestoreProgress], None]
-    ) -> tuple[RestorePlan, ConsistentTime]:
-        """Cut at *time*, or earlier if the commit history then has more of the partitions."""
-        best = self._cut_live_topics(plan, time, report)
-        _, found = best
-        uncovered = self._find_uncovered(plan, found) if found.has_transactions else {}
-        fewest = len(uncovered)
+        best = self._cut_live_topics(plan, time)
+        uncovered = self._find_uncovered(plan, best.time) if best.time.has_transactions else {}
+        fewest_uncovered = len(uncovered)
         limit_ms = MAX_STEP_BACK_MS
-        if uncovered and self._falls_back and self._commits.lacks_newest_files(found):
-            limit_ms = MAX_LAG_MS
+        if uncovered and self._falls_back and self._commit_history.lacks_newest_files(best.time):
+            limit_ms = MAX_LAG_MS  # an incomplete copy, as for missing segments
             time = replace(time, fallback_from_ms=time.fallback_from_ms or time.time_ms)
-        while times_ms := [time_ms for time_ms in uncovered.values() if time.time_ms - time_ms <= limit_ms]:
-            earlier = replace(time, time_ms=min(times_ms), partition=None, moved_for="the groups' offset commits")
-            truncated, found = self._cut_live_topics(plan, earlier, report)
-            uncovered = self._find_uncovered(plan, found)
-            if len(uncovered) < fewest:
-                best, fewest = (truncated, found), len(uncovered)
+        while reachable_ms := [point_ms for point_ms in uncovered.values() if time.time_ms - point_ms <= limit_ms]:
+            earlier = _move_back(time, min(reachable_ms), "the groups' offset commits")
+            candidate = self._cut_live_topics(plan, earlier)
+            uncovered = self._find_uncovered(plan, candidate.time)
+            if len(uncovered) < fewest_uncovered:
+                best = candidate
+                fewest_uncovered = len(uncovered)
         return best
 
-    def _cut_live_topics(
-        self, plan: RestorePlan, time: ConsistentTime, report: Callable[[RestoreProgress], None]
-    ) -> tuple[RestorePlan, ConsistentTime]:
-        """Repeat the cut with more of the history while it moves back past a checkpoint."""
-        logs = self._read_logs(plan, time)
+    def _cut_live_topics(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
+        """Run the finder. If it cuts into a checkpoint of the commit history, run it again from an older checkpoint."""
+        partitions = [partition for partition in plan.partitions if partition.name.topic not in time.deleted_topics]
+        offset_logs = self._read_offset_logs(plan, time)
         while True:
             finder = ConsistentCutFinder(
                 self._bucket,
                 time,
-                report,
-                history=self._ends,
+                self._report,
+                history=self._snapshots,
                 is_requested=time.time_ms == self._request.until_ms,
                 assumed=self._request.assumed_archived,
-                offsets=logs,
-                has_wal=any(item.wal is not None for item in self._reports),
+                offsets=offset_logs,
+                has_wal=any(report.wal is not None for report in self._node_reports),
             )
-            plans, found = finder.run(part for part in plan.partitions if part.name.topic not in time.deleted_topics)
-            compacted = {number: logs.logs[number].compacted_to for number in _find_compacted(logs, found)}
-            logs = self._read_logs(plan, found) if compacted else logs
-            if not any(item.compacted_to < compacted.get(number, 0) for number, item in logs.logs.items()):
-                return plan.with_partitions(plans), found
+            truncated, found = finder.run(partitions)
+            checkpoint_ends = _find_cut_checkpoints(offset_logs, found)
+            if checkpoint_ends:
+                offset_logs = self._read_offset_logs(plan, found)
+            has_older_checkpoint = any(
+                log.compacted_to < checkpoint_ends.get(number, 0) for number, log in offset_logs.logs.items()
+            )
+            if not has_older_checkpoint:
+                return _TruncatedLogs(plan.with_partitions(truncated), found)
 
-    def _find_needed_ranges(self, plan: RestorePlan, truncated: RestorePlan, cut: ConsistentTime) -> list[NeededRange]:
+    def _cut_deleted_topics(
+        self, plan: RestorePlan, time: ConsistentTime, found: ConsistentTime
+    ) -> list[PartitionRestorePlan]:
+        """Cut them where the live topics end, but separately: the markers that they never got must not move those."""
+        assert found.end_ms is not None
+        deleted = (partition for partition in plan.partitions if partition.name.topic in time.deleted_topics)
+        truncated, _ = ConsistentCutFinder(self._bucket, replace(time, time_ms=found.end_ms), self._report).run(deleted)
+        return truncated
+
+    def _find_needed_purges(self, plan: RestorePlan, truncated: _TruncatedLogs) -> list[NeededRange]:
         def read_offsets() -> GroupFile | None:
-            return self.read_metadata(truncated, cut)[0].offsets
+            return self.add_group_offsets(truncated).metadata.offsets
 
-        plans = (part for topic in _list_live(plan, cut) for part in topic.partitions)
-        return list(find_needed_ranges(self._bucket, self._ends, plans, cut, read_offsets))
+        partitions = _list_live_partitions(plan, truncated.time)
+        return list(find_needed_ranges(self._bucket, self._snapshots, partitions, truncated.time, read_offsets))
 
+    # --- the commit history ------------------------------------------------------------------------------------------
     def _find_uncovered(self, plan: RestorePlan, cut: ConsistentTime) -> dict[int, int]:
-        """Return the partitions whose history lacks the state at *cut*, with the time of an earlier point, or 0."""
-        logs = self._read_logs(plan, cut).reaching(cut.time_ms)
-        compacted, uncovered = _find_compacted(logs, cut), {}
-        for number, points in self._commits.read_points(cut).items():
-            if number in compacted or number not in logs.logs:
+        """Return the partitions of `__consumer_offsets` whose history cannot give their state at *cut*.
+
+        Each has the last earlier time up to which its history is complete, or 0.
+        """
+        offset_logs = self._read_offset_logs(plan, cut).reaching(cut.time_ms)
+        cut_checkpoints = _find_cut_checkpoints(offset_logs, cut)
+        uncovered = {}
+        for number, points in self._commit_history.read_points(cut).items():
+            if number in cut_checkpoints or number not in offset_logs.logs:
                 uncovered[number] = max((point.time_ms for point in points if point.time_ms < cut.time_ms), default=0)
         return uncovered
 
-    def _read_logs(self, plan: RestorePlan, cut: ConsistentTime) -> OffsetLogs:
-        return self._commits.read_logs(self._find_inputs(plan, cut), cut)
+    def _read_offset_logs(self, plan: RestorePlan, cut: ConsistentTime) -> OffsetLogs:
+        return self._commit_history.read_logs(self._find_inputs(plan, cut), cut)
 
     def _find_inputs(self, plan: RestorePlan, cut: ConsistentTime) -> Inputs:
         """Commits name their topic, so omit a topic if another one may have had its name at the time of the cut."""
-        before, _ = self._ends.around(cut.time_ms)
-        described = () if self._settings is None else self._settings.topics
-        deleted = {item.topic_id for item in described if item.deleted_ms and item.deleted_ms <= cut.time_ms}
-        owners: dict[str, set[Uuid | None]] = defaultdict(set)
-        for item in described:
-            owners[item.topic].add(item.topic_id)
-        for planned in _list_live(plan, cut):
-            owners[planned.topic.original_name].add(planned.topic.topic_id)
+        snapshot = self._snapshots.around(cut.time_ms).before
+        described = () if self.settings is None else self.settings.topics
+        deleted_ids = {topic.topic_id for topic in described if topic.deleted_ms and topic.deleted_ms <= cut.time_ms}
+        live_topics = _list_live_topics(plan, cut)
+        ids_by_name: dict[str, set[Uuid | None]] = defaultdict(set)
+        for topic in described:
+            ids_by_name[topic.topic].add(topic.topic_id)
+        for planned in live_topics:
+            ids_by_name[planned.topic.original_name].add(planned.topic.topic_id)
         inputs: dict[tuple[str, int], PartitionRestorePlan] = {}
-        for planned in _list_live(plan, cut):
-            name, topic_id = planned.topic.original_name, planned.topic.topic_id
-            has_existed = before is not None and topic_id in before.offsets
-            if has_existed or owners[name] - deleted - {None} == {topic_id}:
-                inputs |= {(name, part.name.partition): part for part in planned.partitions}
+        for planned in live_topics:
+            name = planned.topic.original_name
+            topic_id = planned.topic.topic_id
+            existed_at_cut = snapshot is not None and topic_id in snapshot.offsets
+            is_only_owner = ids_by_name[name] - deleted_ids - {None} == {topic_id}
+            if existed_at_cut or is_only_owner:
+                inputs |= {(name, partition.name.partition): partition for partition in planned.partitions}
         return inputs
 
+    # --- the group offsets -------------------------------------------------------------------------------------------
+    def add_group_offsets(self, truncated: _TruncatedLogs) -> ConsistentCut:
+        """Read the topic settings and the offsets that match the cut, and name the inexact groups."""
+        plan, cut = truncated
+        metadata = read_metadata(self._bucket, cut.offsets_ms)
+        offset_logs = self._read_offset_logs(plan, cut)
+        # The history may have grown since an interrupted run, but only the partitions that took part have an end.
+        participants = {number: log for number, log in offset_logs.logs.items() if number in cut.commit_ends}
+        offset_logs = replace(offset_logs, logs=participants)
+        offset_logs = offset_logs.select_usable(cut.time_ms, has_transactions=cut.has_transactions)
+        cut = replace(cut, has_commit_history=offset_logs.has_all_partitions)
+        offsets, inexact = find_exact_offsets(metadata.offsets, offset_logs, _list_live_partitions(plan, cut), cut)
+        cut = replace(cut, inexact_groups=inexact)
+        cut = cut.with_inexact(self._find_groups_without_state(plan, cut, offsets), InexactReason.TOPIC_MISSING, 0)
+        return ConsistentCut(plan, cut, replace(metadata, offsets=offsets))
 
-def _list_live(plan: RestorePlan, cut: ConsistentTime) -> list[TopicPlan]:
-    existing = (item for item in plan.topics if item.topic.name not in cut.deleted_topics)
-    return [item for item in existing if not is_displaced(item.topic.original_name, item.topic.topic_id)]
+    def _find_groups_without_state(self, plan: RestorePlan, cut: ConsistentTime, offsets: GroupFile | None) -> set[str]:
+        """Return the recovered groups of Kafka Streams applications that have an internal topic outside the plan."""
+        described = () if self.settings is None else self.settings.topics
+        snapshot = self._snapshots.around(cut.time_ms).after
+        not_deleted = (topic for topic in described if topic.deleted_ms is None or topic.deleted_ms > cut.time_ms)
+        existing = {topic.topic for topic in not_deleted if snapshot is None or topic.topic_id in snapshot.offsets}
+        unplanned = existing - {planned.topic.original_name for planned in plan.topics}
+        groups = () if offsets is None else offsets.groups
+        names = {group.group for group in groups}
+        planned_ids = {planned.topic.topic_id for planned in plan.topics}
+        recovered = {group.group for group in groups if any(entry.topic_id in planned_ids for entry in group.offsets)}
+        return recovered.intersection(find_streams_owner(topic, names) for topic in unplanned)
 
 
-def _find_compacted(logs: OffsetLogs, cut: ConsistentTime) -> set[int]:
-    """Return the partitions in which the cut removes a transaction that a checkpoint has already applied."""
-    return {n for n, item in logs.logs.items() if cut.commit_ends.get(n, item.compacted_to) < item.compacted_to}
+def _move_back(time: ConsistentTime, earlier_ms: int, lacking: str) -> ConsistentTime:
+    """*lacking* names what the archive does not have at *time*, for the report."""
+    return replace(time, time_ms=earlier_ms, partition=None, moved_for=lacking)
+
+
+def _with_gaps(cut: ConsistentTime, partitions: list[str]) -> ConsistentTime:
+    return replace(cut, with_gaps=tuple(dict.fromkeys((*cut.with_gaps, *partitions))))
+
+
+def _list_live_topics(plan: RestorePlan, cut: ConsistentTime) -> list[TopicPlan]:
+    """Omit the deleted topics, and the displaced ones, in which tierd keeps records that Kafka has truncated."""
+    existing = (planned for planned in plan.topics if planned.topic.name not in cut.deleted_topics)
+    return [planned for planned in existing if not is_displaced(planned.topic.original_name, planned.topic.topic_id)]
+
+
+def _list_live_partitions(plan: RestorePlan, cut: ConsistentTime) -> list[PartitionRestorePlan]:
+    return [partition for planned in _list_live_topics(plan, cut) for partition in planned.partitions]
+
+
+def _find_cut_checkpoints(offset_logs: OffsetLogs, cut: ConsistentTime) -> dict[int, int]:
+    """Return the end of each checkpoint that has applied a transaction which *cut* removes, by partition.
+
+    A checkpoint is compacted, so it lacks the offsets that this transaction replaced.
+    """
+    return {
+        number: log.compacted_to
+        for number, log in offset_logs.logs.items()
+        if cut.commit_ends.get(number, log.compacted_to) < log.compacted_to
+    }

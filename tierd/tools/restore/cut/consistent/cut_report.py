@@ -1,4 +1,9 @@
-"""States where `--consistent` has cut the logs and whether its guarantee holds, for `restore` and `replay`. No I/O."""
+"""States where `--consistent` has cut the logs and whether its guarantee holds, for `restore` and `replay`. No I/O.
+
+The cut is `guaranteed` only if there is no *limit*: no reason why a transaction may be split, and none why an effect
+may be kept without its cause. Inexact groups, deleted topics and a fallback to an earlier time are reported too, but
+are not limits. `cut_planner.py` explains the rule.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
@@ -9,7 +14,7 @@ from tierd.base.clock import format_utc
 from tierd.base.text import printable
 from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
-from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactReason, RestoreRequest
+from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactGroup, InexactReason, RestoreRequest
 
 _SNAPSHOT_REASONS = {
     InexactReason.NO_HISTORY: "its commits up to the cut are not archived",
@@ -45,16 +50,20 @@ class CutReport:
         return asdict(self.cut) | {"guaranteed": not limits, "limits": limits}
 
     def lines(self) -> Iterator[str]:
-        cut, done = self.cut, self.participle
+        cut = self.cut
         yield self._describe_end()
         yield from self._describe_fallback()
+        yield from self._describe_remaining_absent()
         limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._transaction_limits()]
-        yield from limits or [f"each transaction is committed in all of its {done} partitions or in none"]
+        yield from limits
+        if not limits:
+            yield f"each transaction is committed in all of its {self.participle} partitions or in none"
         yield from (f"WARNING: {limit}" for limit in self._order_limits())
         if self.has_groups:
             yield from self._describe_groups()
         if cut.deleted_topics:
-            yield f"replaced and deleted topics are {done} outside this guarantee: {list_names(cut.deleted_topics)}"
+            names = list_names(cut.deleted_topics)
+            yield f"replaced and deleted topics are {self.participle} outside this guarantee: {names}"
 
     def filter_notes(self, notes: Iterable[NotCovered]) -> list[NotCovered]:
         """Omit the times at which archives end, unless they may be before the cut."""
@@ -79,33 +88,40 @@ class CutReport:
 
     def _describe_fallback(self) -> Iterator[str]:
         cut = self.cut
-        if cut.fallback_from_ms is not None:
-            avoided = [item for item in cut.absent if item.is_avoided]
-            lacking = _list_ranges(avoided) or "the newest offset commits"
-            distance = age(max(cut.fallback_from_ms - cut.time_ms, 1000))
-            yield (
-                f"WARNING: fell back by {distance} to the latest complete point, because the bucket lacks {lacking}. "
-                "If it is a copy, copy again to recover later records; otherwise run `tierd verify`"
-            )
-            if topics := sorted({item.partition.rpartition("-")[0] for item in avoided}):
-                flags = " ".join(f"--assume-archived {topic}" for topic in topics)
-                flags = "--skip-missing" if self.can_skip_missing else flags
-                yield f"to get the later records that the bucket has, without the guarantee, start over with {flags}"
-        if remaining := [item for item in cut.absent if not item.is_avoided and item.partition in cut.with_gaps]:
+        if cut.fallback_from_ms is None:
+            return
+        avoided = [absent for absent in cut.absent if absent.is_avoided]
+        lacking = _list_ranges(avoided) or "the newest offset commits"
+        distance = age(max(cut.fallback_from_ms - cut.time_ms, 1000))
+        yield (
+            f"WARNING: fell back by {distance} to the latest complete point, because the bucket lacks {lacking}. "
+            "If it is a copy, copy again to recover later records; otherwise run `tierd verify`"
+        )
+        if not avoided:
+            return
+        if self.can_skip_missing:
+            flags = "--skip-missing"
+        else:
+            topics = sorted({absent.partition.rpartition("-")[0] for absent in avoided})
+            flags = " ".join(f"--assume-archived {topic}" for topic in topics)
+        yield f"to get the later records that the bucket has, without the guarantee, start over with {flags}"
+
+    def _describe_remaining_absent(self) -> Iterator[str]:
+        cut = self.cut
+        remaining = [absent for absent in cut.absent if not absent.is_avoided and absent.partition in cut.with_gaps]
+        if not remaining:
+            return
+        complete_ms = min(absent.complete_ms or 0 for absent in remaining)
+        if complete_ms:
+            advice = f"to give up everything after {format_utc(complete_ms)} instead, add --until {complete_ms}"
+        else:
             advice = "no complete point is known before them"
-            if complete_ms := min(item.complete_ms or 0 for item in remaining):
-                advice = f"to give up everything after {format_utc(complete_ms)} instead, add --until {complete_ms}"
-            yield f"WARNING: the bucket lacks {_list_ranges(remaining)}; {advice}"
+        yield f"WARNING: the bucket lacks {_list_ranges(remaining)}; {advice}"
 
     def _describe_groups(self) -> Iterator[str]:
         cut = self.cut
-        for item in cut.inexact_groups:
-            if (detail := _OTHER_REASONS.get(item.reason)) is None:
-                offsets = (
-                    "unknown" if item.age_ms is None else f"up to {age(max(item.age_ms, 1000))} older than the cut"
-                )
-                detail = f"its offsets are {offsets}, because {_SNAPSHOT_REASONS[item.reason]}"
-            yield f"WARNING: group {printable(item.group)} is not exact: {detail}"
+        for inexact in cut.inexact_groups:
+            yield f"WARNING: group {printable(inexact.group)} is not exact: {_explain_inexact(inexact)}"
         if any(item.reason in _SNAPSHOT_REASONS for item in cut.inexact_groups):
             yield "a group with older offsets processes records again, and a stateful application counts them twice"
         elif cut.has_transactions and not cut.has_commit_history:
@@ -119,7 +135,8 @@ class CutReport:
             yield f"the archive of {list_names(self.request.assumed_archived)} is only assumed to be complete"
         if self.cut.unarchived_topics:
             yield f"nothing is archived of {list_names(self.cut.unarchived_topics)}, which is selected for archiving"
-        if gaps := {*self.cut.with_gaps, *self.with_losses}:
+        gaps = {*self.cut.with_gaps, *self.with_losses}
+        if gaps:
             yield f"offsets are missing in {list_names(sorted(gaps))}"
         if self.cut.is_estimate:
             yield "the markers of a producer without epoch bumps could be matched only by their times"
@@ -134,6 +151,13 @@ class CutReport:
             )
         if not self.cut.is_ordered:
             yield "records that follow a removed commit are kept, and may depend on it"
+
+
+def _explain_inexact(inexact: InexactGroup) -> str:
+    if inexact.reason in _OTHER_REASONS:
+        return _OTHER_REASONS[inexact.reason]
+    offsets = "unknown" if inexact.age_ms is None else f"up to {age(max(inexact.age_ms, 1000))} older than the cut"
+    return f"its offsets are {offsets}, because {_SNAPSHOT_REASONS[inexact.reason]}"
 
 
 def _list_ranges(ranges: Iterable[AbsentRange]) -> str:

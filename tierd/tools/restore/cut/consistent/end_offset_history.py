@@ -1,8 +1,13 @@
-"""The high watermarks that watch mode has archived with the group offsets. Blocking."""
+"""The high watermarks of all partitions, which watch and mirror mode archive in each snapshot of the group offsets.
+
+They show where the logs ended at known times, whatever the records' timestamps are. Blocking. remote/LAYOUT.md has the
+format under "Kafka snapshots", and `cut_planner.py` explains their use.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count
+from typing import NamedTuple
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
@@ -24,33 +29,42 @@ class ClusterEnds:
         return row[part.partition] if part.partition < len(row) else None
 
 
+class Neighbors(NamedTuple):
+    """The snapshots around a time. One whose query was in progress at that time is neither."""
+
+    before: ClusterEnds | None
+    after: ClusterEnds | None
+
+
 class EndOffsetHistory:
     """Consumes *newest_first* only as far as needed. Its methods raise whatever that raises."""
 
     def __init__(self, newest_first: Iterable[ClusterEnds] = ()) -> None:
-        self._unread, self._read = iter(newest_first), list[ClusterEnds]()
+        self._unread = iter(newest_first)
+        self._read: list[ClusterEnds] = []
 
     def __iter__(self) -> Iterator[ClusterEnds]:
-        for at in count():
-            if at == len(self._read):
-                if (ends := next(self._unread, None)) is None:
+        for index in count():
+            if index == len(self._read):
+                ends = next(self._unread, None)
+                if ends is None:
                     return
                 self._read.append(ends)
-            yield self._read[at]
+            yield self._read[index]
 
     def until(self, time_ms: int) -> Iterator[ClusterEnds]:
         """Yield those of *time_ms* and earlier, newest first."""
         return (ends for ends in self if ends.time_ms <= time_ms)
 
-    def around(self, time_ms: int) -> tuple[ClusterEnds | None, ClusterEnds | None]:
+    def around(self, time_ms: int) -> Neighbors:
         """Return the last entry until *time_ms*, and the first that was requested after it."""
         after = None
         for ends in self:
             if ends.time_ms <= time_ms:
-                return ends, after
+                return Neighbors(ends, after)
             if ends.requested_ms >= time_ms:
                 after = ends
-        return None, after
+        return Neighbors(None, after)
 
 
 def read_end_offsets(bucket: Bucket) -> Iterator[ClusterEnds]:
@@ -59,4 +73,5 @@ def read_end_offsets(bucket: Bucket) -> Iterator[ClusterEnds]:
     for file in read_snapshots(bucket.store, listed, parse_kafka_groups):
         if file.end_offsets is not None:
             taken_ms = file.offsets.taken_ms
-            yield ClusterEnds(min(file.ends_requested_ms or taken_ms, taken_ms), taken_ms, file.end_offsets)
+            requested_ms = min(file.ends_requested_ms or taken_ms, taken_ms)
+            yield ClusterEnds(requested_ms, taken_ms, file.end_offsets)

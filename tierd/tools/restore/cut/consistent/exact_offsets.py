@@ -1,8 +1,16 @@
-"""Determines each group's offsets at a consistent cut, from the commit history and the last snapshot. Pure.
+"""Determines each group's offsets at a consistent cut, from the commit history and the last snapshot. No I/O.
 
-An offset that a transaction committed applies if the cut keeps its marker. Any other applies if it was committed
-before the time up to which all output is restored. Where the history cannot decide, the snapshot's offset stays, which
-skips no input either, and the group is named as inexact.
+This is step 7 of the rule in `cut_planner.py`. An offset that is too high skips input whose output the cut has removed,
+which must never happen. One that is too low processes input again, which is wrong for an exactly-once application, and
+so is reported. For each group and partition, the newest commit in the history that *applies* is chosen:
+
+- A commit in a transaction applies if the cut keeps its marker, and therefore its output.
+- Any other applies if the snapshot has it, or if it precedes the end of the logs by more than the clock skew. If
+  timestamps placed that end or the cut is not ordered, it must instead precede the snapshot by a minute.
+
+Where the history cannot decide, the snapshot's offset stays, and the group is named as inexact. `cut_finder.py` has
+chosen that snapshot so that it skips no input. If the bucket has only a later offset, it keeps its commit time, from
+which `clamp_offset` resets the group to the log start offset.
 """
 
 from collections import defaultdict
@@ -23,9 +31,11 @@ from tierd.tools.restore.plan import PartitionRestorePlan
 _MAX_POLL_MS = 60_000
 """How long before its time a snapshot may have read an offset."""
 
+_GroupPartition = tuple[str, PartitionId]
+
 
 class _Version(NamedTuple):
-    """One value that a group has committed for a partition."""
+    """One value that a group has committed for a partition. It takes effect with its marker, if it has one."""
 
     value: CommittedOffset
     commit: Commit
@@ -35,10 +45,17 @@ class _Version(NamedTuple):
     def time_ms(self) -> int:
         return (self.commit.marker or self.commit.batch).time_ms
 
+    @property
+    def has_erased_predecessors(self) -> bool:
+        """Whether it took effect within a checkpoint of the history, which lacks the values that it replaced."""
+        is_in_checkpoint = (self.commit.marker or self.commit.batch).base_offset < self.log.compacted_to
+        return is_in_checkpoint and not self.commit.is_open
+
 
 class _Result(NamedTuple):
     offset: GroupOffset | None
     reason: InexactReason | None = None
+    """Why the offset is inexact, if it is."""
 
 
 def find_exact_offsets(
@@ -46,54 +63,64 @@ def find_exact_offsets(
 ) -> tuple[GroupFile | None, tuple[InexactGroup, ...]]:
     """Return *snapshot* with the offsets at the *cut* in the truncated *plans*, and the inexact groups.
 
-    *snapshot* is the result of `read_metadata` for `cut.offsets_ms`.
+    *snapshot* is the result of `read_metadata` for `cut.offsets_ms`. Its offsets of other partitions stay.
     """
-    by_id = {plan.source: plan for plan in plans}
-    inputs = {plan.source for plan in logs.inputs.values()}
-    by_group: dict[str, list[GroupOffset]] = defaultdict(list)
-    polled: dict[tuple[str, PartitionId], GroupOffset] = {}
-    for group in () if snapshot is None else snapshot.groups:
-        for entry in group.offsets:
-            if entry.topic_id is not None and (part := PartitionId(entry.topic_id, entry.partition)) in by_id:
-                polled[group.group, part] = entry
-            else:
-                by_group[group.group].append(entry)
+    plans_by_id = {plan.source: plan for plan in plans}
+    polled, by_group = _split_snapshot(snapshot, plans_by_id)
+    versions = _index_versions(logs)
+    unambiguous = {plan.source for plan in logs.inputs.values()}
     end_ms = cut.end_ms or cut.time_ms
     taken_ms = end_ms if snapshot is None else snapshot.taken_ms
-    versions, inexact = _index_versions(logs), dict[str, InexactGroup]()
     complete_ms = min(log.complete_ms for log in logs.logs.values()) if logs.has_all_partitions else None
+    inexact: dict[str, InexactGroup] = {}
     for key in sorted(polled.keys() | versions.keys()):
-        name, part = key
-        if part in inputs:
-            choice = _OffsetChoice(cut, end_ms, by_id[part], polled.get(key))
-            offset, reason = choice.choose(versions.get(key, ()), complete_ms)
+        group, partition = key
+        choice = _OffsetChoice(cut, end_ms, plans_by_id[partition], polled.get(key))
+        if partition in unambiguous:
+            result = choice.choose(versions.get(key, ()), complete_ms)
         else:
-            is_empty = by_id[part].log_end <= by_id[part].log_start
-            offset, reason = polled[key], None if is_empty else InexactReason.REUSED_NAME
-        if offset is not None:
-            by_group[name].append(offset)
-        if reason is not None:
-            is_known = key in polled and polled[key].commit_ms <= cut.offsets_ms
-            age_ms = max(end_ms - taken_ms, 0) if is_known else None
-            age_ms = 0 if reason is InexactReason.INPUT_MISSING else age_ms
-            if name not in inexact or age_ms is None:
-                inexact[name] = InexactGroup(group=name, age_ms=age_ms, reason=reason)
+            result = choice.choose_for_reused_name()
+        if result.offset is not None:
+            by_group[group].append(result.offset)
+        if result.reason is not None:
+            age_ms = choice.find_age_ms(result.reason, taken_ms)
+            if group not in inexact or age_ms is None:  # an unknown offset is the worst finding
+                inexact[group] = InexactGroup(group=group, age_ms=age_ms, reason=result.reason)
     groups = tuple(GroupOffsets(name, tuple(sorted(by_group[name], key=_by_partition))) for name in sorted(by_group))
-    return GroupFile(taken_ms, groups) if groups or snapshot is not None else None, tuple(inexact.values())
+    offsets = GroupFile(taken_ms, groups) if groups or snapshot is not None else None
+    return offsets, tuple(inexact.values())
+
+
+def _split_snapshot(
+    snapshot: GroupFile | None, planned: dict[PartitionId, PartitionRestorePlan]
+) -> tuple[dict[_GroupPartition, GroupOffset], defaultdict[str, list[GroupOffset]]]:
+    """Return the offsets in the *planned* partitions, and by group the other ones."""
+    polled: dict[_GroupPartition, GroupOffset] = {}
+    others: defaultdict[str, list[GroupOffset]] = defaultdict(list)
+    for group in () if snapshot is None else snapshot.groups:
+        for entry in group.offsets:
+            partition = None if entry.topic_id is None else PartitionId(entry.topic_id, entry.partition)
+            if partition is not None and partition in planned:
+                polled[group.group, partition] = entry
+            else:
+                others[group.group].append(entry)
+    return polled, others
 
 
 def _by_partition(entry: GroupOffset) -> tuple[str, int]:
     return entry.topic, entry.partition
 
 
-def _index_versions(logs: OffsetLogs) -> dict[tuple[str, PartitionId], list[_Version]]:
+def _index_versions(logs: OffsetLogs) -> dict[_GroupPartition, list[_Version]]:
     """Return the values that were not aborted, newest first."""
     versions = defaultdict(list)
     for log in logs.logs.values():
         for commit in log.commits:
-            for value in () if commit.is_aborted else reversed(commit.batch.offsets):
-                part = logs.inputs[value.topic, value.partition].source
-                versions[value.group, part].append(_Version(value, commit, log))
+            if commit.is_aborted:
+                continue
+            for value in reversed(commit.batch.offsets):
+                partition = logs.inputs[value.topic, value.partition].source
+                versions[value.group, partition].append(_Version(value, commit, log))
     return versions
 
 
@@ -103,61 +130,80 @@ class _OffsetChoice:
 
     cut: ConsistentTime
     end_ms: int
+    """The time before which the logs lack nothing."""
     plan: PartitionRestorePlan
     polled: GroupOffset | None
     """The snapshot's offset. It may be from after the cut, and `clamp_offset` then resets it."""
 
+    @property
+    def _polled_before_cut(self) -> GroupOffset | None:
+        return self.polled if self.polled is not None and self.polled.commit_ms <= self.cut.offsets_ms else None
+
     def choose(self, versions: Sequence[_Version], complete_ms: int | None) -> _Result:
-        """*complete_ms* is the time through which all partitions have a history, if they have one."""
-        polled = self._earlier_offset
-        complete_ms = versions[0].log.complete_ms if versions else complete_ms
+        """*complete_ms* is the time through which all partitions of `__consumer_offsets` have a history, if they do."""
+        undecided = _Result(self.polled, InexactReason.NO_HISTORY)
+        polled = self._polled_before_cut
+        if versions:
+            complete_ms = versions[0].log.complete_ms  # only the partition with this group matters
         if polled is not None and complete_ms is not None and polled.commit_ms > complete_ms:
-            return _Result(polled)
-        if len({version.log.id for version in versions}) > 1:  # partitions were added to `__consumer_offsets`
-            return _Result(self.polled, InexactReason.NO_HISTORY)
+            return _Result(polled)  # the snapshot continues a history that ends shortly before the cut
+        if len({version.log.id for version in versions}) > 1:
+            return undecided  # partitions were added to `__consumer_offsets`, so the order is unknown
         for version in versions:
             if self._applies(version):
                 return self._use(version)
             if self._is_hanging(version):
                 return _Result(self.polled, InexactReason.HANGING_TRANSACTION)
-            has_replaced_earlier = (
-                version.commit.marker or version.commit.batch
-            ).base_offset < version.log.compacted_to
-            if has_replaced_earlier and not version.commit.is_open:
-                return _Result(self.polled, InexactReason.NO_HISTORY)
-        if polled is not None or complete_ms is None:
-            return _Result(self.polled, InexactReason.NO_HISTORY)
-        return _Result(self.polled)
+            if version.has_erased_predecessors:
+                return undecided
+        had_not_committed = polled is None and complete_ms is not None
+        return _Result(self.polled) if had_not_committed else undecided
 
-    @property
-    def _earlier_offset(self) -> GroupOffset | None:
-        return self.polled if self.polled is not None and self.polled.commit_ms <= self.cut.offsets_ms else None
+    def choose_for_reused_name(self) -> _Result:
+        """The history names topics, so its commits may be those of another topic with this name."""
+        is_empty = self.plan.log_end <= self.plan.log_start
+        return _Result(self.polled, None if is_empty else InexactReason.REUSED_NAME)
+
+    def find_age_ms(self, reason: InexactReason, snapshot_ms: int) -> int | None:
+        """Return `InexactGroup.age_ms`."""
+        if reason is InexactReason.INPUT_MISSING:
+            return 0
+        if self._polled_before_cut is None:
+            return None
+        return max(self.end_ms - snapshot_ms, 0)
 
     def _applies(self, version: _Version) -> bool:
-        cut, marker = self.cut, version.commit.marker
+        cut = self.cut
         if version.commit.is_transactional:
+            marker = version.commit.marker
             return marker is not None and marker.base_offset < cut.commit_ends[version.log.id.partition]
         if self._is_polled(version) and version.time_ms <= cut.offsets_ms + MAX_CLOCK_SKEW_MS:
             return True
         is_end_proven = cut.is_ordered and not cut.by_timestamps
-        if is_end_proven or version.value.offset is None:
+        is_deletion = version.value.offset is None
+        if is_end_proven or is_deletion:
             return version.time_ms < self.end_ms - MAX_CLOCK_SKEW_MS
         return version.time_ms < cut.offsets_ms - _MAX_POLL_MS
 
     def _is_polled(self, version: _Version) -> bool:
-        return (polled := self._earlier_offset) is not None and polled.offset == version.value.offset
+        polled = self._polled_before_cut
+        return polled is not None and polled.offset == version.value.offset
 
     def _is_hanging(self, version: _Version) -> bool:
+        """Whether it was open for too long to take part in the cut, so that its output may have been kept."""
         commit = version.commit
-        was_open = commit.is_open or (commit.marker is not None and commit.marker.time_ms >= self.cut.time_ms)
+        has_later_marker = commit.marker is not None and commit.marker.time_ms >= self.cut.time_ms
+        was_open = commit.is_open or has_later_marker
         return was_open and commit.batch.time_ms < self.cut.time_ms - HANGING_AFTER_MS
 
     def _use(self, version: _Version) -> _Result:
-        value, polled = version.value, self._earlier_offset
+        """Return the offset of the newest *version* that applies, unless the snapshot or the log contradicts it."""
+        value = version.value
+        polled = self._polled_before_cut
         is_polled_later = polled is not None and polled.commit_ms > version.time_ms + _MAX_POLL_MS
         if is_polled_later and not self._is_polled(version):  # the broker keeps some commits elsewhere
             return _Result(polled, InexactReason.NO_HISTORY)
-        if value.offset is None:
+        if value.offset is None:  # the offset was deleted
             return _Result(None)
         commit_ms = min(version.time_ms, self.cut.offsets_ms)
         topic_id = self.plan.source.topic_id
@@ -167,12 +213,16 @@ class _OffsetChoice:
         if self.polled is not None and self.polled.offset == found.offset:
             found = replace(found, log_epoch=self.polled.log_epoch)
         elif not version.commit.is_transactional and self._may_be_truncated(found):
+            # Without the snapshot's offset, a commit time after the cut makes `clamp_offset` reset the group.
             return _Result(self.polled or replace(found, commit_ms=self.cut.offsets_ms + 1))
         lacks_input = version.commit.is_transactional and found.offset > self.plan.log_end
         return _Result(found, InexactReason.INPUT_MISSING if lacks_input else None)
 
     def _may_be_truncated(self, found: GroupOffset) -> bool:
         """Return whether an election after the commit may have replaced records below its offset."""
-        polled_epoch = None if self._earlier_offset is None else self._earlier_offset.log_epoch
-        epochs = [epoch for epoch in (found.leader_epoch, polled_epoch) if epoch is not None]
-        return bool(epochs) and any(item.epoch > max(epochs) and item.start < found.offset for item in self.plan.epochs)
+        polled = self._polled_before_cut
+        polled_epoch = None if polled is None else polled.log_epoch
+        known_epochs = [epoch for epoch in (found.leader_epoch, polled_epoch) if epoch is not None]
+        if not known_epochs:
+            return False
+        return any(entry.epoch > max(known_epochs) and entry.start < found.offset for entry in self.plan.epochs)

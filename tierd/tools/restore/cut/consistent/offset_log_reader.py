@@ -1,4 +1,9 @@
-"""Reads as much of the commit history as a cut needs. Blocking. Raises RemoteUnavailable."""
+"""Reads as much of the commit history as a cut needs, for `offset_logs.py`. Blocking. Raises RemoteUnavailable.
+
+A *point* is a position up to which the history of a partition of `__consumer_offsets` is complete, with its time.
+remote/LAYOUT.md, "Commit history", has the format. A history that is denied or in cold storage counts as absent, so
+the cut succeeds and names the groups as inexact.
+"""
 
 import logging
 from collections.abc import Iterable
@@ -34,8 +39,10 @@ class OffsetLogReader:
     def read_points(self, cut: ConsistentTime) -> dict[int, list[CommitPoint]]:
         """Return the points around *cut* up to which each partition is complete, oldest first."""
         points: dict[int, list[CommitPoint]] = {}
-        for later_files in (1, _LATER_FILES) if self._partition_count else ():
-            since_ms = min(cut.end_ms or cut.time_ms, cut.time_ms) - MAX_STEP_BACK_MS
+        if not self._partition_count:
+            return points
+        since_ms = min(cut.end_ms or cut.time_ms, cut.time_ms) - MAX_STEP_BACK_MS
+        for later_files in (1, _LATER_FILES):
             try:
                 self._stored.load(since_ms, cut.time_ms, later_files)
             except (AccessRefused, ObjectArchived) as error:
@@ -43,7 +50,8 @@ class OffsetLogReader:
                 self._partition_count = 0
                 return {}
             points = {number: self._stored.list_points(number) for number in range(self._partition_count)}
-            if all(found and found[-1].time_ms >= cut.time_ms for found in points.values()):
+            reaches_cut = all(found and found[-1].time_ms >= cut.time_ms for found in points.values())
+            if reaches_cut:
                 break
         return points
 
@@ -54,9 +62,12 @@ class OffsetLogReader:
         return any(points and points[-1].time_ms < cut.time_ms for points in stored)
 
     def read_logs(self, inputs: Inputs, cut: ConsistentTime) -> OffsetLogs:
+        """Read each partition to its first point from *cut* on, or else to its last one if that is recent."""
         logs = {}
         for number, points in self.read_points(cut).items():
-            if recent := [point for point in points if point.time_ms >= cut.time_ms - _MAX_LAG_MS]:
-                point = next((point for point in recent if point.time_ms >= cut.time_ms), recent[-1])
-                logs[number] = OffsetLog(point, self._stored.assemble(point), inputs)
+            recent = [point for point in points if point.time_ms >= cut.time_ms - _MAX_LAG_MS]
+            if not recent:
+                continue
+            last_point = next((point for point in recent if point.time_ms >= cut.time_ms), recent[-1])
+            logs[number] = OffsetLog(last_point, self._stored.assemble(last_point), inputs)
         return OffsetLogs(logs, inputs, self._partition_count)

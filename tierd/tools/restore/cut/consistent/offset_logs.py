@@ -1,7 +1,10 @@
 """The partitions of `__consumer_offsets` as further partitions of a consistent cut. No I/O.
 
-They are not restored. Their markers take part in `commit_boundaries` like any others, so a transaction's offsets are
-kept exactly if its records are.
+An exactly-once application commits its input offsets in the transaction that writes its output, so that transaction has
+a marker in `__consumer_offsets` too. These partitions are not restored, but their markers take part in
+`commit_boundaries.py` like any others. A transaction's offsets are therefore kept exactly if its records are.
+
+An *offset log* is one such partition, as far as the commit history has it. See `cut_planner.py` for the whole rule.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,6 +24,7 @@ Inputs = Mapping[tuple[str, int], PartitionRestorePlan]
 """The planned partitions, by the topic name and number under which groups committed at the time of the cut."""
 
 _TOPIC_ID: Final = Uuid(b"\xff" * ID_BYTES)
+"""Stands for `__consumer_offsets` among the restored topics."""
 
 
 class OffsetLog:
@@ -29,16 +33,21 @@ class OffsetLog:
     def __init__(self, point: CommitPoint, history: PartitionHistory, inputs: Inputs) -> None:
         self.id = PartitionId(_TOPIC_ID, point.partition)
         self.complete_ms = point.time_ms
+        """The log has every entry that was committed before this time."""
         self.compacted_to = history.compacted_to
+        """The entries below this offset are from a *checkpoint*, which lacks the superseded ones."""
         self._stop = history.stop.offset
         self.commits: list[Commit] = []
         """Newest first."""
         by_marker = {}
         for batch, marker in iter_newest_first(history.entries):
-            if offsets := tuple(item for item in batch.offsets if (item.topic, item.partition) in inputs):
-                self.commits.append(Commit(batch._replace(offsets=offsets), marker))
-                if batch.producer_id is not None:
-                    by_marker[batch.producer_id, marker] = self._to_transaction(self.commits[-1])
+            offsets = tuple(value for value in batch.offsets if (value.topic, value.partition) in inputs)
+            if not offsets:
+                continue
+            commit = Commit(batch._replace(offsets=offsets), marker)
+            self.commits.append(commit)
+            if commit.is_transactional:  # the oldest batch of a transaction comes last, and stays
+                by_marker[batch.producer_id, marker] = self._to_transaction(commit)
         self.transactions = list(by_marker.values())
 
     def _to_transaction(self, commit: Commit) -> Transaction:
@@ -57,7 +66,7 @@ class OffsetLog:
         return txn.with_marker(marker.base_offset, marker.time_ms, marker.producer_epoch, is_commit=marker.is_commit)
 
     def find_end(self, time_ms: int) -> int:
-        """Return the offset of the first marker from *time_ms* on."""
+        """Return the offset of the first marker from *time_ms* on, or else the end of the log."""
         return min((txn.marker_offset for txn in self.transactions if txn.marker_ms >= time_ms), default=self._stop)
 
 
@@ -69,6 +78,7 @@ class OffsetLogs:
     partition_count: int = 0
 
     def reaching(self, time_ms: int) -> "OffsetLogs":
+        """Return only the logs that are complete through *time_ms*."""
         return replace(self, logs={number: log for number, log in self.logs.items() if log.complete_ms >= time_ms})
 
     def select_usable(self, time_ms: int, *, has_transactions: bool) -> "OffsetLogs":
@@ -101,8 +111,8 @@ class OffsetLogs:
             for batch, marker in log.commits:
                 if marker is None or (log.id, marker.base_offset) not in markers:
                     continue
-                for item in batch.offsets:
-                    plan = self.inputs[item.topic, item.partition]
-                    if item.offset is not None and ends[plan.source] < item.offset <= plan.source_end:
+                for value in batch.offsets:
+                    plan = self.inputs[value.topic, value.partition]
+                    if value.offset is not None and ends[plan.source] < value.offset <= plan.source_end:
                         return True
         return False

@@ -1,7 +1,8 @@
-"""Dates an offset whose record is not in the bucket, without trusting the producers' timestamps. Blocking."""
+"""Dates an offset whose record is not in the bucket, so that a cut can move before it. Blocking.
 
-from collections.abc import Iterator
-from contextlib import suppress
+The result must never be too late, or the cut would still need the record. So it uses only a snapshot's high watermark
+and a marker's timestamp, and no producer's.
+"""
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
@@ -14,22 +15,29 @@ from tierd.tools.restore.plan import PartitionRestorePlan
 
 
 def find_time_before(bucket: Bucket, history: EndOffsetHistory, plan: PartitionRestorePlan, offset: int) -> int | None:
-    """Return the last time at which the log is known to have had no record at *offset*."""
-    return max(_list_times_before(bucket, history, plan, offset), default=None)
+    """Return the last time at which the log is known to have had no record at *offset*, or None."""
+    snapshot_ms = _find_snapshot_time(history, plan, offset)
+    marker_ms = _find_marker_time(bucket, plan, offset)
+    return max((time_ms for time_ms in (snapshot_ms, marker_ms) if time_ms is not None), default=None)
 
 
-def _list_times_before(
-    bucket: Bucket, history: EndOffsetHistory, plan: PartitionRestorePlan, offset: int
-) -> Iterator[int]:
-    """Yield times at which the log had no record at *offset*, according to end offsets and to an earlier marker."""
-    for ends in history:
-        if (end := ends.of(plan.source)) is not None and end <= offset:
+def _find_snapshot_time(history: EndOffsetHistory, plan: PartitionRestorePlan, offset: int) -> int | None:
+    for snapshot in history:
+        end = snapshot.of(plan.source)
+        if end is not None and end <= offset:
             # A cut uses this snapshot's offsets only from `time_ms` on, and removes the commits just before it anyway.
-            yield min(ends.time_ms, ends.requested_ms + MAX_CLOCK_SKEW_MS)
-            break
-    earlier = [at for at, prefix in enumerate(plan.prefixes) if prefix.size_bytes and prefix.stop <= offset]
-    for at in earlier[-1:]:
-        with suppress(NotFound, CorruptFile):
-            scan = TransactionScan(plan.source).load(producers_after(bucket, plan.prefixes, at).entries())
-            if scan.last_marker_ms >= 0:
-                yield scan.last_marker_ms
+            return min(snapshot.time_ms, snapshot.requested_ms + MAX_CLOCK_SKEW_MS)
+    return None
+
+
+def _find_marker_time(bucket: Bucket, plan: PartitionRestorePlan, offset: int) -> int | None:
+    """Return the time of the last marker that the producer state before *offset* shows, if that is readable."""
+    earlier = [index for index, prefix in enumerate(plan.prefixes) if prefix.size_bytes and prefix.stop <= offset]
+    if not earlier:
+        return None
+    try:
+        producers = producers_after(bucket, plan.prefixes, earlier[-1]).entries()
+    except (NotFound, CorruptFile):
+        return None
+    marker_ms = TransactionScan(plan.source).load(producers).last_marker_ms
+    return marker_ms if marker_ms >= 0 else None

@@ -1,9 +1,19 @@
-"""Chooses the time of a consistent restore, or explains why there is none. No I/O."""
+"""Chooses the time of a consistent cut, or refuses it. No I/O.
+
+This is step 3 of the rule in `cut_planner.py`. `find_recovery_time` computes the time, and `tierd status` uses it too.
+This module refuses a time that is unknown, or that would discard much data without the operator having requested it.
+"""
 
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from tierd.archive.inventory.recovery_time import RecoveredTopic, find_recovery_time, is_mirrored, is_promoted
+from tierd.archive.inventory.recovery_time import (
+    RecoveredTopic,
+    RecoveryTime,
+    find_recovery_time,
+    is_mirrored,
+    is_promoted,
+)
 from tierd.base.clock import format_utc
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import TopicPartition
@@ -26,11 +36,10 @@ def choose_time(
 ) -> ConsistentTime:
     """Return the latest time through which the bucket has all planned partitions, or the requested one if earlier.
 
-    *reports* must have been read before the segments were listed. Deleted and displaced topics do not count. Raises
-    StartRefused if that time is unknown, or if it would discard more than a day of other partitions without
-    having been requested. Raises UsageError.
+    *reports* must have been read before the segments were listed. Raises StartRefused and UsageError.
     """
-    if unknown := set(request.assumed_archived) - {planned.topic.name for planned in plan.topics}:
+    unknown = set(request.assumed_archived) - {planned.topic.name for planned in plan.topics}
+    if unknown:
         raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the selected topics")
     topics = [_describe_topic(planned) for planned in plan.topics]
     found = find_recovery_time(
@@ -42,13 +51,29 @@ def choose_time(
             "and mirror mode publish them. Omit --consistent, and use --until with a time that every "
             "partition has reached"
         )
+    _check_usable(found, plan, reports, request)
+    is_set_by_partition = found.has_live_topics and found.time_ms == found.oldest.time_ms
+    unarchived = (name for name in found.unarchived_topics if request.wants(name) and not request.excludes(name))
+    return ConsistentTime(
+        time_ms=found.time_ms,
+        partition=str(found.oldest.name) if is_set_by_partition else None,
+        newest_ms=found.newest_ms,
+        deleted_topics=found.ended_topics,
+        unarchived_topics=tuple(unarchived),
+    )
+
+
+def _check_usable(
+    found: RecoveryTime, plan: RestorePlan, reports: Sequence[NodeReport], request: RestoreRequest
+) -> None:
     time_ms = found.oldest.time_ms
     if is_promoted(reports, plan.newest_claim) and request.until_ms is None:
         raise StartRefused(
             f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}. Omit "
             f"--consistent, or add --until {time_ms} to leave out everything that was written later"
         )
-    if missing := list(found.without_point.values()):
+    missing = list(found.without_point.values())
+    if missing:
         why = _NOT_MIRRORED if is_mirrored(reports) else _NOT_WATCHED
         raise StartRefused(f"no recovery point is known for {list_names(missing)}: {why}. {_remedy(missing)}")
     if found.stale and request.until_ms is None:
@@ -57,14 +82,6 @@ def choose_time(
             f"{format_utc(found.newest_ms)}. {_remedy(found.stale)}. To cut all topics at the earlier time, add "
             f"--until {time_ms}"
         )
-    unarchived = (name for name in found.unarchived_topics if request.wants(name) and not request.excludes(name))
-    return ConsistentTime(
-        time_ms=found.time_ms,
-        partition=str(found.oldest.name) if found.has_live_topics and found.time_ms == time_ms else None,
-        newest_ms=found.newest_ms,
-        deleted_topics=found.ended_topics,
-        unarchived_topics=tuple(unarchived),
-    )
 
 
 def list_names(names: Sequence[object]) -> str:
@@ -86,12 +103,15 @@ def _describe_topic(planned: TopicPlan) -> RecoveredTopic:
 
 
 def _may_predate(planned: TopicPlan, time_ms: int) -> bool:
-    return any(
-        part.log_start
-        or any(item.epoch for item in part.epochs)
-        or any(segment.append_ms < time_ms for segment in part.segments)
-        for part in planned.partitions
-    )
+    """Implements `RecoveredTopic.may_predate`."""
+    for partition in planned.partitions:
+        has_had_deletion = partition.log_start > 0
+        has_had_election = any(entry.epoch for entry in partition.epochs)
+        if has_had_deletion or has_had_election:
+            return True
+        if any(segment.append_ms < time_ms for segment in partition.segments):
+            return True
+    return False
 
 
 def _remedy(partitions: Iterable[TopicPartition]) -> str:

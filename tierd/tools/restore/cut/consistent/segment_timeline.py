@@ -1,9 +1,13 @@
-"""Scans a segment for its transactions, and for the batches that were appended after a time on the broker's clock.
+"""Scans one segment for its transactions, and for where the log ended at the time of a cut. No I/O of its own.
 
-Markers and LogAppendTime batches carry that clock. Other timestamps come from clients and may be anything, so they
-count only within a `Window` of offsets. If nothing is known of its start, they end the log only if no earlier timestamp
-follows. A segment's append time is only an upper bound: if watch mode uploaded only a part of Kafka's file, it is the
-time of the whole file, which kept growing while a transaction held back the rest.
+`scanned_log.py` combines the results of a partition's segments. A wrong timestamp must not keep a late record or drop
+an early one where better evidence exists, so each kind of time counts differently:
+
+- Markers and LogAppendTime batches have the broker's clock, and *prove* when they were appended.
+- Other timestamps come from clients and may be anything, so they count only within a `Window` of offsets. If nothing is
+  known of its start, they end the log only if no earlier timestamp follows.
+- A segment's append time is only an upper bound. If watch mode uploaded only a part of Kafka's file, it is the time of
+  the whole file, which kept growing while a transaction held back the rest.
 """
 
 from dataclasses import dataclass, field
@@ -30,6 +34,10 @@ class Window:
     """A time at which all of them were."""
 
 
+EndPoint = tuple[int, int]
+"""An end offset, and its byte position in the segment. A scan creates one for each batch, so it is a plain tuple."""
+
+
 @dataclass(slots=True)
 class SegmentTimeline:
     segment: RemoteSegment
@@ -50,50 +58,59 @@ class SegmentTimeline:
     """The offset of the last batch in the window that is neither dated by a broker nor decided by a marker."""
     is_misdated: bool = False
     """Whether such a batch has a timestamp at which it cannot have been appended."""
-    trimmed: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """For each offset at which the log may end: the offset and byte position before the transactional batches that
-    directly precede it. Without their markers, there is no reason to restore those."""
+    end_points: dict[int, EndPoint] = field(default_factory=dict)
+    """For each offset at which the log may be cut, the point before the transactional batches that directly precede
+    it. Without their markers, there is no reason to restore those."""
 
     def run(self, batches: Batches) -> "SegmentTimeline":
         """Raises whatever *batches* raises."""
-        end = self.segment.base, 0
-        bounds = [offset for offset in (self.window.stop, self.window.start) if offset >= self.segment.base]
+        end = (self.segment.base, 0)
+        bounds_ahead = [offset for offset in (self.window.stop, self.window.start) if offset >= self.segment.base]
         for position, header, batch in batches:
-            while bounds and bounds[-1] < header.next_offset:
-                self.trimmed[bounds.pop()] = end
-            if header.control or header.log_append_time:
-                self.trimmed[header.base_offset] = end
+            while bounds_ahead and bounds_ahead[-1] < header.next_offset:
+                self.end_points[bounds_ahead.pop()] = end
+            is_dated_by_broker = header.control or header.log_append_time
+            if is_dated_by_broker:
+                self.end_points[header.base_offset] = end
                 if header.max_timestamp_ms >= self.until_ms:
                     self.broker_cut = header.base_offset
                     return self
                 self.last_proven = header.base_offset
             elif not header.transactional and self.window.start <= header.base_offset < self.window.stop:
-                self._check_timestamp(header)
-            self._note_timestamp(header, end)
+                self._check_unproven(header)
+            self._update_client_cut(header, end)
             self.transactions.add(header, batch)
             if header.control or not header.transactional:
-                end = header.next_offset, position + header.size_bytes
-        for offset in (self.segment.next_base, *(offset for offset in bounds if offset < self.segment.next_base)):
-            self.trimmed[offset] = end
+                end = (header.next_offset, position + header.size_bytes)
+        self.end_points[self.segment.next_base] = end
+        for offset in bounds_ahead:
+            if offset < self.segment.next_base:  # compaction has removed the last batches
+                self.end_points[offset] = end
         return self
 
-    def _check_timestamp(self, header: BatchHeader) -> None:
-        earliest_ms, latest_ms = self.window.start_ms or 0, self.window.stop_ms or self.segment.append_ms
+    def _check_unproven(self, header: BatchHeader) -> None:
+        """Compare a client's timestamp with the times between which its batch must have been appended."""
+        earliest_ms = self.window.start_ms or 0
+        latest_ms = min(self.window.stop_ms or self.segment.append_ms, self.segment.append_ms)
         self.last_unproven = header.base_offset
-        self.is_misdated |= header.max_timestamp_ms < earliest_ms - MAX_CLOCK_SKEW_MS
-        self.is_misdated |= header.max_timestamp_ms > min(latest_ms, self.segment.append_ms) + MAX_CLOCK_SKEW_MS
+        if not earliest_ms - MAX_CLOCK_SKEW_MS <= header.max_timestamp_ms <= latest_ms + MAX_CLOCK_SKEW_MS:
+            self.is_misdated = True
 
-    def _note_timestamp(self, header: BatchHeader, end: tuple[int, int]) -> None:
-        is_late = self.previous_append_ms - MAX_DELAY_MS >= self.until_ms
-        is_proven = header.base_offset == self.last_proven or header.base_offset < self.window.start
+    def _update_client_cut(self, header: BatchHeader, end: EndPoint) -> None:
+        is_segment_early = self.segment.append_ms < self.until_ms
+        is_segment_much_later = self.previous_append_ms - MAX_DELAY_MS >= self.until_ms
+        is_proven_early = header.base_offset == self.last_proven or header.base_offset < self.window.start
         is_dated_early = header.max_timestamp_ms < self.until_ms
-        if is_proven or self.segment.append_ms < self.until_ms or (is_dated_early and self.window.start_ms is None):
+        overrules_late_timestamps = is_dated_early and self.window.start_ms is None
+        if is_proven_early or is_segment_early or overrules_late_timestamps:
             self.client_cut = None
-            if is_proven or not is_late:
+            if is_proven_early or not is_segment_much_later:
                 self.last_early = header.base_offset
+            return
+        if self.client_cut is not None or is_dated_early:
             return
         # A timestamp after the segment's last append says nothing about the time at which the batch was appended.
         is_plausible = header.max_timestamp_ms <= self.segment.append_ms
-        if self.client_cut is None and not is_dated_early and (is_plausible or is_late):
+        if is_plausible or is_segment_much_later:
             self.client_cut = header.base_offset
-            self.trimmed[header.base_offset] = end
+            self.end_points[header.base_offset] = end

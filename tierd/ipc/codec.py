@@ -43,7 +43,8 @@ def decode(hint: Any, raw: Any) -> Any:
     try:
         return _decoder(hint)(raw)
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        raise BadMessage(f"cannot decode IPC message as {hint}: {error!r}") from error
+        remedy = "if tierd was upgraded while it was running, restart it"
+        raise BadMessage(f"cannot decode IPC message as {hint}: {error!r}; {remedy}") from error
 
 
 @functools.cache

@@ -8,7 +8,7 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from tierd.archive.inventory.recovery_reader import RecoveryReader
-from tierd.archive.wal.mirror_documents import find_sections
+from tierd.archive.wal.mirror_section_reader import find_sections
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.clock import SystemClock
 from tierd.remote.metadata.group_offset_files import parse_groups

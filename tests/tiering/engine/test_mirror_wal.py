@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from kit.harnesses.commit_history import OffsetsTopic
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.listing.commit_history import StoredHistory
-from tierd.archive.wal.mirror_documents import build_mirror_documents
+from tierd.archive.wal.mirror_section_reader import build_mirror_documents
 from tierd.archive.wal.tail import WalTail
 from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
 from tierd.remote.metadata.node_reports import NODE, find_latest_times

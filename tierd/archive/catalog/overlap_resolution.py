@@ -139,7 +139,7 @@ class OverlapCriteria:
     """Segments that an earlier load found in the head, if this load has no head. Rule 1 does not exclude them."""
     interrupted: frozenset[Uuid] = field(default_factory=frozenset)
     """The catalog's own interrupted uploads, if it takes the place of the head. The real head may list them."""
-    prefer_head: bool = False
+    is_watch_mode: bool = False
     """Whether the head is one of watch mode. Several brokers then write, and each gives up its copy of some offsets
     once the head lists them. So a segment with a higher epoch does not outrank a listed one."""
     erased_to: int = 0
@@ -164,7 +164,7 @@ class OverlapCriteria:
             kafka_epochs=head.lineage if is_watch_mode else (),
             in_head=frozenset(entry.segment_id for entry in head.entries),
             faulty=frozenset(faulty),
-            prefer_head=is_watch_mode,
+            is_watch_mode=is_watch_mode,
             erased_to=head.erased_end,
             accepted=[(gap.start, gap.stop) for gap in head.gaps],
             log_start=head.log_start,
@@ -350,14 +350,14 @@ def is_erased(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
     if remote.base >= criteria.erased_to:
         return False
     is_completely_erased = remote.next_base <= criteria.erased_to
-    is_late_upload = criteria.prefer_head and remote.segment_id not in criteria.in_head
+    is_late_upload = criteria.is_watch_mode and remote.segment_id not in criteria.in_head
     return is_completely_erased or is_late_upload
 
 
 def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[int, bool, bool, int, Uuid]:
     """Rule 4: return a sort key that puts the preferred segment first. The first difference decides."""
     remote = segment.remote
-    known_epoch = 0 if criteria.prefer_head else _last_known_epoch(segment, criteria)
+    known_epoch = 0 if criteria.is_watch_mode else _last_known_epoch(segment, criteria)
     is_faulty = remote.segment_id in criteria.faulty
     is_unlisted = remote.segment_id not in criteria.in_head
     is_from_other_software = is_unlisted and segment.owner_epoch is None

@@ -133,7 +133,7 @@ class PartitionLoader:
         elif head is None:
             criteria = _without_head(criteria, existing, is_head_corrupt=is_head_corrupt)
         else:
-            has_claims = bool(runs) and not criteria.prefer_head
+            has_claims = bool(runs) and not criteria.is_watch_mode
             criteria = replace(criteria, fills_holes=has_claims)
         selection = self._select(candidates, criteria)
 

@@ -26,7 +26,8 @@ from tierd.archive.listing.reported_coverage import ReportedCoverage
 from tierd.archive.listing.vanished_partitions import VanishedPartition, find_vanished
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.archive.wal.logged_ends import has_wal, read_logged_ends
+from tierd.archive.wal.logged_ends import read_logged_ends
+from tierd.archive.wal.presence import has_wal
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, uncovered

@@ -10,7 +10,7 @@ from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.recovery_status import assess_recovery
 from tierd.archive.inventory.recovery_time import RecoveredTopic, is_mirrored, is_promoted
 from tierd.archive.listing.reported_coverage import ReportedCoverage
-from tierd.archive.wal.mirror_documents import add_sections, apply_wal_points, find_sections
+from tierd.archive.wal.mirror_section_reader import add_sections, apply_wal_points, find_sections
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.clock import Clock
 from tierd.config.topic_settings import MAX_PARTITIONS

@@ -25,7 +25,7 @@ from tierd.archive.segments.segment_cache import read_manifest
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.verify.metadata_check import Unchecked, check_commit_history, list_checks, metadata_folders
 from tierd.archive.verify.partition_check import CorruptManifest, PartitionToVerify, SegmentToVerify
-from tierd.archive.wal.logged_ends import expects_wal, has_wal_keys
+from tierd.archive.wal.presence import expects_wal, has_wal_keys
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.errors import AccessRefused, NotFound

@@ -221,7 +221,7 @@ def _check_superseded(selection: SegmentSelection, criteria: OverlapCriteria) ->
         return  # Kafka's elections have discarded them
     readable, log_start = selection.readable, criteria.log_start or 0
     for row in (row for row in selection.superseded if row.remote.base >= criteria.erased_to):
-        spans = find_unique_offsets(row, readable, log_start, follows_elections=criteria.prefer_head)
+        spans = find_unique_offsets(row, readable, log_start, follows_elections=criteria.is_watch_mode)
         run = find_later_run(row, criteria)
         if run is not None:
             cause = f"the run of epoch {run.epoch} took the partition over at offset {run.first_append}"

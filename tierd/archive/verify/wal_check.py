@@ -16,8 +16,8 @@ from tierd.archive.verify.request_budget import Cost
 from tierd.archive.wal.chunk_reader import Chunk
 from tierd.archive.wal.damage import ObjectDamage, find_missing_last, find_object_damage
 from tierd.archive.wal.downloads import PIECE_BYTES, WalObject, count_front_bytes, read_objects
-from tierd.archive.wal.logged_ends import expects_wal
 from tierd.archive.wal.plan import PartitionPlan, WalPlan, build_plan, plan_conversion
+from tierd.archive.wal.presence import expects_wal
 from tierd.archive.wal.range_filter import RangeFilter
 from tierd.archive.wal.range_splitter import RangeSplitter
 from tierd.archive.wal.stored_logs import StoredLog

@@ -7,14 +7,11 @@ import logging
 from collections.abc import Sequence
 
 from tierd.archive.wal.later_runs import LaterRuns
-from tierd.archive.wal.presence import expects_wal, has_wal, has_wal_keys
 from tierd.base.errors import Archived, CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.store_factory import Bucket
-
-__all__ = ["WAL_ADVICE", "expects_wal", "has_wal", "has_wal_keys", "read_logged_ends"]
 
 log = logging.getLogger(__name__)
 

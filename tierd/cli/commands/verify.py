@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.verify.checkpoint import (
     AFTER_PARTITIONS,
     PartitionReport,
@@ -278,7 +278,7 @@ def _local_state(settings: Settings) -> LocalState | None:
 
     try:
         with closing(Catalog.open(path)) as catalog:
-            state = read_local_state(catalog, is_owner=catalog.get(HELD_EPOCH) is not None)
+            state = read_local_state(catalog, is_owner=catalog.has_held_claim)
             return replace(state, read_log_start=reread_log_start)
     except (TierdError, OSError, sqlite3.Error) as error:
         click.echo(f"cannot compare the bucket with the local catalog: {error}", err=True)

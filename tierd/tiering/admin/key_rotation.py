@@ -60,7 +60,7 @@ class KeyRotation:
                 active=key_id == ring.active,
                 segments=uses.get(key_id, (0, 0))[0],
                 bytes=uses.get(key_id, (0, 0))[1],
-                complete=self._context.held and self._context.node is None,
+                complete=self._context.held and self._context.owns_logs,
             )
             for key_id in sorted({*ring.ids, *uses})
         )

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from tierd.archive.wal.logged_ends import has_wal_keys
+from tierd.archive.wal.presence import has_wal_keys
 from tierd.config.prices import Prices
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.features.bucket_config import BucketConfig, expires_old_versions, read_bucket_config

@@ -87,7 +87,7 @@ class ScheduledVerifier:
             threads=None,
             save=partial(save_checkpoint, self._disk, self._file),
             report=lambda progress: None,
-            local=read_local_state(context.catalog, is_owner=context.node is None),
+            local=read_local_state(context.catalog, is_owner=context.owns_logs),
         ).run()
 
     def _report(self, report: VerifyReport) -> None:

@@ -88,8 +88,7 @@ class SpaceReclaimer:
     def _find_epoch_if_full(self) -> int | None:
         """Return the epoch whose claim must still be the newest, or None unless the bucket is known to be full."""
         context = self._context
-        is_watch_mode = context.node is not None
-        if is_watch_mode:
+        if not context.owns_logs:  # watch mode has no claim
             return None
         if context.claim.state is ClaimState.PENDING:
             return context.claim_status.full_bucket_epoch  # the previous run's, if a full bucket rejected the claim

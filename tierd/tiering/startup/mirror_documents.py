@@ -3,7 +3,7 @@
 Blocking and idempotent. The functions raise the bucket's errors and CorruptFile.
 """
 
-from tierd.archive.wal.mirror_documents import add_sections, build_source_files, find_sections
+from tierd.archive.wal.mirror_section_reader import add_sections, build_source_files, find_sections
 from tierd.archive.wal.tail import WalTail
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.node_reports import put_node, read_node

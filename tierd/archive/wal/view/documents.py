@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.archive.listing.reported_coverage import read_coverage_report
 from tierd.archive.wal.group_offsets import read_wal_groups
-from tierd.archive.wal.mirror_documents import build_mirror_documents
+from tierd.archive.wal.mirror_section_reader import build_mirror_documents
 from tierd.archive.wal.plan import WalPlan
 from tierd.archive.wal.view.snapshot import TopicFilter, is_mirrored
 from tierd.base.errors import CorruptFile

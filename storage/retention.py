@@ -37,8 +37,9 @@ class RetentionRule(StrEnum):
     LOG_START = "log start"
     """DeleteRecords or an earlier retention pass has moved the log start offset past it."""
     THIN = "lost here"
-    """The local copy has lost records that the bucket has."""
+    """The local file has lost records that the bucket has, so it is evicted and reads use the remote copy."""
     ASKED = "tierd evict"
+    """The caller evicts every copied segment regardless of the limits, for `tierd evict` or low disk space."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +87,8 @@ def plan_total_retention(
     *remote* must have all remote segments. A byte that is in both tiers counts once. The result never has the active
     segment, nor one that ends above *below* (default: the last stable offset). A forecast assumes no further appends.
     """
-    if not view.settings.lets_go:
+    has_total_limit = view.settings.lets_go
+    if not has_total_limit:
         return []
     below = view.last_stable if below is None else below
     until_ms = now_ms if until_ms is None else until_ms
@@ -211,9 +213,10 @@ def plan_local_retention(
 
     - It exceeds a local limit, or is entirely below the log start offset.
     - *everything* is set, which ignores the limits.
-    - It ends at or below *given_up*, which is the end of the local segments that have lost records since their upload.
+    - It ends at or below the offset *given_up*: the end of the local files that have lost records since their upload.
 
-    A forecast passes the plan of total retention as *leaving*. Those segments are removed even if they are not copied.
+    *leaving* is the result of `plan_total_retention`, which only a forecast passes. Total retention deletes those
+    segments from disk too, so they are removed even if they are not copied.
     """
     covered = merge_spans(committed)
     until_ms = now_ms if until_ms is None else until_ms

@@ -1,4 +1,7 @@
-"""What the broker and the tierer exchange to write the WAL. A cut is the state of the local logs at one instant."""
+"""What the broker and the tierer exchange to write the WAL. `tierd/tiering/wal/writer.py` defines the terms.
+
+A cut is the state of the local logs at one instant.
+"""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -64,6 +67,7 @@ class Cut:
     needs_claim_check: bool = False
     """Whether a listing of the claims must follow, which proves that any later owner will find the object."""
     needs_record: bool = False
+    """Whether the WAL record (`record.py`) must name the newest object before the cut is confirmed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

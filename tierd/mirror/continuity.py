@@ -1,13 +1,13 @@
 """The continuity rule: a mirror appends to a partition only after checking that the source continues the stored log.
 
 A mirror copies the partitions of a Kafka cluster, the *source*, to logs with the same offsets. Such a *stored log* is
-on the local disk and in the bucket. It normally grows by fetching at its end offset.
+on the local disk and in the bucket. It normally grows by fetching at its end offset. A *gap* is a recorded range of
+offsets that it lacks, for example because they expired in the source before they were fetched.
 
 The threat
 ----------
-An unclean leader election can truncate the source's log below that offset, and producers then reuse the truncated
-offsets. A mirror that simply continued would skip their records, and would join two histories into one log that never
-existed:
+An unclean leader election can truncate the source's log below the stored end, and producers then reuse those offsets. A
+mirror that simply continued would skip their records, and would join two histories into one log that never existed:
 
     offset          0 1 2 3 4 5 6
     stored          a b c d e         the mirror has fetched up to offset 5
@@ -15,8 +15,9 @@ existed:
     wrong result    a b c d e Z W     X and Y are missing, and nothing reports it
 
 Truncating the stored log, as a Kafka follower would, is wrong too, because it has the last copy of d and e. So the
-mirror must do neither, and must never present offsets as checked when it could not check them. It must also not take
-retention, compaction, a clean election or an outage for a truncation, because stopping needs an operator.
+mirror must do neither, and must report the offsets that it could not check. The exception is an idle partition whose
+records have all expired in the source, which is too common to report. The mirror must also not take retention,
+compaction, a clean election or an outage for a truncation, because stopping needs an operator.
 
 When the check runs
 -------------------
@@ -33,11 +34,12 @@ header of the last fetched batch, which is kept in memory and saved across resta
    it was truncated. This is the usual case, and takes one read. Otherwise a search finds the last common batch.
 2. Leader epochs. If that batch cannot be compared, as after compaction, the leader is asked where the tail's epoch ends
    in its log. If that is below the tail's end, the log was truncated. Otherwise it is intact up to the tail's end.
+   This needs a source that supports Fetch v12.
 3. No election. If the leader epoch is that of the last successful check, or of the last matching batch, nothing can
    have been truncated since.
 
-A topic that is deleted and created again repeats its epochs. So if the source has no topic ids, (2) can only show a
-truncation, and (3) counts only together with a matching batch.
+A topic that is deleted and created again repeats its epochs. So if the source has no topic ids, (2) can prove a
+truncation but not continuity, and (3) counts only together with a matching batch.
 
 The outcomes
 ------------
@@ -46,12 +48,13 @@ readable, and `tierd status` reports the range. The first row that applies decid
 
     Finding                                              Outcome
     ---------------------------------------------------  --------------------------------------------------------------
-    The source has expired every stored offset           Continue at its log start. See `_may_retention_hide_truncation`
-                                                         for when the stored offsets are unverified.
-    A batch differs, the tail's epoch ends too early,    Stop (`Truncated`).
-    or the leader's log ends below the stored one
-    The last batch is not found, and the leader's high   Retry (`NotFetchable`). A new leader's high watermark can lag
-    watermark is below the stored end                    for a moment.
+    The source has expired every stored offset           Continue at its log start. The stored offsets are unverified if
+                                                         an election and an expiry may have followed the last check,
+                                                         and the source's high watermark is above the stored end.
+    A batch differs, the tail's epoch ends too early,    Stop (`Truncated`). The leader's log ends there if a fetch at
+    or the leader's log ends below the stored end        or below the stored end is out of range, and has not expired.
+    The last batch is not found, and a fetch succeeds    Retry without limit (`NotFetchable`). The leader's log has the
+    with a high watermark below the stored end           offset, and a new leader's high watermark can lag.
     Two headers differ, and the stored records that      Retry a few times. Then continue; the offsets after the last
     would decide cannot be read                          matching batch are unverified.
     Evidence 1, 2 or 3 covers the whole stored log       Continue.
@@ -106,7 +109,7 @@ class _Evidence:
     """What one comparison has found."""
 
     archive_start: int
-    """The offset at which the stored log began, before any of it expired."""
+    """The offset at which the stored log began, before any of it expired. No unverified range starts below it."""
     search_start: int
     """The first offset that both logs still have, and so the first that can be compared."""
     log_end: int
@@ -166,7 +169,7 @@ class ContinuityCheck:
         """
         partition = self.partition
         local_log = partition.local.log
-        source_start = partition.start
+        source_start = partition.start  # The lowest offset that can be fetched now.
         log_end = local_log.log_end
         # Offsets that have expired in the archive count too: the source can reuse them for records that have not.
         archive_start = min(local_log.log_start, partition.first_offset or 0)
@@ -204,7 +207,7 @@ class ContinuityCheck:
     async def _may_retention_hide_truncation(self) -> bool:
         """Return whether the source, which has expired every stored offset, may first have reused some of them.
 
-        That takes a possible election, an expiry since the last check or fetch, and records after the stored end.
+        That requires a possible election, an expiry since the last check or fetch, and records after the stored end.
         """
         partition = self.partition
         log_end = partition.local.log.log_end
@@ -243,7 +246,7 @@ class ContinuityCheck:
     def _find_search_start(self, source_start: int, log_end: int) -> int:
         """Return the offset from which the source and the stored log both have all offsets up to *log_end*."""
         local_log = self.partition.local.log
-        stored_start = local_log.log_start
+        stored_start = local_log.log_start  # The lowest stored offset that has not expired.
         tail = self.partition.current_tail
         if tail is not None:  # This header can be compared even after its batch has expired in the archive.
             stored_start = min(stored_start, tail.base_offset)

@@ -36,9 +36,9 @@ class MirroredPartition:
     """Where a new log starts: the source's log start offset when archiving began, or after what was deleted from the
     topic's previous history. None until the source has reported it."""
     confirmed_epoch: int = 0
-    """The last leader epoch in which the source's log was known to continue the stored one."""
+    """The leader epoch of the last check that let fetching continue, even if it recorded an unverified range."""
     confirmed_log_start: int | None = None
-    """The source's log start offset at that time."""
+    """The source's log start offset at that check, or at the last fetch since."""
     tombstones: TombstoneWindow = field(default_factory=TombstoneWindow)
     log_start: int | None = None
     last_stable: int | None = None

@@ -14,11 +14,12 @@ Two things must never happen:
 
 Terms
 -----
-In own and mirror mode, tierd writes the log itself. Each start of the daemon is a *run*. A run writes a *claim* to the
-bucket, with an epoch above all earlier ones and the offset of its *first append* to each partition. The records that it
-appends have that epoch as their leader epoch. In watch mode, tierd uploads the files of Kafka's brokers. It writes no
-claims, and the epochs are Kafka's. A partition's *owner* is the daemon that may write it: the run with the newest
-claim, or in watch mode the daemon of the partition's leader.
+tierd writes the log itself in *own mode*, where it is the producers' broker, and in *mirror mode*, where it fetches
+from Kafka. Each start of the daemon is then a *run*. A run writes a *claim* to the bucket, with an epoch above all
+earlier ones and the offset of its *first append* to each partition. The records that it appends have that epoch as
+their leader epoch. In *watch mode*, tierd uploads the files of Kafka's brokers. It writes no claims, and the epochs are
+Kafka's. A partition's *owner* is the daemon that may write it: the run with the newest claim, or in watch mode the
+daemon of the partition's leader.
 
 The *head* is a partition's metadata object. It has the epoch of its writer and lists the segments that this writer
 considers authoritative; any other is *unlisted*. It is written after the manifests, so it may lack the newest segments.
@@ -26,31 +27,38 @@ It also has the log start offset, the offset below which `tierd erase` has erase
 offsets that are recorded as lost, so that readers skip them. A segment is *faulty* if one of its objects is missing or
 corrupt, and otherwise *intact*. remote/LAYOUT.md specifies the formats, and numbers the rules in the same way.
 
+A segment's *last known epoch* is that of the latest run that appended its last record, uploaded it or listed it. Its
+uploader is *unknown* (`owner_epoch is None`) if other software wrote it, or if it was loaded from a head's entry.
+
 Selection
 ---------
 Rules 1 to 3 exclude a segment, even if no other one has its offsets:
 
-1. A later run began to append below the segment's end. That run did not have those records, and reuses their offsets.
+1. A run after the segment's last known epoch began to append below the segment's end. That run did not have those
+   records, and reuses their offsets.
 2. The segment is unlisted, although the head's writer came after the segment's and so would have listed it. An unlisted
    segment inside an accepted gap is ignored altogether: it is neither read nor deleted.
 3. The segment's offsets are erased.
 
-Rule 4 ranks the remaining segments (`rank_segment`). Each is selected in that order, unless it overlaps one that is
-selected already. A segment is always selected or superseded as a whole. A faulty one can be selected: it keeps its
-offsets, which are reported as lost instead of being read from another history.
+Rule 4 ranks the remaining segments: by higher last known epoch (except in watch mode), then intact before faulty, then
+listed before unlisted, then longer first among those of other software, then by id. So an intact re-upload outranks a
+faulty listed segment. Each is selected as a whole, in that order, unless it overlaps one that is selected already. A
+faulty one can be selected: its offsets are then reported as lost instead of being read from another history.
 
-Two steps then add unlisted segments where nothing is selected. The owner takes back a segment that only rule 2 has
-excluded, if the head has a hole there that nothing explains (`_may_fill_hole`). Rule 5 adds an expired segment
-whose objects have been put back, if the head's record of the expiry shows that it has the right records.
+Two steps then add unlisted segments where nothing is selected. An owner in own or mirror mode adds an intact one that
+only rule 2 has excluded, if it ends within the head's offsets and has none that is erased or in an accepted gap
+(`_may_fill_hole`). Rule 5 adds an expired segment whose objects have been put back, if the head's record of the expiry
+shows that it has the right records.
 
 A partition without a head or claim, as Aiven's tiered storage plugin writes it, has no owner. Rules 1 to 5 then have
 nothing to go by, and Kafka's own rule applies instead (epoch_history.py).
 
 Deletion
 --------
-When the partition's owner loads it, it schedules the superseded segments for deletion 24 hours later. Readers delete
-nothing. When that time has come, a segment still stays while it has an unexpired record that no intact authoritative
-segment has (`find_unique_offsets`). kept_segments.py applies that test, and lists the exceptions.
+The owner schedules the superseded segments for deletion 24 hours after it loads the partition: at startup, or in watch
+mode when it becomes the leader. Readers delete nothing. A segment that is due still stays while it has an unexpired
+record that no intact authoritative one has (`find_unique_offsets`). kept_segments.py applies that test, and lists the
+exceptions.
 
 Example
 -------
@@ -135,7 +143,7 @@ class OverlapCriteria:
     """The segments that the head lists."""
     faulty: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments with a missing or corrupt object."""
-    confirmed: frozenset[Uuid] = field(default_factory=frozenset)
+    in_earlier_head: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments that an earlier load found in the head, if this load has no head. Rule 1 does not exclude them."""
     interrupted: frozenset[Uuid] = field(default_factory=frozenset)
     """The catalog's own interrupted uploads, if it takes the place of the head. The real head may list them."""
@@ -148,8 +156,9 @@ class OverlapCriteria:
     log_start: int | None = None
     copied_to: int | None = None
     """The end offset of the uploaded segments, according to the head."""
-    fills_holes: bool = False
-    """Whether `runs` has every claim of own or mirror mode, so that rule 1 alone excludes other histories."""
+    has_all_claims: bool = False
+    """Whether `runs` is known to have every claim of own or mirror mode, so that rule 1 alone excludes other histories.
+    Only then may an unlisted segment fill a hole."""
     expiry: Expiry | None = None
     """The offsets that retention has deleted, with the leader epochs that their records had."""
 
@@ -243,7 +252,7 @@ def _select_by_rules(segments: Sequence[CatalogSegment], criteria: OverlapCriter
         if not _is_excluded(segment, criteria):
             _insert_unless_overlapping(selected, segment)
 
-    if criteria.fills_holes:
+    if criteria.has_all_claims:
         for segment in candidates:
             if _may_fill_hole(segment, criteria):
                 _insert_unless_overlapping(selected, segment)
@@ -270,14 +279,14 @@ def extends_into_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -
 def find_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -> RunStart | None:
     """Return the first later run that began to append below the segment's end offset.
 
-    A run is later if its epoch is above `_last_known_epoch`. A run between the one that appended the records and that
-    one may have claimed some of the offsets too. But its records were then lost in a power failure or left behind on
-    another host, and the log has continued with those of the segment.
+    A run is later if its epoch is above the segment's last known epoch, not just above that of its records. Suppose
+    that run 5 appends the records, run 6 claims some of their offsets, and run 7 uploads the segment. Run 7 then had
+    the records of run 5, so those of run 6 were lost in a power failure or left on another host, and do not count.
     """
     remote = segment.remote
     if not remote.epochs:  # Nothing shows which runs are later.
         return None
-    if remote.segment_id in criteria.confirmed:  # The missing head may have raised its last known epoch.
+    if remote.segment_id in criteria.in_earlier_head:  # The missing head may have raised its last known epoch.
         return None
     known_epoch = _last_known_epoch(segment, criteria)
     for run in criteria.runs:
@@ -302,7 +311,7 @@ def _last_known_epoch(segment: CatalogSegment, criteria: OverlapCriteria) -> int
 def is_unlisted_and_older_than_head(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
     """Rule 2: an earlier owner wrote the segment, and the head omits it.
 
-    It does not apply to an upload of the head's own writer, which the next head will list, or of an unknown writer.
+    It does not apply to an upload of the head's own writer, which the next head will list, or of an unknown uploader.
     """
     if _may_be_listed(segment, criteria):
         return False
@@ -360,6 +369,7 @@ def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[in
     known_epoch = 0 if criteria.is_watch_mode else _last_known_epoch(segment, criteria)
     is_faulty = remote.segment_id in criteria.faulty
     is_unlisted = remote.segment_id not in criteria.in_head
+    # The head has no entry for an unlisted segment, so its uploader is unknown only if that was not tierd.
     is_from_other_software = is_unlisted and segment.owner_epoch is None
     offset_count = remote.next_base - remote.base if is_from_other_software else 0
     return (
@@ -456,7 +466,7 @@ def find_unique_offsets(
     epoch on are not returned, because Kafka itself has discarded them.
     """
     base, stop = _span(segment)
-    # Earlier releases could start the log inside a segment of Aiven's plugin, so that one expires only as a whole.
+    # An unknown uploader may be Aiven's plugin, inside whose segments earlier releases could start the log.
     expires_as_a_whole = segment.owner_epoch is None
     unexpired_from = base if expires_as_a_whole and stop > log_start else max(base, log_start)
 

@@ -134,7 +134,7 @@ class PartitionLoader:
             criteria = _without_head(criteria, existing, is_head_corrupt=is_head_corrupt)
         else:
             has_claims = bool(runs) and not criteria.is_watch_mode
-            criteria = replace(criteria, fills_holes=has_claims)
+            criteria = replace(criteria, has_all_claims=has_claims)
         selection = self._select(candidates, criteria)
 
         deleted_ids = _find_deleted_entries(new, head)
@@ -258,9 +258,9 @@ def _with_catalog_as_head(criteria: OverlapCriteria, existing: _CatalogRows) -> 
 
 
 def _without_head(criteria: OverlapCriteria, existing: _CatalogRows, *, is_head_corrupt: bool) -> OverlapCriteria:
-    # A row that was built from a head's entry has no owner epoch.
+    # The uploader is unknown for each row that was loaded from a head's entry, and for those of other software.
     from_earlier_heads = frozenset(row.remote.segment_id for row in existing.finished if row.owner_epoch is None)
-    return replace(criteria, confirmed=from_earlier_heads, has_owner=criteria.has_owner or is_head_corrupt)
+    return replace(criteria, in_earlier_head=from_earlier_heads, has_owner=criteria.has_owner or is_head_corrupt)
 
 
 def _find_deleted_entries(new: Sequence[CatalogSegment], head: Head | None) -> set[Uuid]:

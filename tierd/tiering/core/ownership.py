@@ -24,8 +24,9 @@ the whole prefix, and the runs of all others are *fenced*. A claim never expires
 - the run's *first appends*: for each partition, the offset from which the run writes its own records. Readers ignore a
   segment of an earlier run that extends past that offset, so a fenced run's late upload does no harm.
 
-A *fence* is a claim without first appends. It stops the earlier runs, and hides none of their segments. A segment is
-committed by its *manifest*, the object that is written last. A *head* is the metadata object of a partition.
+A *fence* is an extra claim that only stops the earlier runs, and uses up an epoch below the run's own. Like the claim
+of `tierd import`, it has no first appends, and so hides no segment. A segment is committed by its *manifest*, the
+object that is written last. A *head* is the metadata object of a partition, and a *topic file* that of a topic.
 
 Becoming the owner
 ------------------
@@ -33,16 +34,17 @@ A startup reads the claims and lists the segments. If the newest claim has anoth
 the operator has asked for a takeover. Otherwise it claims the next epoch. Each first append is the end of the local log
 or of the bucket's, whichever is higher, so the claim hides nothing that the listing has found.
 
-After a restart, nothing else can have uploaded during that listing, because the data directory is locked. In a
-takeover, the old owner may have. So the new one writes a fence, waits 1.5 s, lists again, and only then writes its
-claim.
+After a normal restart, nothing else can have uploaded during that listing, because the data directory is locked. In a
+takeover, the old owner may have. So the new one writes a fence, and waits 1.5 s, because the old one may rely on a
+check of its claim for 1 s. It then lists again, and only then writes its claim. A restart fences too if its epoch does
+not directly follow the newest claim, or if the write-ahead log needs recovery or may still have a writer.
 
 Remaining the owner
 -------------------
 An *ownership check* is one LIST request for the run's own claim and later ones. The owner checks:
 
 - before each batch of evictions (deletions of local segments), deletes, heads or topic files, and before each manifest.
-  Many of these reuse a check that began within the last second. The wait after a fence outlasts that.
+  Many of these reuse a check that began within the last second.
 - after each manifest, with a new request. Only then does the segment count as uploaded, which eviction requires.
 - every 10 s, so that an idle daemon also learns that it is fenced.
 
@@ -56,7 +58,8 @@ the manifest of offsets 100 to 199 while B takes over with the fence 6 and the c
 
 The checks before a write are weaker, because a process can pause between a check and its request. A late segment is
 hidden as above. A late head fails its conditional write if the successor has rewritten that head; otherwise its offsets
-count only up to the successor's first append. A late delete is not prevented, but was decided by the owner of its time.
+count only up to the successor's first append. A late delete is not prevented. It removes only what was due for deletion
+when the check passed, and no segment that the successor uploads, because each upload has new keys.
 
 The states of a claim
 ---------------------
@@ -66,7 +69,8 @@ The states of a claim
     pending    The claim has disappeared from the bucket         accepted    no, until it is back
     lost       A later claim or another owner was found          rejected    no; the local files are kept
 
-    *  Except for partitions whose end offset only the bucket knows.
+    *  Except for the *waiting* partitions, whose end offset only the bucket knows. A takeover is never pending at
+       startup: it fails if the bucket is unavailable.
     ** If the bucket is merely full, expired segments are deleted under the previous run's claim.
 
 A lost claim stays lost until the daemon starts again. The rule protects the bucket, not the clients of a replaced

@@ -35,13 +35,13 @@ Expiry moves the log start offset
 an upload, so a segment can expire without ever having been in the bucket. The steps are:
 
 1. `move_log_start` computes the new offset, and confirms the cleanup policy and ownership.
-2. The catalog records that a limit is the cause. Only such a deletion can be taken back.
+2. The catalog records that a limit is the cause. Only then can the delete of the objects be cancelled later.
 3. The broker persists the offset, and deletes the local segments below it. Consumers can no longer read the records.
 4. `record_log_start` *releases* the remote segments below the offset, which starts `tierd.delete.delay.ms`.
-5. After that delay, `remote_deleter.py` writes the head, and then deletes the objects.
+5. After that delay (by default one day), `remote_deleter.py` writes the head, and then deletes the objects.
 
 A crash before step 3 has deleted nothing, and the next run decides again. After step 3, the broker's next view has the
-new offset, which repeats step 4. A DeleteRecords request joins at step 3, and cannot be taken back.
+new offset, which repeats step 4. A DeleteRecords request joins at step 3, and cannot be cancelled.
 
 In *watch mode*, the local files belong to a Kafka broker, and tierd only archives them. Nothing is evicted, and step 3
 is omitted: the archive has its own log start offset, which only the catalog and the head record.
@@ -63,8 +63,9 @@ The clock is wrong
     The *clock guard* (`tierd/base/clock_guard.py`) suspends time limits and the delete delay while the bucket's clock
     contradicts the host's, and postpones them after a jump. Size limits do not depend on it.
 A limit is lowered by mistake
-    If it is raised within the delete delay, the objects stay (`cancelled_deletes.py`). The log start offset does not
-    move back.
+    If it is raised within the delete delay, the remote segments are *kept*: their deletes are cancelled
+    (`cancelled_deletes.py`; `catalog/kept_segments.py` uses the word for another rule). The log start offset does not
+    move back, and the segments that had not been uploaded are lost.
 A default limit covers a compacted topic of a Kafka cluster
     The limit applies only if Kafka confirms that it deletes from that topic too (`core/source_policies.py`).
 The bucket is full, and rejects the write of the head
@@ -133,7 +134,7 @@ class RetentionManager:
         self.evictor = Evictor(context, publisher, integrity)
         self.limit_changes = LimitChangeLog(context)
         self.canceller = DeleteCanceller(context)
-        self.deleter = RemoteDeleter(context, publisher, self._may_delete, self.canceller)
+        self.deleter = RemoteDeleter(context, publisher, self._verify_claim, self.canceller)
         self._sizes_compared: set[PartitionId] = set()
         """The partitions whose local segment sizes have been compared with their remote copies in this run."""
         self._uploaded_again: dict[PartitionId, bool] = {}
@@ -186,7 +187,7 @@ class RetentionManager:
         await self._apply_all(self._schedule.with_closed_segments(self._is_low_on_space))
 
     async def _apply_all(self, parts: Sequence[PartitionId]) -> None:
-        if not parts or not await self._may_delete():
+        if not parts or not await self._verify_claim():
             return
         fan_out = FanOut(self._context)
         needs_full_check = {part: self._is_full_check_due(part) for part in parts}
@@ -201,8 +202,11 @@ class RetentionManager:
     def _is_full_check_due(self, part: PartitionId) -> bool:
         return self._integrity.next_check_ms(part) is None
 
-    async def _may_delete(self) -> bool:
-        """Return whether this instance holds the claim, and a new check shows that it still owns the bucket."""
+    async def _verify_claim(self) -> bool:
+        """Return whether this instance holds the claim, and a new check shows that it still owns the bucket.
+
+        Evictions, expiries, remote deletes and `verify_remote_range` require it.
+        """
         if (reason := self._describe_missing_claim()) is not None:
             log.info("evictions and deletes are suspended: %s", reason)
             return False
@@ -210,7 +214,7 @@ class RetentionManager:
 
     async def apply_now(self, part: PartitionId) -> None:
         """Verify ownership, and apply retention to one partition without waiting for the next tick."""
-        if await self._may_delete():
+        if await self._verify_claim():
             await self.apply(part)
 
     async def apply(self, part: PartitionId) -> None:
@@ -227,7 +231,8 @@ class RetentionManager:
         """
         if (view := self._context.views.get(part)) is None:
             return
-        has_only_integrity_check = view.is_external and not view.settings.lets_go
+        has_total_limit = view.settings.lets_go
+        has_only_integrity_check = view.is_external and not has_total_limit
         if has_only_integrity_check and not is_permanent(error):
             log.info("the integrity check of %s is postponed: %s", view.name, error)
         else:
@@ -361,7 +366,7 @@ class RetentionManager:
     async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether a listing shows intact copies of all of [start, stop). Raises RemoteUnavailable."""
         view = self._context.views.get(part)
-        if view is None or not await self._may_delete():
+        if view is None or not await self._verify_claim():
             reason = self._describe_missing_claim() or self._context.claim_status.why_not_owned
             raise RemoteUnavailable(f"{self._context.views.name_of(part)}: {reason}")
         await require_ranged_reads(self._context)
@@ -413,10 +418,11 @@ class RetentionManager:
             self._context.notify_broker(part)
 
     def _extend_expiry_unless_requested(self, part: PartitionId, log_start: int) -> None:
-        """Keep earlier expiries reversible after a move that `move_log_start` did not announce, if nobody asked for it.
+        """Record *log_start* as an expiry (step 2) if it is not recorded yet, and DeleteRecords cannot be its cause.
 
-        Such a move normally means DeleteRecords, and makes all deletions below it final. There are two exceptions. A
-        log that is recreated starts after a gap at its start, and mirror and watch mode have no DeleteRecords.
+        A log start offset above the recorded expiry is taken for DeleteRecords, and then no delete below it can be
+        cancelled. That would be wrong in two cases: in mirror and watch mode, which have no DeleteRecords, and if the
+        offset has only passed a range without segments, as when a recreated log starts after a gap.
         """
         catalog = self._context.catalog
         partition = catalog.partition(part)

@@ -7,16 +7,18 @@ claim hides that segment because the listing missed it. Each attempt therefore h
 1. Reconcile (`bucket_reconciler.py`): read the claims, refuse a bucket that this run may not have (`owner_check.py`),
    and list the segments.
 2. Choose the epoch and the first appends, and save them in the catalog (`run_record.py`).
-3. If another writer may have been active during the listing, or the write-ahead log (WAL) needs it, write a fence and
-   return to step 1 (`claim_policy.py` decides). Records that only the WAL has are uploaded under the fence's epoch.
+3. If another writer may have been active during the listing, the epoch skips unclaimed ones, or the write-ahead log
+   (WAL) needs it, write a fence and return to step 1, which leads to the next epoch (`claim_policy.py` decides).
+   Records that only the WAL has are uploaded under the fence's epoch.
 4. Otherwise write the claim. If another run has taken the epoch, return to step 1.
 
 A normal restart passes these steps once, and a takeover twice. If the process dies between a fence and its claim, the
 fence has hidden nothing, and the next startup writes another.
 
-If the bucket stays unavailable (`claim_retries.py`), the run starts with a *pending* claim and serves clients. From
-then on, its epoch and first appends are fixed, because its logs have records with them. The exception is the waiting
-partitions, which have accepted nothing. The attempts continue in the background until one of these applies:
+If the bucket stays unavailable (`claim_retries.py`), a takeover or recovery fails. Any other run starts with a
+*pending* claim and serves clients. Its epoch and first appends are then fixed, because its logs have records with them.
+The exception is the *waiting* partitions, which reject writes until the bucket shows where they end. The attempts
+continue in the background until one of these applies:
 
     The bucket turns out to have                         The claim is        The daemon
     another holder, or anything that a startup refuses   lost                rejects writes

@@ -16,10 +16,15 @@ A *run* lasts from a startup of the daemon to its end. It owns the bucket throug
 *epoch* above all earlier ones. A later claim *fences* the run. A *fence* is a claim that is written only for that
 purpose.
 
-A *cut* is the end offsets of the logs, and the group offsets, at one instant. Its object has the *position* (epoch,
-sequence number) and contains *ranges*, which are the batches since the last confirmed cut. It also has the *state*, a
-row for every logged partition, changed or not. A row promises that the segments, together with the objects from the
-position `since` on, have all undeleted offsets below `logged_end`.
+To *log* a partition is to write its batches to the WAL. A *cut* is the end offsets of the logs, and the group offsets,
+at one instant. Its object has a *position* (epoch, sequence number) and contains *ranges*, which are the batches since
+the last confirmed cut. It also has the *state*: a *row* for every logged partition, changed or not.
+
+For example, the object at position (7, 12) has the range [200, 300) of a partition, and a row with `logged_end` 300 and
+`since` (7, 10). The row promises that the segments and the objects from (7, 10) on have all undeleted offsets below
+300.
+
+The *WAL record* is no Kafka record, but one small object that names the first needed position and a recent last one.
 
 Part 1: what is promised to a client, and when
 ----------------------------------------------
@@ -57,7 +62,8 @@ Part 2: when an object may be deleted
 -------------------------------------
 An object is *released* once its records are in segments, deleted or in later objects, and its group offsets are stored
 elsewhere too. Age alone never releases it. `release_policy.py` decides this, `releaser.py` notes the decision in the
-*WAL record* (`record_keeper.py`), and `cleaner.py` deletes the object 15 minutes later, after a claim check.
+WAL record (`record_keeper.py`), and `cleaner.py` deletes the object 15 minutes later, after a claim check. A fenced
+run's late upload must also be 24 hours old. An erasure or a key rotation skips both waits.
 
 Part 3: what a recovery takes
 -----------------------------
@@ -245,10 +251,11 @@ class WalWriter:
             self._source.log_again(selected)
 
     async def barrier(self) -> WalPosition:
-        """Wait for the cut in progress, and return the position from which objects are planned after this call.
+        """Wait for the cut in progress, and return the position of the next cut. Raise RemoteUnavailable.
 
-        An erasure uses it to bound the objects that may have the erased records. An object with complete sections
-        follows. Each `since` that rises from now on is at least this position. Raise RemoteUnavailable.
+        Only objects below that position can have records that were erased before this call. The next cut writes an
+        object with complete sections, even if nothing has changed. Each `since` that rises from now on is at least
+        this position.
         """
         try:
             async with asyncio.timeout(_OPEN_TIMEOUT_S):

@@ -7,12 +7,15 @@ be too high, because the group would skip records. If it is too low, the group o
     The offset is                            Translation                                       Exact
     after all spans                          the end of the last span                          yes
     before a span, or at its start           the start of that span                            yes
-    inside a span without source holes       its start + the distance in the source            without target holes
-    inside a span with source holes          its start + the records below, which are reread   without target holes
-    the same, but the archive has changed    the start of that span                            no
+    inside a span without source holes       its start + the distance in the source            yes*
+    inside a span with source holes          its start + the records below, which are reread   yes*
+    the same, but rereading is impossible**  the start of that span                            no
 
-Holes in the target only move a record to a higher offset, so ignoring them errs on the low side. This module performs
-no I/O. `group_offsets.py` combines the replays that share a target, and commits the results.
+    *  Only if the span has no holes in the target. They move a record to a higher offset, so the result errs low.
+    ** The archive has changed, or the selection has `decoding` or `latest_per_key`, so that the span alone does not
+       decide which records it has.
+
+This module performs no I/O. `group_offsets.py` rereads, combines the replays that share a target, and commits.
 """
 
 from bisect import bisect_left, bisect_right
@@ -79,7 +82,7 @@ def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span],
     """Translate *offset*, given the non-empty *spans* of its partition, in order.
 
     *read_offsets* returns the source offsets of a span's records. It is called only for an offset inside a span whose
-    source range has holes.
+    source range has holes, and returns none if it cannot tell.
     """
     consumed_spans = bisect_right(spans, offset, key=lambda span: span.source_stop)
     if consumed_spans == len(spans):
@@ -91,7 +94,7 @@ def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span],
         consumed_records = offset - span.source_start
     else:
         source_offsets = read_offsets(span)
-        if len(source_offsets) != span.records:  # the archive no longer has exactly the records that were replayed
+        if len(source_offsets) != span.records:  # rereading has not found exactly the records that were replayed
             return Translation(span.target_start, is_exact=False)
         consumed_records = bisect_left(source_offsets, offset)
     return Translation(span.target_start + consumed_records, is_exact=span.is_target_dense)

@@ -1,6 +1,6 @@
 """What `tierd replay` does before it sends records. See `progress.py` for the whole rule and its terms. Blocking.
 
-The order of the steps is part of that rule:
+These are steps 1 to 4 of a run, and their order is part of that rule:
 
 1. `plan` checks the sources and the targets. It precedes the fence, so that a command which fails these checks does not
    end a run that is in progress.

@@ -3,7 +3,7 @@
 A replay produces the archived records of a topic, the *source*, to a topic in a running cluster, the *target*. A *run*
 is one execution of the command. Runs can be killed, repeated or started at the same time. Two things must never happen:
 
-1. A `read_committed` consumer of the target gets a selected record twice, or misses one that no run has reported.
+1. A `read_committed` consumer of the target gets a selected record twice, or lacks one without any run reporting that.
 2. A consumer group gets an offset in the target that skips a record which it had not read in the source.
 
 Each record is written once
@@ -25,12 +25,13 @@ The next run resumes at source offset 113. A group that had committed offset 111
 Runs continue each other if they have the same `ReplayKey`, which also gives them the same transactional id. Each run
 takes these steps in order (`planner.py`):
 
-1. It *fences* the earlier runs by initializing that id. Kafka completes or aborts their last transaction, and rejects
+1. It checks the sources and the targets.
+2. It *fences* the earlier runs by initializing that id. Kafka completes or aborts their last transaction, and rejects
    their later writes. The checkpoints can now no longer change.
-2. It reads and sums the checkpoints, and decides whether it may write (`target_history.py`, `rerun_checks.py`).
-3. It creates the missing topics, and reads the archive from the positions (`topic_replay.py`).
-4. It commits the records together with new checkpoints (`topic_writer.py`).
-5. It translates and sets the group offsets, from committed spans only (`offset_translation.py`, `group_offsets.py`).
+3. It reads and sums the checkpoints, and decides whether it may write (`target_history.py`, `rerun_checks.py`).
+4. It creates the missing topics.
+5. It reads the archive from the positions (`topic_replay.py`), and commits records and checkpoints (`topic_writer.py`).
+6. It translates and sets the group offsets, from committed spans only (`offset_translation.py`, `group_offsets.py`).
 
 What threatens the rule
 -----------------------
@@ -50,8 +51,8 @@ The target has lost its end, a checkpoint is unreadable, or the checkpoint numbe
 The filters change
     That is another replay. It refuses a target that has records, unless `--append` accepts the risk of duplicates.
 Records cannot be read from the archive
-    Their partition stops before them. If `--skip-missing` or an accepted gap lets it continue, the checkpoint lists
-    them, and every later run reports them again.
+    Their partition stops before them, unless `--skip-missing` is set or the archive records them as lost for good (an
+    *accepted gap*). If it continues, the checkpoint lists them, and every later run reports them again.
 
 `--at-least-once` gives up the first guarantee. It uses no transactions and fences nothing. A checkpoint is still
 written only after its records are acknowledged, so records can be duplicated but not lost.
@@ -158,7 +159,11 @@ class Span(NamedTuple):
 
 @dataclass(slots=True)
 class Progress:
-    """What one transaction has replayed, which is called a *step*, or the sum of several steps."""
+    """What has been replayed, either by one transaction or by a whole replay.
+
+    The first is a *step*, the content of one checkpoint. The second is the sum of the steps, which `add` builds. Only
+    a sum uses `checkpoints`, `first_checkpoint` and `stored_entries`.
+    """
 
     positions: dict[int, int] = field(default_factory=dict)
     """The source offset at which each partition resumes."""
@@ -169,7 +174,7 @@ class Progress:
     altered: Counter[str] = field(default_factory=Counter)
     """The number of records for each `Alteration`."""
     checkpoints: int = 0
-    """The number of the next checkpoint."""
+    """The number that the next checkpoint gets. It also counts those that a summary has replaced."""
     left_out: set[tuple[int, int, int]] = field(default_factory=set)
     """The partition, first offset and producer id of each source transaction that was passed without its records,
     because it was still open at the time at which `--consistent` ended the replay."""

@@ -28,7 +28,9 @@ KILL_INTERVAL_S = 30
 """More frequent kills would keep the tierer in its restart backoff."""
 OVERTIME_S = 200
 """How much longer a run may take on a slow machine, until every race has occurred."""
-RARE_EVENTS = {Event.COMPACTED_IN_FLIGHT, Event.CACHE_FILE_DELETED_IN_FLIGHT, Event.CACHE_FILE_REPLACED}
+LONG_RUN_EVENTS = set(Event) - {Event.CACHE_FILE_DELETED_IN_FLIGHT}
+"""The cache keeps the files in use, so only retention or a new tierer deletes one. That is too rare to require."""
+SHORT_RUN_EVENTS = LONG_RUN_EVENTS - {Event.COMPACTED_IN_FLIGHT, Event.CACHE_FILE_REPLACED}
 DAEMON_SETTINGS = {
     "log.retention.check.interval.ms": 100,
     "log.cleaner.backoff.ms": 100,
@@ -104,7 +106,7 @@ def run_races(root, role, duration_s, required, seed=1):
 
 @pytest.mark.parametrize(
     ("duration_s", "events"),
-    [(7, set(Event) - RARE_EVENTS), pytest.param(240, set(Event), marks=pytest.mark.chaos)],
+    [(7, SHORT_RUN_EVENTS), pytest.param(240, LONG_RUN_EVENTS, marks=pytest.mark.chaos)],
     ids=["short", "long"],
 )
 def test_fetched_batches_equal_the_produced_ones(tmp_path, duration_s, events):

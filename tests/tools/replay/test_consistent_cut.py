@@ -2,7 +2,6 @@
 
 import json
 from collections import Counter, defaultdict
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -12,7 +11,6 @@ from kit.harnesses.cli import tierd
 from tierd.api import open_archive
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused, UsageError
-from tierd.base.ids import Uuid
 from tierd.tools.replay.consistent_cut import ReplayCut, check_left_out
 from tierd.tools.replay.progress import Progress, Span
 
@@ -199,25 +197,22 @@ def test_partition_does_not_continue_inside_a_transaction_that_is_open_at_the_cu
     assert target.offsets["a"] == [0, 1, 2]
 
 
-def test_segments_are_listed_after_the_reports_are_read(tmp_path):
+def test_reports_are_read_before_the_listing_that_finds_the_topics(tmp_path):
+    """A later report could vouch for a transaction that has written to a topic which that listing lacks."""
     source = Source(tmp_path / "bucket", Random(0), 1)
     source.advance(0)
     with open_archive(source.archive.url) as archive:
-        cut = ReplayCut(archive.reader, Selection())
-        topics = [cut.archive.topic(name) for name in NAMES]
+        archive.reader.topic("a")  # a scan from before the reports must not be reused
         source.logs["a"].data(START_MS)
         source.now_ms += 10_000
         source.advance(0)
-        cut.apply(topics)
-        assert cut.time.time_ms > START_MS
-        assert cut.stops(topics[0]) == {0: 1}
+        reported_ms = source.now_ms
 
-
-def test_topic_that_was_replaced_after_its_lookup_is_refused(tmp_path):
-    source = Source(tmp_path / "bucket", Random(0), 1)
-    source.advance(0)
-    with open_archive(source.archive.url) as archive:
         cut = ReplayCut(archive.reader, Selection())
-        predecessor = replace(cut.archive.topic("a"), topic_id=Uuid(b"p" * 16))
-        with pytest.raises(StartRefused, match="topic a was replaced"):
-            cut.apply([predecessor])
+        topics = [cut.archive.topic(name) for name in NAMES]
+        source.logs["a"].data(source.now_ms)
+        source.now_ms += 10_000
+        source.advance(0)
+        cut.apply(topics)
+        assert START_MS < cut.time.time_ms <= reported_ms
+        assert cut.stops(topics[0]) == {0: 1}

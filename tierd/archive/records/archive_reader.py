@@ -76,11 +76,6 @@ class ArchiveReader:
         """Make the next call scan the bucket again. Planned reads are not affected."""
         self._contents = None
 
-    def rescan(self) -> ArchiveContents:
-        """Scan the topics of the last scan again, or all if there was none. Unchanged objects are only listed."""
-        self.forget_scan()
-        return self._scan(self._names, self._read_depth, self.scan_options)
-
     def contents(self, names: Iterable[str] | None) -> ArchiveContents:
         """Scan once for several topics, or for all. Later calls for any of them reuse the scan."""
         stored = None if names is None else frozenset().union(*map(stored_names, names))

@@ -37,7 +37,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import open_transactions
 from tierd.tools.replay.progress import Progress
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
-from tierd.tools.restore.cut.consistent.cut_planner import plan_consistent_cut
+from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.log_scanner import read_producers_after
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
@@ -71,7 +71,7 @@ class ReplayCut:
     ) -> None:
         """*wanted* and *excluded* are the command's topic patterns.
 
-        Raises UsageError if *selection* has a filter, which would split transactions.
+        Raises UsageError if *selection* has a filter, which would split transactions, and RemoteUnavailable.
         """
         if replace(selection, until_ms=None) != Selection():
             raise UsageError("--consistent replays whole topics, so it cannot be combined with any filter but --until")
@@ -86,7 +86,7 @@ class ReplayCut:
             consistent=True,
             assumed_archived=tuple(sorted(set(assumed))),
         )
-        self._falls_back = not skip_missing
+        self._planner = CutPlanner(self._bucket, self._request, falls_back=not skip_missing)
         self._cuts: dict[PartitionId, PartitionCut] = {}
         self.archive = ArchiveReader(
             archive.inventory,
@@ -95,7 +95,7 @@ class ReplayCut:
             read_depth=None,
             cuts=self._cuts,
         )
-        """After `apply`, its reads end at the cut."""
+        """It is new, so its first listing follows the node reports. After `apply`, its reads end at the cut."""
         self.time: ConsistentTime
         self.metadata: ArchivedMetadata
         """The settings, and the group offsets at the cut."""
@@ -123,25 +123,14 @@ class ReplayCut:
         return {number: self._cuts[PartitionId(topic.topic_id, number)].stop for number in numbers}
 
     def apply(self, topics: Sequence[ArchivedTopic]) -> None:
-        """Make all later reads of *topics* end at the cut. Raises as `plan_consistent_cut` does."""
-        cut = plan_consistent_cut(
-            self._bucket, self._request, lambda: self._list_logs(topics), falls_back=self._falls_back
-        )
+        """Make all later reads of *topics* end at the cut. Raises as `CutPlanner.plan` does."""
+        contents = self.archive.contents(topic.name for topic in topics)
+        cut = self._planner.plan(plan_topics(contents, self._request, TopicSelection(list(topics), frozenset())))
         self.time = cut.time
         self.metadata = cut.metadata
         self._install_cuts(cut.plan)
         for planned in cut.plan.topics:
             self._stop_before_open(planned.topic)
-
-    def _list_logs(self, topics: Sequence[ArchivedTopic]) -> RestorePlan:
-        """Scan again, because the scan that found *topics* is older than the node reports."""
-        self.archive.rescan()
-        contents = self.archive.contents(topic.name for topic in topics)
-        listed = [self.archive.topic(topic.name) for topic in topics]
-        for checked, current in zip(topics, listed, strict=True):
-            if current.topic_id != checked.topic_id:  # the checks of the target apply to the earlier one
-                raise StartRefused(f"topic {checked.name} was replaced in the archive just now; repeat the command")
-        return plan_topics(contents, self._request, TopicSelection(listed, frozenset()))
 
     def _install_cuts(self, plan: RestorePlan) -> None:
         """End the reads where the truncated *plan* ends, and make them skip the transactions that are open there."""

@@ -12,7 +12,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.archived_metadata import ArchivedMetadata, add_deleted_offsets, read_metadata
-from tierd.tools.restore.cut.consistent.cut_planner import plan_consistent_cut
+from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.until.cut_finder import UntilCutFinder
 from tierd.tools.restore.dropped_transactions import predict_dropped
@@ -117,15 +117,14 @@ class _LogPlanner:
         return plan
 
     def plan_consistent(self, bucket: Bucket) -> tuple[RestorePlan, ArchivedMetadata]:
-        request = self.job.asked
         with self._listener.show_progress() as report:
+            planner = CutPlanner(bucket, self.job.asked, report)
+            logs = self._list_logs()  # only now, because the planner has read the node reports
             if self.job.ends:
                 assert self.job.consistent is not None
-                cut = plan_consistent_cut(
-                    bucket, request, lambda: self._apply_bounds(self._list_logs(), report), resumed=self.job.consistent
-                )
+                cut = planner.plan(self._apply_bounds(logs, report), resumed=self.job.consistent)
             else:
-                cut = plan_consistent_cut(bucket, request, self._list_logs, report)
+                cut = planner.plan(logs)
         self._record_ends(cut.plan)
         self.job = replace(self.job, consistent=cut.time)
         return cut.plan, cut.metadata

@@ -13,7 +13,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.metadata.node_reports import put_node, read_node
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.commit_history import history_writer
-from tierd.tools.restore.cut.consistent.cut_planner import plan_consistent_cut
+from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.journal import JOURNAL, RestoreJournal, RestoreRequest
 from tierd.tools.restore.plan import make_plan
@@ -65,10 +65,10 @@ class Application:
         request = RestoreRequest(url=self.archive.url, consistent=True, until_ms=until_ms)
         with open_archive(self.archive.url) as opened:
             inventory = opened.reader.inventory
-            first = plan_consistent_cut(inventory.bucket, request, lambda: make_plan(inventory, request))
+            first = CutPlanner(inventory.bucket, request).plan(make_plan(inventory, request))
             cut = JOURNAL.parse(JOURNAL.encode(RestoreJournal(asked=request, consistent=first.time)), "").consistent
             before_resume()
-            resumed = plan_consistent_cut(inventory.bucket, request, lambda: first.plan, resumed=cut)
+            resumed = CutPlanner(inventory.bucket, request).plan(first.plan, resumed=cut)
         self.cut = resumed.time
         self.ends = {part.name.topic: part.log_end for part in resumed.plan.partitions}
         self.inexact = {item.group: (item.reason, item.age_ms) for item in self.cut.inexact_groups}

@@ -26,11 +26,11 @@ Producers can give records any timestamp, so those are the last resort. The cut 
 
 The procedure
 -------------
-`plan_consistent_cut` is the only entry point, because the order of the first two steps is part of the rule.
+Both commands use `CutPlanner`. The order of the first two steps is part of the rule.
 
 1. Read the node reports.
-2. List the segments. A report is written after the segments that it vouches for, so this listing has them. In the
-   other order, an upload and a report could happen in between, and the report would promise unlisted records.
+2. List the topics and their segments. A report is written after all that it vouches for, so this listing has that. In
+   the other order, an upload and a report could happen in between, and the report would promise unlisted records.
 3. Choose the *time*: the oldest recovery point of the selected partitions, or `--until` if that is earlier
    (`recovery_point.py`, and `recovery_time.py` in `archive/inventory`).
 4. If the bucket lacks segments that it should have, move the time before them (`fallback.py`).
@@ -82,7 +82,7 @@ from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import NodeReport, read_nodes
+from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket
 from tierd.tools.restore.archived_metadata import ArchivedMetadata, read_metadata
 from tierd.tools.restore.cut.consistent.cut_finder import ConsistentCutFinder
@@ -108,64 +108,53 @@ class ConsistentCut:
     """The topic settings, and the group offsets at the cut."""
 
 
-def plan_consistent_cut(
-    bucket: Bucket,
-    request: RestoreRequest,
-    list_logs: Callable[[], RestorePlan],
-    report: Callable[[RestoreProgress], None] = lambda _: None,
-    *,
-    falls_back: bool = True,
-    resumed: ConsistentTime | None = None,
-) -> ConsistentCut:
-    """Return the cut of the logs that *list_logs* returns. That must list the bucket, and not reuse an earlier listing.
-
-    Without *falls_back*, missing objects are reported but do not move the time. *resumed* is the time that an
-    interrupted restore chose, and *list_logs* must then return the logs already truncated at that run's end offsets.
-
-    Raises StartRefused, UsageError, CutPointUnreadable, KeyMissing, NewerFormat and RemoteUnavailable.
-    """
-    node_reports = list(read_nodes(bucket.store, bucket.keys))
-    plan = list_logs()  # only after the reports
-    planner = _CutPlanner(bucket, request, node_reports, report, falls_back=falls_back)
-    if resumed is not None:
-        return planner.add_group_offsets(_TruncatedLogs(plan, resumed))
-    time = choose_time(plan, node_reports, planner.settings, request)
-    truncated = planner.cut(plan, time)
-    return planner.add_group_offsets(truncated)
-
-
 class _TruncatedLogs(NamedTuple):
     plan: RestorePlan
     time: ConsistentTime
 
 
-class _CutPlanner:
-    """Steps 4 to 7. A parameter named *plan* has the logs before the cut, unless it is part of `_TruncatedLogs`."""
+class CutPlanner:
+    """Construct it, then list the logs, and then call `plan`.
+
+    In its private methods, a parameter named *plan* has the logs before the cut.
+    """
 
     def __init__(
         self,
         bucket: Bucket,
         request: RestoreRequest,
-        node_reports: list[NodeReport],
-        report: Callable[[RestoreProgress], None],
+        report: Callable[[RestoreProgress], None] = lambda _: None,
         *,
-        falls_back: bool,
+        falls_back: bool = True,
     ) -> None:
+        """Step 1. Without *falls_back*, missing objects are reported but do not move the time."""
         self._bucket = bucket
         self._request = request
-        self._node_reports = node_reports
         self._report = report
         self._falls_back = falls_back
-        self._commit_history = OffsetLogReader(bucket, node_reports)
+        self._node_reports = list(read_nodes(bucket.store, bucket.keys))
+        self._commit_history = OffsetLogReader(bucket, self._node_reports)
         self._snapshots = EndOffsetHistory(read_end_offsets(bucket))
 
+    def plan(self, logs: RestorePlan, resumed: ConsistentTime | None = None) -> ConsistentCut:
+        """Steps 3 to 7. The listing that found the topics and segments of *logs* must have begun after step 1.
+
+        *resumed* is the time that an interrupted restore chose, and *logs* must then end at that run's end offsets.
+        Raises StartRefused, UsageError, CutPointUnreadable, KeyMissing, NewerFormat and RemoteUnavailable.
+        """
+        if resumed is not None:
+            return self._add_group_offsets(_TruncatedLogs(logs, resumed))
+        time = choose_time(logs, self._node_reports, self._settings, self._request)
+        truncated = self._cut(logs, time)
+        return self._add_group_offsets(truncated)
+
     @cached_property
-    def settings(self) -> KafkaTopicFile | None:
+    def _settings(self) -> KafkaTopicFile | None:
         """Kafka's archived list of its topics, including those that tierd does not archive."""
         return read_kafka_topic_settings(self._bucket.store, self._bucket.keys)
 
     # --- the time and the end offsets --------------------------------------------------------------------------------
-    def cut(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
+    def _cut(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
         """Truncate *plan* at *time* or earlier."""
         fallback = Fallback(
             self._bucket, self._snapshots, self._node_reports, self._request, is_allowed=self._falls_back
@@ -247,7 +236,7 @@ class _CutPlanner:
 
     def _find_needed_purges(self, plan: RestorePlan, truncated: _TruncatedLogs) -> list[NeededRange]:
         def read_offsets() -> GroupFile | None:
-            return self.add_group_offsets(truncated).metadata.offsets
+            return self._add_group_offsets(truncated).metadata.offsets
 
         partitions = _list_live_partitions(plan, truncated.time)
         return list(find_needed_ranges(self._bucket, self._snapshots, partitions, truncated.time, read_offsets))
@@ -272,7 +261,7 @@ class _CutPlanner:
     def _find_inputs(self, plan: RestorePlan, cut: ConsistentTime) -> Inputs:
         """Commits name their topic, so omit a topic if another one may have had its name at the time of the cut."""
         snapshot = self._snapshots.around(cut.time_ms).before
-        described = () if self.settings is None else self.settings.topics
+        described = () if self._settings is None else self._settings.topics
         deleted_ids = {topic.topic_id for topic in described if topic.deleted_ms and topic.deleted_ms <= cut.time_ms}
         live_topics = _list_live_topics(plan, cut)
         ids_by_name: dict[str, set[Uuid | None]] = defaultdict(set)
@@ -291,7 +280,7 @@ class _CutPlanner:
         return inputs
 
     # --- the group offsets -------------------------------------------------------------------------------------------
-    def add_group_offsets(self, truncated: _TruncatedLogs) -> ConsistentCut:
+    def _add_group_offsets(self, truncated: _TruncatedLogs) -> ConsistentCut:
         """Read the topic settings and the offsets that match the cut, and name the inexact groups."""
         plan, cut = truncated
         metadata = read_metadata(self._bucket, cut.offsets_ms)
@@ -308,7 +297,7 @@ class _CutPlanner:
 
     def _find_groups_without_state(self, plan: RestorePlan, cut: ConsistentTime, offsets: GroupFile | None) -> set[str]:
         """Return the recovered groups of Kafka Streams applications that have an internal topic outside the plan."""
-        described = () if self.settings is None else self.settings.topics
+        described = () if self._settings is None else self._settings.topics
         snapshot = self._snapshots.around(cut.time_ms).after
         not_deleted = (topic for topic in described if topic.deleted_ms is None or topic.deleted_ms > cut.time_ms)
         existing = {topic.topic for topic in not_deleted if snapshot is None or topic.topic_id in snapshot.offsets}

@@ -84,6 +84,23 @@ def test_settings_are_applied_or_named(run, replay, source, target, topic):
     assert f"--alter --topic {topic} --add-config retention.ms=1000\n" in output
 
 
+def test_timestamp_settings_have_their_own_commands(run, source, topic):
+    source.fill(1)
+    stamped = {"message.timestamp.type": "LogAppendTime", "message.timestamp.before.max.ms": "5"}
+    source.configure({"retention.ms": "1000", **stamped})
+    for _ in range(2):  # a resumed run repeats them
+        commands = dict(re.findall(rf"to apply (.*): kafka-configs.sh .* --topic {topic} (.*)", run().err))
+        assert commands == {
+            "after the last replay, before producers start": (
+                "--add-config message.timestamp.before.max.ms=5,message.timestamp.type=LogAppendTime"
+            ),
+            "after the last replay": "--add-config retention.ms=1000",
+            "the cluster's timestamp limits after the last replay, before producers start": (
+                "--delete-config message.timestamp.after.max.ms"
+            ),
+        }
+
+
 def test_kafka_settings_apply_until_a_mirror_is_promoted(replay, source, monkeypatch):
     source.fill(1)
     source.commit({})

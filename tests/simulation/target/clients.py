@@ -6,7 +6,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Uuid
-from confluent_kafka.admin import ConfigResource, OffsetSpec
+from confluent_kafka.admin import ConfigResource, ConfigSource, OffsetSpec
 
 from simulation.kafka.formats import Batch, Record
 from simulation.kernel import kernel
@@ -77,7 +77,10 @@ class _Admin(_Client):
     def describe_configs(self, resources, **_):
         def describe(resource):
             settings = self._find(resource.name).settings if resource.restype == ConfigResource.Type.TOPIC else {}
-            return {name: SimpleNamespace(value=value) for name, value in settings.items()}
+            return {
+                name: SimpleNamespace(value=value, source=ConfigSource.DYNAMIC_TOPIC_CONFIG)
+                for name, value in settings.items()
+            }
 
         return {resource: self._request(describe, resource) for resource in resources}
 

@@ -30,7 +30,13 @@ from tierd.tools.replay.target_history import HistoryLoader
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_records import ProgressAppender
 from tierd.tools.replay.target_replicas import replica_warnings
-from tierd.tools.replay.target_settings import PROGRESS_SETTINGS, describe_not_applied, find_not_applied
+from tierd.tools.replay.target_settings import (
+    PROGRESS_SETTINGS,
+    describe_lifted_limits,
+    describe_not_applied,
+    find_lifted_limits,
+    find_not_applied,
+)
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
 
@@ -208,6 +214,9 @@ class ReplayPlanner:
             self._context.warn(line)
         lacking = {topic.result.target: topic.result.not_applied for topic in topics}
         for line in describe_not_applied(lacking, self._cluster.servers):
+            self._context.warn(line)
+        lifted = {topic.result.target: find_lifted_limits(topic.settings, topic.target) for topic in topics}
+        for line in describe_lifted_limits(lifted, self._cluster.servers):
             self._context.warn(line)
 
 

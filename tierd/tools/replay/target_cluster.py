@@ -12,7 +12,7 @@ from confluent_kafka import (
     KafkaError,
     KafkaException,
 )
-from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, NewTopic, OffsetSpec
+from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, ConfigSource, NewTopic, OffsetSpec
 
 from tierd.base import ids
 from tierd.base.clock import Clock
@@ -201,8 +201,16 @@ class TargetCluster:
         def combine(name: str) -> TargetTopic:
             topic = require(topics[name])
             topic_id = None if topic.id == ids.NO_ID else str(topic.id)
-            settings = _values(require(configs[name]))
-            return TargetTopic(name, topic_id, topic.partitions, settings, replicas=topic.replication_factor)
+            entries = require(configs[name])
+            overridden = frozenset(key for key, entry in entries.items() if _is_topic_setting(entry))
+            return TargetTopic(
+                name,
+                topic_id,
+                topic.partitions,
+                _values(entries),
+                replicas=topic.replication_factor,
+                overridden=overridden,
+            )
 
         return {name: attempt(combine, name) for name in names}
 
@@ -322,6 +330,11 @@ def _is_over_quota(error: KafkaError | None) -> bool:
 
 def _values(entries: Mapping[str, ConfigEntry]) -> dict[str, str]:
     return {name: entry.value for name, entry in entries.items() if entry.value is not None}
+
+
+def _is_topic_setting(entry: ConfigEntry) -> bool:
+    # confluent-kafka returns the number, which another service may take from outside the enum.
+    return entry.source in (ConfigSource.DYNAMIC_TOPIC_CONFIG, ConfigSource.DYNAMIC_TOPIC_CONFIG.value)
 
 
 def only_result(responses: Mapping[Any, Future[Any]]) -> Any:

@@ -31,6 +31,8 @@ class TargetTopic:
     """The replication factor. None if the topic is planned with a default that is not readable."""
     requested_replicas: int | None = None
     """The factor to create the topic with. None for the cluster's default."""
+    overridden: frozenset[str] = frozenset()
+    """The names of the settings that an existing topic sets itself."""
 
     @property
     def is_planned(self) -> bool:

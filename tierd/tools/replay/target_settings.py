@@ -8,7 +8,12 @@ from tierd.config.topic_definitions import json_value
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported
 from tierd.tools.replay.target_policy import TargetTopic
-from tierd.tools.restore.skipped_settings import describe_skipped, format_kafka_command, group_topics
+from tierd.tools.restore.skipped_settings import (
+    describe_skipped,
+    format_kafka_command,
+    format_kafka_reset,
+    group_topics,
+)
 from tierd.tools.restore.topic_settings import SkipKind, SkippedSetting, choose_settings, find_ineffective
 
 MIN_ISR = "min.insync.replicas"
@@ -18,6 +23,9 @@ _TIMESTAMP_LIMITS = [f"message.timestamp.{name}.max.ms" for name in ("before", "
 _KEEP_TIMESTAMPS = {_TIMESTAMP_TYPE: "CreateTime", **dict.fromkeys(_TIMESTAMP_LIMITS, str(2**63 - 1))}
 REFUSED = "the cluster refuses it, so its default applies"
 _EXISTS = "the topic already exists with another value"
+_NOW = "now"
+_BEFORE_PRODUCERS = "after the last replay, before producers start"
+_AFTER_REPLAY = "after the last replay"
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +136,25 @@ def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]], server
         yield from describe_skipped(names, skipped)
         accepted = (item for item in skipped if item.kind is not SkipKind.REFUSED)
         safe = [item for item in accepted if not explain_unsupported(item.name, item.value)]
-        # What a new topic would get does no harm to a replay, which may need it for a large record.
-        for when, is_now in (("now", True), ("after the last replay", False)):
-            if due := [item for item in safe if (item.kind is SkipKind.TOPIC_EXISTS) == is_now]:
+        for when in (_NOW, _BEFORE_PRODUCERS, _AFTER_REPLAY):
+            if due := [item for item in safe if _choose_time(item) == when]:
                 yield f"to apply {when}: {format_kafka_command(names, due, servers)}"
+
+
+def _choose_time(setting: SkippedSetting) -> str:
+    if setting.kind is SkipKind.TOPIC_EXISTS:
+        return _NOW  # what a new topic would get does no harm to a replay, which may need it for a large record
+    return _BEFORE_PRODUCERS if setting.name in _KEEP_TIMESTAMPS else _AFTER_REPLAY
+
+
+def find_lifted_limits(archived: ArchivedSettings, target: TargetTopic) -> tuple[str, ...]:
+    """Return the timestamp limits that *target* turns off for the replay, and that no archived value replaces."""
+    turned_off = (name for name in _TIMESTAMP_LIMITS if target.settings.get(name) == _KEEP_TIMESTAMPS[name])
+    return tuple(name for name in turned_off if name in target.overridden and name not in archived.values)
+
+
+def describe_lifted_limits(lifted: Mapping[str, Sequence[str]], servers: str) -> Iterator[str]:
+    """Yield the commands that return the targets in *lifted* to the cluster's timestamp limits."""
+    for names, limits in group_topics(lifted):
+        command = format_kafka_reset(names, limits, servers)
+        yield f"to apply the cluster's timestamp limits {_BEFORE_PRODUCERS}: {command}"

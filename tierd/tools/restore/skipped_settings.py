@@ -4,18 +4,18 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from shlex import quote
 from textwrap import wrap
+from typing import TypeVar
 
 from tierd.base.text import printable
 from tierd.tools.restore.topic_settings import SkippedSetting
 
 _MAX_NAMES_CHARS, _MAX_COMMAND_CHARS = 1_000, 10_000
+_Setting = TypeVar("_Setting", SkippedSetting, str)
 
 
-def group_topics(
-    skipped: Mapping[str, Sequence[SkippedSetting]],
-) -> Iterator[tuple[list[str], Sequence[SkippedSetting]]]:
+def group_topics(skipped: Mapping[str, Sequence[_Setting]]) -> Iterator[tuple[list[str], Sequence[_Setting]]]:
     """Yield the topics that lack the same settings, as many at a time as fit in a line."""
-    similar: dict[tuple[SkippedSetting, ...], list[str]] = defaultdict(list)
+    similar: dict[tuple[_Setting, ...], list[str]] = defaultdict(list)
     for name, settings in skipped.items():
         similar[tuple(settings)].append(name)
     for settings, names in similar.items():
@@ -35,8 +35,16 @@ def format_kafka_command(names: Sequence[str], settings: Iterable[SkippedSetting
     pairs = ",".join(
         f"{item.name}=[{item.value}]" if "," in item.value else f"{item.name}={item.value}" for item in settings
     )
+    return _alter_topics(names, f"--add-config {quote(pairs)}", servers)
+
+
+def format_kafka_reset(names: Sequence[str], setting_names: Iterable[str], servers: str) -> str:
+    return _alter_topics(names, f"--delete-config {','.join(setting_names)}", servers)
+
+
+def _alter_topics(names: Sequence[str], change: str, servers: str) -> str:
     tool = f"kafka-configs.sh --bootstrap-server {quote(servers)}"
-    return _repeat(names, lambda topic: f"{tool} --alter --topic {topic} --add-config {quote(pairs)}")
+    return _repeat(names, lambda topic: f"{tool} --alter --topic {topic} {change}")
 
 
 def format_tierd_command(names: Sequence[str], settings: Iterable[SkippedSetting], state_dir: str) -> str:

@@ -38,7 +38,7 @@ class WalReport:
         offsets = sum(item.stop - item.start - sum(stop - start for start, stop in item.lost) for item in added)
         content = f"{counted(offsets, 'offset')} of {counted(len(added), 'partition')}" if added else "no records"
         time = "an unknown time" if self.cut_ms is None else format_timestamp(self.cut_ms)
-        return f"the write-ahead log adds {content} to the segments; its last cut is from {time}"
+        return f"the write-ahead log adds {content} to the segments; it was last written at {time}"
 
     def lines(self) -> Iterator[str]:
         if self.cut_ms is not None:

@@ -7,11 +7,13 @@ data/                                 all but watch
 kafka/data/  kafka/data.tierd-pins/   watch
 source/                               mirror: the directories of a second tierd, which is its source
 progress/                             tools: what interrupted and repeatable commands left, in an own mode installation
+ledger.json                           scenarios: what the release was given to store
 """
 
 import json
 import os
 import re
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -23,14 +25,17 @@ from pathlib import Path
 
 import pytest
 
+import tierd
 from kit.clients import transactions
 from kit.harnesses import cli
+from kit.harnesses.bucket import in_folder
 from kit.harnesses.daemon_ops import http, topics, until
 from kit.ports import free_ports
 from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
+from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.ids import Uuid
 from tierd.daemon.claim_identity import new_identity
 
@@ -54,6 +59,15 @@ VERIFY = "verify --deep --resume ROOT/progress/verify.json REMOTE"
 IMPORT = "import --from ROOT/progress/logs --remote file:ROOT/progress/imported --state ROOT/progress/import-state"
 """The commands that a release begins in its `tools` fixture, and that later releases continue."""
 
+REPLAY_CONSISTENT = "replay left right --consistent BOOTSTRAP REMOTE"
+RESTORE_CONSISTENT = "restore --consistent --to ROOT/progress/restored REMOTE"
+RESTORE_ALL = "restore --to ROOT/progress/restored REMOTE"
+EXPORT_WHERE = "export keyed --format jsonl --where value.key=='a' --to ROOT/progress/where REMOTE"
+EXPORT_STATE = "export keyed --format jsonl --latest-per-key --to ROOT/progress/state REMOTE"
+REPLAY_WHERE = "replay keyed --to-topic where --where value.key=='a' BOOTSTRAP REMOTE"
+REPLAY_STATE = "replay keyed --to-topic state --latest-per-key BOOTSTRAP REMOTE"
+"""The same for the scenarios."""
+
 
 @dataclass
 class Installation:
@@ -76,6 +90,16 @@ class Installation:
     def env(self):
         return {} if self.checkout is None else {"PYTHONPATH": str(self.checkout), "PYTHONSAFEPATH": "1"}
 
+    @property
+    def ledger(self):
+        return json.loads((self.root / "ledger.json").read_text())
+
+    def configure_topic(self, topic, settings):
+        """Set the table `[topics.TOPIC]` of the configuration file, in place of any earlier one."""
+        file, header = self.root / "tierd.toml", f"\n[topics.{topic}]\n"
+        others = re.sub(rf'{re.escape(header)}(".*\n)*', "", file.read_text())
+        file.write_text(others + header + "".join(f'"{name}" = "{value}"\n' for name, value in settings.items()))
+
     def run(self, *words, stdin=None):
         if self.capsys is not None:
             return cli.tierd(self.capsys, *words)
@@ -91,6 +115,9 @@ class Installation:
 
     def run_line(self, command, address=None):
         """Run a command line with --json, after replacing its placeholders. BOOTSTRAP stands for *address*."""
+        return self.run(*self.expand(command, address), "--json")
+
+    def expand(self, command, address=None):
         written_s = (self.root / "tierd.toml").stat().st_mtime
         places = {
             "BOOTSTRAP": ["--bootstrap", address],
@@ -99,7 +126,7 @@ class Installation:
             "REMOTE": ["--remote", self.url, *self.key_options],
         }
         words = command.replace("ROOT", str(self.root)).split()
-        return self.run(*(item for word in words for item in places.get(word, [word])), "--json")
+        return [item for word in words for item in places.get(word, [word])]
 
     def run_checked(self, command, address=None, code=0):
         """Like `run_line`, but check the exit code and return the JSON output."""
@@ -107,9 +134,22 @@ class Installation:
         assert ended.code == code, (command, ended)
         return json.loads(ended.out)
 
+    def own_daemon(self, *extra):
+        """Return the daemon of an own mode installation, not started."""
+        extra = [*self.config, *_set(f"listeners.SASL.address={self.sasl_address}"), *extra]
+        return Daemon(self.root / "data", self.url, self.root / "state", extra, self.env)
+
     def serve(self, *sets):
-        extra = [*self.config, *_set(f"listeners.SASL.address={self.sasl_address}", *sets)]
-        return _running(Daemon(self.root / "data", self.url, self.root / "state", extra, self.env))
+        return _running(self.own_daemon(*_set(*sets)))
+
+    def recover(self):
+        """Run own mode as on a new host."""
+        self.lose_host()
+        return _running(self.own_daemon("--recover", "--take-over"))
+
+    def lose_host(self):
+        shutil.rmtree(self.root / "data")
+        shutil.rmtree(self.root / "state")
 
     def watch(self, *sets):
         extra, properties = [*self.config, *_set(*sets)], self.root / "kafka" / "server.properties"
@@ -119,12 +159,20 @@ class Installation:
         return _running(watcher)
 
     def source(self):
-        source = self.root / "source"
-        return _running(Daemon(source / "data", None, source / "state", _SOURCE_OPTIONS, self.env))
+        return self.broker("source")
+
+    def broker(self, name):
+        """Run a tierd without a bucket in the directory *name*."""
+        home = self.root / name
+        home.mkdir(exist_ok=True)
+        return _running(Daemon(home / "data", None, home / "state", _BROKER_OPTIONS, self.env))
 
     def mirror(self, bootstrap, *extra):
+        return _running(self.mirror_daemon(bootstrap, *extra))
+
+    def mirror_daemon(self, bootstrap, *extra):
         data, state, extra = self.root / "data", self.root / "state", [*self.config, *extra]
-        return _running(MirrorDaemon(data, self.url, state, extra, self.env, bootstrap=bootstrap))
+        return MirrorDaemon(data, self.url, state, extra, self.env, bootstrap=bootstrap)
 
     def archive(self):
         state = self.root / "archive-state"
@@ -145,7 +193,7 @@ def _set(*settings):
     return [f"--set={setting}" for setting in settings]
 
 
-_SOURCE_OPTIONS = _set(
+_BROKER_OPTIONS = _set(
     "offsets.topic.num.partitions=1",
     "offsets.retention.minutes=100000000",
     "transaction.state.log.num.partitions=1",
@@ -211,6 +259,8 @@ def unpack(release, mode, root, capsys=None, checkout=None):
 
 
 def _move_claims(bucket, owner):
+    if not owner.exists():
+        return
     for path in bucket.glob("tierd/owner/*.json"):
         claim = json.loads(path.read_bytes())
         holder = new_identity(Uuid.parse(claim["holder"]["directory_id"]), owner.stat().st_ino).holder
@@ -225,6 +275,29 @@ def read_records(address, names):
     return {
         topic: [[offset, value.decode()] for _, offset, value in transactions.read(address, topic)] for topic in names
     }
+
+
+def read_archive(installation, names, **options):
+    """Like `read_records`, but from the segments in the bucket."""
+    with tierd.open_archive(config=installation.root / "tierd.toml", **options) as archive:
+        return {name: [[record.offset, record.value.decode()] for record in archive.read(name)] for name in names}
+
+
+def read_wal(installation):
+    return read_wal_tail(in_folder(installation.root / "bucket").bucket, ())
+
+
+def read_checkpoints(target):
+    """Return the checkpoints of the replays into a broker."""
+    documents = map(json.loads, filter(None, transactions.values(target.address, "tierd-replay-progress")))
+    return [document for document in documents if "positions" in document]
+
+
+def read_released_segments(installation):
+    """Map the topic and base offset of each segment in `deleted-topics.sqlite` to the start of its delete delay."""
+    query = "SELECT topic, base, released_ms FROM segments"
+    with closing(sqlite3.connect(installation.root / "state" / "deleted-topics.sqlite")) as catalog:
+        return {(topic, base): time_ms for topic, base, time_ms in catalog.execute(query) if time_ms is not None}
 
 
 def stopped_topics(mirror):
@@ -320,6 +393,7 @@ def observe_watch(installation):
     with installation.watch() as daemon:
         until("the bucket has been read", lambda: any(node["owns"] for node in daemon.status()["fleet"]) or None)
         until("its topics are served", lambda: daemon.status()["partitions"] or None)
+        until("it has written to the bucket", lambda: "\ntierd_bucket_sent_bytes_total" in http(daemon, "/metrics"))
         observed = observe_commands(installation, ("status CONFIG", "gaps list CONFIG")) | observe_http(daemon)
     return observed | observe_commands(installation, ("verify --deep REMOTE",))
 

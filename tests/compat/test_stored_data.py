@@ -1,5 +1,6 @@
 """Data directories, state directories, pins and buckets written by a release open complete."""
 
+import json
 import shutil
 from functools import partial
 
@@ -156,6 +157,8 @@ def test_watch_mode_upgrade_uploads_what_only_the_pins_hold(release, expected, t
 def test_mirror_upgrade_keeps_all_histories_and_continues(release, expected, mode, tmp_path, capsys):
     installation, stored = unpack(release, mode, tmp_path, capsys), expected[mode]
     objects, records = installation.segment_objects(), stored["records"]
+    notices = [json.loads(path.read_text()) for path in tmp_path.glob("bucket/tierd/notices/*/*.json")]
+    unverified = [(notice["topic"], notice["unverified"]["reason"]) for notice in notices]
     with installation.source() as source, installation.mirror(source.address) as daemon:
         until("the truncation is found again", lambda: stopped_topics(daemon) == {"truncated"})
         until("the deleted topic is retired", lambda: "deleted" not in topics(daemon))
@@ -171,7 +174,7 @@ def test_mirror_upgrade_keeps_all_histories_and_continues(release, expected, mod
         ended = [(name.split(".")[0], [[r.offset, r.value.decode()] for r in archive.read(name)]) for name in names]
     histories = stored["histories"] | {"truncated": stored["archived"]["truncated"], "deleted": [[0, "committed"]]}
     assert sorted(ended) == sorted(histories.items())
-    assert_only_the_gap_is_missing(installation, unverified=[("deleted", "unknown end")])
+    assert_only_the_gap_is_missing(installation, unverified=sorted([("deleted", "unknown end"), *unverified]))
     assert objects.items() <= installation.segment_objects().items()
 
 

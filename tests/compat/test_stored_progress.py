@@ -16,17 +16,11 @@ from compat.installation import (
     VERIFY,
     corrupted,
     read_records,
-    unpack,
 )
 from kit.clients import transactions
 from kit.servers.daemon import running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.parametrize("mode", ["tools"])]
-
-
-@pytest.fixture
-def installation(release, mode, tmp_path, capsys):
-    return unpack(release, mode, tmp_path, capsys)
 
 
 @pytest.fixture

@@ -291,6 +291,17 @@ def test_resumed_restore_takes_a_later_commit(wal, restore, to, before, words, r
     assert not list(to.glob("*/*.txnindex"))
 
 
+def test_resumed_restore_drops_a_group_that_was_deleted_since(wal, restore, to, before):
+    wal.commit(1, "deleted")
+    before(Restorer, "_write_checkpoints", interrupt)
+    restore(code=1)
+    (first,) = to.glob("__consumer_offsets-*")
+    wal.commit(2, "other")
+    restore()
+    (second,) = to.glob("__consumer_offsets-*")
+    assert second != first
+
+
 def test_resumed_restore_keeps_a_requested_end(wal, restore, to, before):
     words = "--until", str(wal.now_ms)
     before(Restorer, "_write_checkpoints", interrupt)

@@ -78,7 +78,6 @@ def write_own_wal(name, checkout):
         commit_later = workload.begin("later", ["transactions", "trimmed"])
         _wait_until_logged(installation, daemon, topics)
         wait_for(workload.admin.delete_topics(["deleted"]))
-        wait_for(workload.admin.delete_consumer_groups(["removed"]))
         topics.remove("deleted")
         del records["deleted"]
         workload.delete_records("trimmed", 4)
@@ -87,6 +86,7 @@ def write_own_wal(name, checkout):
         run_until_killed(installation, RESTORE_ALL, r"^replace .*/restored/log-start-offset-checkpoint$")
 
         commit_later()
+        wait_for(workload.admin.delete_consumer_groups(["removed"]))
         workload.commit("plain", 25, "moved")
         workload.begin("open", ["transactions"])
         _wait_until_logged(installation, daemon, topics)

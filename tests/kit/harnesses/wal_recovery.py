@@ -24,10 +24,10 @@ class WalArchive(WalBuilder):
             log.append(b"v%d" % log.end)
         return self.write_object()
 
-    def commit(self, offset):
-        """Log the offset of group `g` in the first partition."""
+    def commit(self, offset, name="g"):
+        """Log the offset of the only group, in the first partition."""
         part = self.logs[0].part
-        group = GroupOffsets("g", (GroupOffset("t", part.topic_id, 0, offset, None, "", self.now_ms),))
+        group = GroupOffsets(name, (GroupOffset("t", part.topic_id, 0, offset, None, "", self.now_ms),))
         section = encode_group_section(self.now_ms, [group], {part: 0}, revision=self.now_ms, since=None)
         return self.write_object(**{GROUPS: section})
 

@@ -1,6 +1,6 @@
 """Writes a one-segment partition from batches that the restore generates, such as consumer group offsets."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tierd.base.disk import Disk
@@ -19,15 +19,28 @@ EPOCH = 0
 """The leader epoch of the generated batches."""
 
 
+def remove_partitions(disk: Disk, root: Path, names: Iterable[TopicPartition], topic_id: Uuid) -> None:
+    """Durably remove what an earlier run has written of these partitions. Raises OSError."""
+    for name in names:
+        folder = staging_path(root, name, topic_id)
+        final = root / partition_directory(name)
+        if final.exists():
+            disk.replace(final, folder)  # so that a crash leaves no partition without some of its files
+            disk.fsync_dir(root)
+        if folder.exists():
+            for file in folder.iterdir():
+                disk.unlink(file)
+            disk.rmdir(folder)
+
+
 def make_partition(disk: Disk, root: Path, name: TopicPartition, topic_id: Uuid, batches: Sequence[bytes]) -> int:
-    """Durably create the partition in *root* from *batches*, which start at offset 0, and return its log end offset. A
-    directory from an earlier run is replaced. Raises DiskFull, OSError."""
-    folder, final = staging_path(root, name, topic_id), root / partition_directory(name)
-    if final.exists():
-        disk.replace(final, folder)
-        disk.fsync_dir(root)
-    for stale in folder.glob("*"):
-        disk.unlink(stale)
+    """Durably create the partition in *root* from *batches*, which start at offset 0, and return its log end offset.
+
+    A directory from an earlier run is replaced. Raises DiskFull, OSError.
+    """
+    remove_partitions(disk, root, [name], topic_id)
+    folder = staging_path(root, name, topic_id)
+    final = root / partition_directory(name)
     builder, end, position = IndexBuilder(0), 0, 0
     for raw in batches:
         header = parse_header(raw)

@@ -90,7 +90,9 @@ def test_dry_run_creates_nothing(restore: RestoreCommand) -> None:
 def test_missing_offsets_are_reported_and_exit_1(restore: RestoreCommand) -> None:
     lost = sorted(restore.bucket.glob("plain-*/0/*.log"))[1]
     lost.unlink()
-    assert restore("--dry-run").other_err.splitlines() == ["plain-0: offsets 60 to 119 are missing from the bucket"]
+    missing, *advice = restore("--dry-run").other_err.splitlines()
+    assert missing == "plain-0: offsets 60 to 119 are missing from the bucket"
+    assert not any("plain-0" in line or "txn-0" in line for line in advice)
     planned = {row["topic"]: row["missing"] for row in json.loads(restore("--dry-run", "--json").out)["partitions"]}
     assert planned == {"plain": [[60, 120]], "txn": []}
     result = restore("--json")

@@ -13,7 +13,7 @@ from tierd.config.model import Settings
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tools.restore.generated_partition import EPOCH, make_partition
+from tierd.tools.restore.generated_partition import EPOCH, make_partition, remove_partitions
 from tierd.tools.restore.group_offsets import RestoredOffsets
 from tierd.tools.restore.journal import RestoreJournal
 from tierd.tools.restore.share_group_records import SHARE_STATE_PARTITIONS, SHARE_STATE_TOPIC, CoordinatorRecord
@@ -51,6 +51,12 @@ def encode_commits(clamped: RestoredOffsets | None, *, legacy: bool) -> Iterator
         for commit in group.offsets:
             key = encode_commit_key(CommitKey(group.group, commit.topic, commit.partition))
             yield CoordinatorRecord(group.group, key, encode_commit(to_commit(commit), legacy=legacy))
+
+
+def remove_coordinator_topic(disk: Disk, root: Path, topic: TopicRow) -> None:
+    """Remove the partitions of an earlier run, which may have groups that were deleted since. Raise OSError."""
+    names = (TopicPartition(topic.name, number) for number in range(topic.partitions))
+    remove_partitions(disk, root, names, topic.id)
 
 
 def write_coordinator_topic(

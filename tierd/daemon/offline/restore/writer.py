@@ -18,6 +18,7 @@ from tierd.config.state_files import REGISTRY
 from tierd.daemon.offline.restore.coordinator_topics import (
     encode_commits,
     offsets_topic,
+    remove_coordinator_topic,
     share_state_topic,
     write_coordinator_topic,
 )
@@ -96,8 +97,11 @@ class _GroupWriter:
         self.consumers = planned.groups
         self.others = planned.other_groups
         has_groups = self.consumers is not None or bool(self.others.restored)
-        self.offsets_topic = offsets_topic(settings, planned.job) if has_groups else None
-        self._share_state_topic = share_state_topic(planned.job) if self.others.restored else None
+        offsets = offsets_topic(settings, planned.job)
+        share_state = share_state_topic(planned.job)
+        self._possible_topics = offsets, share_state
+        self.offsets_topic = offsets if has_groups else None
+        self._share_state_topic = share_state if self.others.restored else None
 
     @property
     def topics(self) -> list[TopicRow]:
@@ -106,6 +110,8 @@ class _GroupWriter:
     def write(self, restored: Sequence[RestoredPartition]) -> Mapping[TopicPartition, int]:
         """Return the log end offsets of the partitions that were written."""
         self._clamp_offsets(restored)
+        for topic in self._possible_topics:
+            remove_coordinator_topic(self._disk, self._data_dir, topic)
         ends: dict[TopicPartition, int] = {}
         if self.offsets_topic is not None:
             records = list(encode_commits(self.consumers, legacy=self._planned.job.asked.zookeeper_broker is not None))

@@ -241,9 +241,8 @@ class MirrorAppender:
         """Durably add *new*. A long file first loses the transactions that no power failure can open again."""
         target, outcomes = self._log, self._log._load_outcomes()
         if len(outcomes.entries) >= self._prune_at and (needed := self._list_revocable()) is not None:
-            kept = {key: outcome for key, outcome in outcomes.entries.items() if key in needed}
-            outcomes.replace(target.directory, target._context.disk, kept)
-            self._prune_at = 2 * len(kept) + _MIN_PRUNED_ENTRIES
+            outcomes.prune(target.directory, target._context.disk, needed, target.recovery_point)
+            self._prune_at = 2 * len(outcomes.entries) + _MIN_PRUNED_ENTRIES
         outcomes.add(target.directory, target._context.disk, new)
 
     def _list_revocable(self) -> set[Transaction] | None:

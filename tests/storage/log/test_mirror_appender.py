@@ -12,6 +12,7 @@ from tierd import native
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import CorruptBatch, UnsupportedBatch
 from tierd.storage.format.batch import parse_header
+from tierd.storage.log import mirror_appender
 from tierd.storage.log.mirror_appender import MirrorAppender
 from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE, is_mirrored
 
@@ -218,10 +219,32 @@ def test_outcomes_of_flushed_transactions_are_removed(mirror):
     job.run()
     mirror.log.flushed(job)
     mirror.append(data(2201), aborted=[(9, 0)])
-    assert (mirror.log.directory / OUTCOMES_FILE).stat().st_size == 21
+    assert (mirror.log.directory / OUTCOMES_FILE).stat().st_size == 2 * 21  # producer 9, and the flushed offset
     mirror.restart()
     mirror.append(data(2205))
     assert mirror.committed() == [2201, 2205]
+
+
+@pytest.mark.parametrize("restarts", [1, 2])
+def test_a_removed_outcome_is_unknown_if_the_marker_is_lost(mirror, monkeypatch, restarts):
+    """The source has compacted the aborted record away meanwhile, so it no longer lists the transaction."""
+    monkeypatch.setattr(mirror_appender, "_MIN_PRUNED_ENTRIES", 1)
+    mirror.restart()
+    mirror.append(data(0, 1, 1), aborted=[(1, 0)])
+    mirror.log.roll()
+    mirror.append(marker(1, 1, commit=False), aborted=[(1, 0)])
+    mirror.log.roll()
+    job = mirror.log.unflushed(active=True)
+    job.run()
+    mirror.log.flushed(job)
+    mirror.appender = MirrorAppender(mirror.log)
+    mirror.append(data(2))
+    (mirror.log.directory / f"{1:020}.log").write_bytes(b"")
+    for _ in range(restarts):
+        mirror.restart()
+        assert mirror.appender.list_unknown() == {(1, 0): 0}
+    mirror.append(marker(1, 1, commit=False), data(2))
+    assert mirror.committed() == [2]
 
 
 def test_a_full_disk_appends_nothing_until_the_response_fits(mirror):

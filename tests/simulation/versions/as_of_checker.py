@@ -3,6 +3,7 @@
 from simulation.kernel import Violation, kernel
 from simulation.versions.commands import Result, read_bucket
 from simulation.versions.needed_versions import AGE_GUARD_MS, list_harmful_writes
+from simulation.wal import objects
 
 _DAMAGE_MARGIN_MS = 300_000
 """The manual promises that a purge keeps the archive from this long before damage."""
@@ -48,7 +49,7 @@ class AsOfChecker:
         if result.is_refused and self._may_be_purged(time_ms):
             kernel.count("--as-of: refused after a purge")
             return
-        reference = read_bucket(self._bucket.snapshot_at(time_ms), *words)
+        reference = read_bucket(self._bucket.snapshot_at(time_ms, self._is_erased_wal_object), *words)
         if reference.is_refused:
             if result.exit_code == 0 and time_ms > self.find_intact_ms():
                 self._require_archived(result, self.find_intact_ms(), time_ms)
@@ -66,6 +67,12 @@ class AsOfChecker:
                 raise Violation(f"15: {place} was not in the archive then, but is returned by {result}")
         for place in sorted(reference.records.keys() - result.records.keys()):
             self._check_omission(result, self._ledger.entries[reference.records[place]], place, time_ms)
+
+    def _is_erased_wal_object(self, write):
+        """An erasure must destroy each WAL object with one of its records (guarantee 22), whatever else that has."""
+        if not write.key.startswith(objects.FOLDER) or write.is_foreign or self._store.has_version(write):
+            return False
+        return any(self._ledger.entries[record.value].is_erased for record in objects.decode(write.content.data))
 
     def _check_records(self, result):
         for (topic, partition, offset), value in result.records.items():

@@ -62,10 +62,11 @@ class VersionedBucket(Bucket):
         """Readers have no delays and no faults, so that nothing changes during a check."""
         return effect() if kernel.task.process.name.startswith("reader/") else super().send(operation, key, effect)
 
-    def snapshot_at(self, time_ms):
-        """Return an unversioned bucket with the objects that were current at *time_ms*."""
+    def snapshot_at(self, time_ms, is_erased):
+        """Return an unversioned bucket with the objects that were current at *time_ms*, unless *is_erased* since."""
         copy = self.snapshot()
-        copy.store._objects = {write.key: write.content for write in self.store.list_current(time_ms)}
+        current = self.store.list_current(time_ms)
+        copy.store._objects = {write.key: write.content for write in current if not is_erased(write)}
         return copy
 
 

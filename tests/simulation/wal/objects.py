@@ -44,11 +44,11 @@ def _format_key(epoch, sequence):
 
 def read_records(bucket, keys):
     """Return the last of *keys* for each `Logged` record in them."""
-    return {record: key for key in keys for record in _decode(bucket.store.get(key))}
+    return {record: key for key in keys for record in decode(bucket.store.get(key))}
 
 
 @cache
-def _decode(raw):
+def decode(raw):
     stream = BytesIO(raw)
     _, header_bytes, _ = struct.unpack("<4sII", stream.read(12))
     sections = {row["name"]: stream.read(row["size"]) for row in json.loads(stream.read(header_bytes))["sections"]}

@@ -1,5 +1,6 @@
 """KafkaAdmin against brokers that fail in scripted ways."""
 
+import asyncio
 import gc
 import threading
 from concurrent.futures import Future
@@ -14,6 +15,7 @@ from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import running
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.admin import create_admin
+from tierd.kafka_client.broker_connection import BrokerConnection
 
 pytestmark = pytest.mark.e2e
 
@@ -92,12 +94,32 @@ def test_unreachable_cluster_is_not_reported_as_an_unknown_topic():
     assert outcomes(admin.list_offsets(PARTITIONS[:1])) == [KafkaError._TRANSPORT]
 
 
-def test_close_ends_the_thread_of_the_offset_queries(cluster):
+def test_address_that_drops_packets_is_not_tried_first_again(cluster, monkeypatch):
+    async def connect_to_the_second(loop, factory, address, *words, **named):
+        if address == "127.0.0.2":
+            await asyncio.Event().wait()
+        return await create_connection(loop, factory, address, *words, **named)
+
+    create_connection = asyncio.BaseEventLoop.create_connection
+    monkeypatch.setattr(asyncio.BaseEventLoop, "create_connection", connect_to_the_second)
+    monkeypatch.setattr(BrokerConnection, "_prepare", lambda _: (["127.0.0.2", "127.0.0.1"], None))
+    admin = connect(cluster, timeout_s=1)
+    until("the leader responds", lambda: outcomes(admin.list_offsets(PARTITIONS[:1])) == [log_end(TOPIC, 0)])
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_close_ends_the_thread_of_the_offset_queries(cluster, monkeypatch, is_refused):
+    async def refuse(*_):
+        raise ConnectionRefusedError
+
+    if is_refused:
+        monkeypatch.setattr(BrokerConnection, "_open_address", refuse)
     before = set(threading.enumerate())
     admin = connect(cluster)
     admin.list_offsets(PARTITIONS)
     (thread,) = (thread for thread in set(threading.enumerate()) - before if thread.name == "kafka-offsets")
     admin.close()
+    gc.collect()
     thread.join(WAIT_S)
     assert not thread.is_alive()
 

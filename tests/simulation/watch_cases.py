@@ -62,6 +62,11 @@ class Case(Scenario):
         assert self.copy(node)[0] == 0, node.last_output
         self.ledger.follow_heads()
 
+    def read_epochs(self):
+        """Return the leader epoch of each record that the topic's name has in the bucket."""
+        epoch_of = {item.record.value: item.leader_epoch for item in self.partition.written}
+        return [epoch_of[value] for value in readers.cat(self.bucket, ["t"]).records.values()]
+
     def stall_follower(self):
         """Make the next election unclean."""
         self.cluster.shrink_in_sync(self.partition, self.new.broker.id)
@@ -98,8 +103,7 @@ def deleted_topic_has_two_histories(rng, root, *, first, counts, is_listed=True)
     objects[key] = objects[key] if is_listed else head
     case.bucket.unreachable.clear()
     kernel.sleep(30)
-    epoch_of = {item.record.value: item.leader_epoch for item in case.partition.written}
-    epochs = [epoch_of[value] for value in readers.cat(case.bucket, ["t"]).records.values()]
+    epochs = case.read_epochs()
     assert epochs == [0, 0, *([0] * counts[0] if first is case.old else [1] * counts[1])], epochs
     case.finish()
 
@@ -111,6 +115,8 @@ def archived_records_are_discarded_by_an_election(rng, root):
     case.archive(case.old)
     case.elect()
     case.produce(1)
+    case.archive(case.new)
+    assert case.read_epochs() == [0, 0, 1]  # it is not enough to report the offsets as unverified
     case.finish()
 
 

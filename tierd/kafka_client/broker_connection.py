@@ -65,6 +65,8 @@ class BrokerConnection:
         self._slots, self._connecting = asyncio.Semaphore(max_in_flight), asyncio.Lock()
         self._socket: BrokerSocket | None = None
         self._connect_failure: RequestFailed | None = None
+        self._failed_addresses: set[str] = set()
+        """The addresses whose last attempt failed or was cancelled."""
         self._throttled_until_s = 0.0
         self._replace_at_s = math.inf
         self._is_closed = False
@@ -194,8 +196,11 @@ class BrokerConnection:
             raise ConnectionAbortedError("the client has closed the connection")
 
     async def _open_socket(self) -> BrokerSocket:
-        """Try each address of the host."""
+        """Try each address of the host, but first those that have not failed, as a caller may cancel each attempt."""
         addresses, context = await run_in_daemon_thread(self._prepare)
+        if self._failed_addresses.issuperset(addresses):
+            self._failed_addresses.clear()
+        addresses.sort(key=self._failed_addresses.__contains__)
         max_per_s = _IAM_CONNECTIONS_PER_S if self._is_iam else _CONNECTIONS_PER_S
         while delay_s := _pacer.try_acquire((self._host, self._port), max_per_s, time.monotonic()):
             await asyncio.sleep(delay_s)
@@ -215,6 +220,7 @@ class BrokerConnection:
         return addresses, None if self._settings.tls is None else self._settings.tls.current()
 
     async def _open_address(self, address: str, context: ssl.SSLContext | None) -> BrokerSocket:
+        self._failed_addresses.add(address)
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 _, opened = await asyncio.get_running_loop().create_connection(
@@ -228,6 +234,7 @@ class BrokerConnection:
             raise TimeoutError("timed out while connecting") from None
         except ConnectionRefusedError:
             raise ConnectionRefusedError("connection refused") from None
+        self._failed_addresses.discard(address)
         return opened
 
 

@@ -42,6 +42,7 @@ class OffsetQueryClient:
         self._settings = connection_settings(properties)
         self._timeout_s = timeout_s
         self._leaders: dict[str, _Leaders] = {}
+        self._topic_errors: dict[str, KafkaError | None] = {}
         self._brokers: Collection[_Address] = ()
         self._connections: dict[_Address, BrokerConnection] = {}
         """Event loop only."""
@@ -53,6 +54,8 @@ class OffsetQueryClient:
         addresses = {node: (str(broker.host), broker.port) for node, broker in metadata.brokers.items()}
         leaders = {name: _find_leaders(topic, addresses) for name, topic in metadata.topics.items()}
         self._leaders = leaders if has_all_topics else self._leaders | leaders
+        errors = {name: topic.error for name, topic in metadata.topics.items()}
+        self._topic_errors = errors if has_all_topics else self._topic_errors | errors
         self._brokers = frozenset(addresses.values())
 
     def is_known(self, name: TopicPartition) -> bool:
@@ -69,7 +72,7 @@ class OffsetQueryClient:
         for name in partitions:
             leaders = known_leaders.get(name.topic, {})
             if name.partition not in leaders:
-                results[name] = KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
+                results[name] = self._topic_errors.get(name.topic) or KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
             elif (leader := leaders[name.partition]) is None:
                 results[name] = KafkaError(KafkaError.LEADER_NOT_AVAILABLE)
             else:
@@ -99,7 +102,8 @@ class OffsetQueryClient:
             reason = connection.format_error(f"no response to ListOffsetsRequest within {self._timeout_s:g} s")
             return dict.fromkeys(partitions, KafkaError(KafkaError._TIMED_OUT, reason))
         except RequestFailed as failure:
-            return dict.fromkeys(partitions, _to_error(failure))
+            # The connection keeps the failure, whose traceback would keep this object, and so its thread, alive.
+            return dict.fromkeys(partitions, _to_error(failure.with_traceback(None)))
         found = {(topic.name, row.partition_index): row for topic in response.topics for row in topic.partitions}
         return {name: _to_result(found.get((name.topic, name.partition))) for name in partitions}
 

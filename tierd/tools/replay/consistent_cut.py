@@ -125,7 +125,9 @@ class ReplayCut:
     def apply(self, topics: Sequence[ArchivedTopic]) -> None:
         """Make all later reads of *topics* end at the cut. Raises as `CutPlanner.plan` does."""
         contents = self.archive.contents(topic.name for topic in topics)
-        cut = self._planner.plan(plan_topics(contents, self._request, TopicSelection(list(topics), frozenset())))
+        # The caller's lookups may have needed several scans. The ends must be of the one that has the segments.
+        listed = [self.archive.topic(topic.name) for topic in topics]
+        cut = self._planner.plan(plan_topics(contents, self._request, TopicSelection(listed, frozenset())))
         self.time = cut.time
         self.metadata = cut.metadata
         self._install_cuts(cut.plan)

@@ -29,20 +29,20 @@ The procedure
 Both commands use `CutPlanner`. The order of the first two steps is part of the rule.
 
 1. Read the node reports.
-2. List the topics and their segments. A report is written after all that it vouches for, so this listing has that. In
+2. List the topics and their segments. A report is written after the uploads that it covers, so they are all listed. In
    the other order, an upload and a report could happen in between, and the report would promise unlisted records.
 3. Choose the *time*: the oldest recovery point of the selected partitions, or `--until` if that is earlier
    (`recovery_point.py`, and `recovery_time.py` in `archive/inventory`).
 4. If the bucket lacks segments that it should have, move the time before them (`fallback.py`).
-5. Turn the time into end offsets (`cut_finder.py`). A transaction whose markers are not all before the time loses all
-   of them, and so do later ones (`commit_boundaries.py`). Without its marker, a transaction is aborted by a restore and
-   left out by a replay. The markers in the commit history take part (`offset_logs.py`).
+5. Turn the time into end offsets (`cut_finder.py`). A transaction whose markers are not all before the time, by more
+   than the clock skew, loses all of them, and so do later ones (`commit_boundaries.py`). Without its marker, it is
+   aborted by a restore and left out by a replay. The markers in the commit history take part (`offset_logs.py`).
 6. Repeat step 5 at an earlier time if the commit history then covers more partitions of `__consumer_offsets`, or if
    the cut needs records that an application purged before they were archived (`purged_ranges.py`).
 7. Derive each group's offsets from the commits that the cut keeps (`exact_offsets.py`).
 
-The time only moves back, where the recovery points still hold. A restore saves the end offsets and the time in its
-journal, so a resumed run skips steps 3 to 6 and gets the same cut even if the archive has grown.
+The time only moves back, and a recovery point also covers every earlier time. A restore saves the end offsets and the
+time in its journal, so a resumed run keeps them even if the archive has grown, and repeats only step 7.
 
 When the evidence is incomplete
 -------------------------------
@@ -52,12 +52,14 @@ The cut refuses, moves back, or states its limit. `cut_report.py` prints those l
 |----------------------------------------------------------|-----------------------------------------------------------|
 | A partition has no recovery point                        | Refused, unless its topic is in `--assume-archived`       |
 | Recovery points are over a day apart                     | Refused without `--until`                                 |
-| Own mode has continued a mirror's archive                | Refused without `--until`                                 |
+| The mirror was promoted to replace its cluster           | Refused without `--until`                                 |
 | Nothing is archived yet of a topic that should be        | Not guaranteed                                            |
-| Segments are missing, as in an unfinished copy           | Moves back by up to a day; beyond that, not guaranteed    |
-| The archive records a loss before the time               | Does not move back for it; not guaranteed                 |
+| Segments are missing, as in an unfinished copy           | Moves back by up to a day; beyond that, or with           |
+|                                                          | `--skip-missing` or `--assume-archived`, not guaranteed   |
+| The archive records a loss before the time               | Not guaranteed; moves back only for purged records        |
+| Commits overlap without a pause for 30 s                 | Later commits stay, which gives up rule 3; not guaranteed |
 | A segment that decides the cut is unreadable             | Fails with CutPointUnreadable                             |
-| Markers cannot be matched with certainty                 | Gives up 30 s for certainty; beyond that, not guaranteed  |
+| Markers cannot be matched with certainty                 | Moves back by up to 30 s; beyond that, not guaranteed     |
 | Only producers' timestamps show where a log ended        | Uses a recent snapshot's high watermarks if one fits;     |
 |                                                          | otherwise not guaranteed, unless snapshots confirm them   |
 | The commit history ends before the time                  | With transactions, moves back by up to 5 minutes, or a    |
@@ -182,7 +184,7 @@ class CutPlanner:
     def _cut_within_history(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
         """Cut at *time*, or earlier if the commit history then covers more partitions of `__consumer_offsets`.
 
-        Without recent transactions, a snapshot's offsets only repeat input, which is not worth giving up records.
+        Without recent transactions, the time stays: a snapshot's offsets then only make groups repeat some input.
         """
         best = self._cut_live_topics(plan, time)
         uncovered = self._find_uncovered(plan, best.time) if best.time.has_transactions else {}

@@ -6,7 +6,8 @@ so is reported. For each group and partition, the newest commit in the history t
 
 - A commit in a transaction applies if the cut keeps its marker, and therefore its output.
 - Any other applies if the snapshot has it, or if it precedes the end of the logs by more than the clock skew. If
-  timestamps placed that end or the cut is not ordered, it must instead precede the snapshot by a minute.
+  timestamps placed that end or the cut is not ordered, it must instead precede the snapshot by a minute, unless it
+  deletes the offset. If an election may since have replaced the records below it, the snapshot's older offset is used.
 
 Where the history cannot decide, the snapshot's offset stays, and the group is named as inexact. `cut_finder.py` has
 chosen that snapshot so that it skips no input. If the bucket has only a later offset, it keeps its commit time, from

@@ -11,8 +11,8 @@ the last time at which it did not exist yet (`offset_times.py`). A partition's r
 | Is at most `MAX_LAG_MS` older       | It is *avoided*: the log ends before it, and the time moves back to its date  |
 | Is older, or cannot be dated        | It is damage: it is reported as lost, and the records after it are recovered  |
 
-Gaps that a head records are not absent, and never move the cut, because no other copy has their records either. Topics
-in `--assume-archived` are not examined.
+Gaps that a head records are not absent, and do not move the cut here, because no other copy has their records either.
+Topics in `--assume-archived` are not examined.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -112,6 +112,10 @@ def _put_head_conditionally(rule, real, codec, *words, **conditions):
         return real(codec, *words)
 
 
+def _fill_everything(head, archived, epochs, span, **_):
+    return pkgutil.resolve_name("tierd.watch.repair.fill_plan:FillPlan")(span[1])
+
+
 def _trust_any_leader(replicas, reported):
     return {replica.id: reported[replica.name] for replica in replicas if replica.name in reported}
 
@@ -247,6 +251,7 @@ RULES = {
     "watch-divergence": decision("tierd.watch.leader.leader_takeover", "first_divergent_offset", otherwise=None),
     "watch-divergent-pins": decision("tierd.watch.pins.pin_manager", "divergence_start", otherwise=None),
     "watch-divergent-gap": decision("tierd.watch.repair.gap_filler:GapFiller", "_is_divergent", otherwise=False),
+    "watch-fill-plan": decision("tierd.watch.repair.gap_filler", "plan_fill", otherwise=_fill_everything),
     "watch-replica-epoch": decision(
         "tierd.watch.cluster.cluster_poller", "applicable_ends", otherwise=_trust_any_leader
     ),

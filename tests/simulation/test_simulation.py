@@ -24,7 +24,7 @@ NEEDED_RULES = {
     "own-lower-end-offset": "interrupted_takeover_has_listed_a_late_manifest",
     "watch-before-manifest": "partition_is_released_during_an_upload",
     "watch-divergence": "archived_records_are_discarded_by_an_election",
-    "watch-divergent-gap": "deleted_topic_has_the_new_history",
+    "watch-fill-plan,watch-divergent-gap": "deleted_topic_has_the_new_history",
     "mirror-truncation": "mirror_misses_an_unclean_election",
     "mirror-census": "mirror_follows_an_isolated_leader",
     "losses-first": "mirror_is_lost_after_uploading_a_marker_in_a_gap",
@@ -43,7 +43,8 @@ NEEDED_RULES = {
     "wal-before-segment": "wal_is_delayed_while_a_transaction_is_in_a_segment",
     "wal-erasure": "wal_object_has_erased_and_other_records",
 }
-"""Rules of `safety_rules.py`, each with a scripted case that fails without it."""
+"""Rules of `safety_rules.py`, each with a scripted case that fails without it. Those that cover each other
+are listed together."""
 
 RULES_FOUND_BY_SEEDS = (
     "compacted-retention",
@@ -226,5 +227,5 @@ def test_run_stops_at_the_first_failure():
 @pytest.mark.parametrize(("rule", "case"), NEEDED_RULES.items())
 def test_a_case_fails_without_the_rule(rule, case):
     """`test_scripted_cases` shows that it passes with the rule."""
-    (result,) = simulate(f"case:{case}", "--disable", rule)
+    (result,) = simulate(f"case:{case}", *(f"--disable={name}" for name in rule.split(",")))
     assert result["failure"]

@@ -175,14 +175,10 @@ def test_later_topics_keep_their_settings_after_a_start_without_the_bucket(
 
 
 @pytest.mark.full
-def test_backup_from_before_a_name_was_reused_is_refused_but_has_the_users(backup: Backup, tmp_path: Path) -> None:
+def test_backup_from_before_a_name_was_reused_serves_the_later_topic(backup: Backup, tmp_path: Path) -> None:
     backup.sent["deleted"] = write(backup.daemon, "deleted", 0)
     assert backup.daemon.stop() == 0
     follow("Restoring the registry", tmp_path)
-    assert "has several ids" in daemon_ops.expect_startup_refused(backup.daemon)
-    (tmp_path / "data.tierd").rename(tmp_path / "moved")
-    assert backup.daemon.start().stop() == 0
-    follow("Restoring only the users", tmp_path)
     backup.check()
 
 

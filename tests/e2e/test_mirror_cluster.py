@@ -57,7 +57,7 @@ TOPICS = {
 CONSUMED = ["busy", "payments", "state"]
 GROUP, STOPPED_GROUP, STOPPED_AT = "billing", "stopped", 10
 COMMITTED, UNCOMMITTED = "read_committed", "read_uncommitted"
-COMPACTED_AWAY = "some offsets have no record; the topic is or was compacted"
+MISSED_TOMBSTONES = "unverified (tombstones)"
 NEW = b"new"
 
 
@@ -308,7 +308,8 @@ def test_archive_verifies(loss):
     findings = {
         (row["topic"], reason) for row in report["partitions"] for found in row["ranges"] for reason in found["reasons"]
     }
-    assert findings <= {("state", COMPACTED_AWAY), ("balances", COMPACTED_AWAY)}
+    # The mirror was down for longer than `delete.retention.ms`, until the source had compacted `balances`.
+    assert findings - {("state", MISSED_TOMBSTONES)} == {("balances", MISSED_TOMBSTONES)}
     assert (report["problems"], report["warnings"]) == ([], [])
 
 

@@ -30,7 +30,8 @@ class Source:
         self.kafka = kafka
         self.admin = AdminClient({"bootstrap.servers": kafka.address, "log_level": 0})
         config = {"bootstrap.servers": kafka.address, "log_level": 0, "topic.metadata.refresh.fast.interval.ms": 50}
-        self.producer = confluent_kafka.Producer(config)
+        # A new partition can refuse the first batch, and its retry must not follow the second.
+        self.producer = confluent_kafka.Producer(config | {"max.in.flight": 1})
 
     def create(self, topic, partitions=1, config=None):
         self.admin.create_topics([NewTopic(topic, partitions, 1, config=config or {})])[topic].result(WAIT_S)

@@ -34,7 +34,8 @@ def test_archive_has_both_histories_after_a_truncation(tmp_path, capsys):
         source.stop()
         shutil.rmtree(tmp_path / "source")
         shutil.move(tmp_path / "earlier", tmp_path / "source")
-        new = daemon_ops.fill(source.start(), "orders", 2, start=len(kept))
+        # With the default timestamps, these would equal the lost records, and so continue the log.
+        new = daemon_ops.fill(source.start(), "orders", 2, start=len(kept), timestamp_ms=lost[-1].timestamp_ms + 1)
         refused = tierd(capsys, "copy", "--wait", "--roll", *mirror.start().location_args)
         assert refused.code != 0
         assert f"offsets {len(kept)} to {len(kept) + len(lost) - 1}" in refused.out + refused.err

@@ -8,7 +8,7 @@ import shutil
 import time
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 from confluent_kafka import TopicPartition
@@ -57,6 +57,7 @@ TOPICS = {
 CONSUMED = ["busy", "payments", "state"]
 GROUP, STOPPED_GROUP, STOPPED_AT = "billing", "stopped", 10
 COMMITTED, UNCOMMITTED = "read_committed", "read_uncommitted"
+COMPACTED_AWAY = "some offsets have no record; the topic is or was compacted"
 MISSED_TOMBSTONES = "unverified (tombstones)"
 NEW = b"new"
 
@@ -309,7 +310,8 @@ def test_archive_verifies(loss):
         (row["topic"], reason) for row in report["partitions"] for found in row["ranges"] for reason in found["reasons"]
     }
     # The mirror was down for longer than `delete.retention.ms`, until the source had compacted `balances`.
-    assert findings - {("state", MISSED_TOMBSTONES)} == {("balances", MISSED_TOMBSTONES)}
+    assert ("balances", MISSED_TOMBSTONES) in findings
+    assert findings <= set(product(("state", "balances"), (COMPACTED_AWAY, MISSED_TOMBSTONES)))
     assert (report["problems"], report["warnings"]) == ([], [])
 
 

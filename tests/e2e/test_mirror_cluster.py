@@ -312,7 +312,8 @@ def test_archive_verifies(loss):
     # The mirror was down for longer than `delete.retention.ms`, until the source had compacted `balances`.
     assert ("balances", MISSED_TOMBSTONES) in findings
     assert findings <= set(product(("state", "balances"), (COMPACTED_AWAY, MISSED_TOMBSTONES)))
-    assert (report["problems"], report["warnings"]) == ([], [])
+    assert {row["reason"] for row in report["unverified"]} == {"tombstones"}
+    assert (report["problems"], len(report["warnings"])) == ([], len(report["unverified"]))
 
 
 def test_groups_resume_after_a_consistent_restore(loss, tmp_path):

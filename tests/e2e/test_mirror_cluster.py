@@ -312,7 +312,8 @@ def test_archive_verifies(loss):
     # The mirror was down for longer than `delete.retention.ms`, until the source had compacted `balances`.
     assert ("balances", MISSED_TOMBSTONES) in findings
     assert findings <= set(product(("state", "balances"), (COMPACTED_AWAY, MISSED_TOMBSTONES)))
-    assert {row["reason"] for row in report["unverified"]} == {"tombstones"}
+    others = [(row["topic"], row["reason"]) for row in report["unverified"] if row["reason"] != "tombstones"]
+    assert others == [("recreated", "unknown end")]  # it was deleted while the mirror was down
     assert (report["problems"], len(report["warnings"])) == ([], len(report["unverified"]))
 
 

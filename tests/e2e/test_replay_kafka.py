@@ -246,8 +246,9 @@ def test_topic_that_became_compacted_keeps_its_history(broker, tmp_path, capsys)
     result = run_replay(capsys, mirror.remote, broker.address, "users", "table", "--topic-prefix", "dr-")
     assert [cluster.settings(name)["cleanup.policy"] for name in ("dr-users", "dr-table")] == ["delete", "compact"]
     assert result["records"] == 6
-    (command,) = [note for note in result["notes"] if "kafka-configs.sh" in note]
-    assert command.endswith("--topic dr-users --add-config cleanup.policy=compact")
+    policy, limits = [note for note in result["notes"] if "kafka-configs.sh" in note]
+    assert policy.endswith("--topic dr-users --add-config cleanup.policy=compact")
+    assert "--delete-config message.timestamp.before.max.ms,message.timestamp.after.max.ms" in limits
     words = ("--remote", mirror.remote, "--to", tmp_path / "restored", "--dry-run", "--json")
     rows = json.loads(tierd(capsys, "restore", *words).out)["topics"]
     skipped = {row["topic"]: [item["name"] for item in row["not_applied"]] for row in rows}

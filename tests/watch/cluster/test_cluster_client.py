@@ -121,13 +121,16 @@ def test_unclean_election_gives_a_new_epoch_and_a_lower_end(kafka: Cluster, clie
 
 @pytest.mark.kafka
 def test_frozen_broker_does_not_hide_the_others(kafka: Cluster) -> None:
-    topic_id, part = kafka.create("frozen"), TopicPartition("frozen", 0)
+    topic_id = kafka.create("frozen")
     kafka.move_leader("frozen", 0, 2)
-    client = asking.ClusterClient({"bootstrap.servers": kafka.nodes[1].address}, FakeClock(), timeout_s=5)
-    until(
-        "broker 2 responds",
-        lambda: client.ends([part]) and client.topics({"frozen": topic_id}) and client.responder == 2,
-    )
+
+    def connect_to_broker_2():
+        """librdkafka chooses a broker at random, and keeps it."""
+        candidate = asking.ClusterClient({"bootstrap.servers": kafka.nodes[1].address}, FakeClock(), timeout_s=5)
+        is_listed = all(candidate.topics({"frozen": topic_id}) for _ in range(3))
+        return candidate if is_listed and candidate.responder == 2 else None
+
+    client = until("broker 2 responds", connect_to_broker_2)
     os.kill(kafka.nodes[2].pid, signal.SIGSTOP)
     try:
         assert all("frozen" in client.topics({"frozen": topic_id}) for _ in range(20))

@@ -123,6 +123,30 @@ def test_readers_of_a_full_cache_do_not_evict_each_others_downloads(tmp_path: Pa
     assert sorted(log.gets) == sorted(segment.log_key for segment in log.rows.segments)
 
 
+@pytest.mark.parametrize("max_bytes", [(1, 1), (1, 3000), (3000, 1), (9000, 1)])
+@pytest.mark.parametrize("evicted", [False, True])
+def test_readers_at_the_same_offset_skip_no_records(tmp_path: Path, max_bytes: tuple[int, int], evicted: bool) -> None:
+    log = synthetic(2, 40)
+
+    async def consume(reader: RemoteReader, offset: int, size_bytes: int) -> None:
+        while offset < log.end:
+            found = await reader.read(PART, offset, max_bytes=size_bytes, stop=FAR, committed=False)
+            await yield_to_others()
+            assert log.expected(offset, size_bytes).startswith(content(found))
+            offset = found.stop
+
+    async def work() -> None:
+        options = replace(SMALL, open_files=1, cache_bytes=1 if evicted else SMALL.cache_bytes)
+        async with reader_of(log, tmp_path, options) as reader:
+            first = await reader.read(PART, 0, max_bytes=1, stop=FAR, committed=False)
+            consumers = asyncio.gather(*(consume(reader, first.stop, size_bytes) for size_bytes in max_bytes))
+            await yield_to_others()  # both have found the same stream, and wait for a file descriptor
+            first.release()
+            await consumers
+
+    run(work)
+
+
 def test_corrupt_batches_are_never_returned(tmp_path: Path) -> None:
     log, rng = synthetic(2, 40), random.Random(7)
     for segment in log.rows.segments:

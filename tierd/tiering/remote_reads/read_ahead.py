@@ -103,11 +103,18 @@ class ReadStream:
     """The byte position in the segment at which the next response starts."""
     used_ms: int
     """The time of the last response."""
+    next_offset: int | None = None
+    """The offset for which `segment` and `position` are valid. Readers at the same offset share a stream, so one can
+    advance it while another waits."""
     history: ReadHistory = field(default_factory=ReadHistory)
     next_plan_bytes: int = 0
     """The next plan is due when `history.run_bytes` reaches this, so retries of a failed read cause none."""
     following_bytes: int = 0
     """How much a read may add for the next fetches. That data cannot be evicted until the reader has taken it."""
+
+    def is_at(self, offset: int) -> bool:
+        """Return whether a read of *offset* starts at `position` in `segment`."""
+        return offset == self.next_offset and self.segment.base <= offset < self.segment.next_base
 
     @property
     def is_plan_due(self) -> bool:

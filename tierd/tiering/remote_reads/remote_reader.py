@@ -222,7 +222,7 @@ class RemoteReader:
         if stream is not None:
             want_bytes = min(smallest_range(options.range_bytes), self._max_range_bytes(stream.segment))
         segment: RemoteSegment | None
-        if stream is not None and stream.segment.base <= offset < stream.segment.next_base:
+        if stream is not None and stream.is_at(offset):
             segment, begin = stream.segment, stream.position  # `forget` removes the streams of deleted segments
         else:
             segment, begin = self._segment_at(part, offset), 0
@@ -374,6 +374,7 @@ class RemoteReader:
         is_sequential = stream is not None
         stream = stream or ReadStream(response.segment, response.position, used_ms=now_ms)
         stream.segment, stream.position, stream.used_ms = response.segment, response.position, now_ms
+        stream.next_offset = response.next_offset
         stream.history = stream.history.after_response(sum(each.length for each in responses), now_ms - requested_ms)
         self._streams.advance(part, offset, response.next_offset, stream)
         if is_sequential and stream.is_plan_due:

@@ -45,7 +45,7 @@ A second run starts
     It fences the first, which fails at its next write.
 The target is deleted and created again
     Checkpoints name the target's topic id. Those of another id are *stale*: they are ignored and deleted, and the
-    replay begins anew. In a cluster without topic ids, they are stale if all end offsets of the target are 0.
+    replay starts again. In a cluster without topic ids, they are stale if all end offsets of the target are 0.
 The target has lost its end, a checkpoint is unreadable, or the checkpoint numbers have a hole
     The run refuses to write, because it cannot know what the target has.
 The filters change

@@ -256,13 +256,15 @@ class MachineRun:
         answer = self.run(handler({"do": name, **request}, lambda _: None))
         if answer.exit != Exit.DONE and self.is_off:
             raise PowerCut(f"during {name}")
-        assert answer.exit == Exit.DONE or self._reports_only_local_gaps(answer), answer.result
+        assert answer.exit == Exit.DONE or self._reports_only_local_gaps(name, answer), answer.result
 
-    def _reports_only_local_gaps(self, answer: Any) -> bool:
+    def _reports_only_local_gaps(self, command: str, answer: Any) -> bool:
         """A cut can lose unflushed offsets. Commands report such a gap, and the checks of the log judge it."""
         if answer.exit != Exit.PINNED or answer.result["failures"]:
             return False
         logs, left = self.logs(), answer.result["left"]
+        if command == "evict":  # it does not wait for uploads, and lists them whatever its outcome
+            left = [row for row in left if row["reason"] not in ("copying", "unflushed", "due")]
         return bool(left) and all(row["reason"] == "lost" and logs[row["topic"], row["partition"]].gaps for row in left)
 
     def end(self, *, clean: bool = False) -> None:

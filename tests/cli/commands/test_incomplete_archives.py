@@ -17,7 +17,7 @@ from tierd.base.ids import Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, put_claim
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap
-from tierd.remote.metadata.node_reports import put_node, read_node
+from tierd.remote.metadata.node_reports import ArchivedEnds, put_node, read_node
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.tools.restore.restorer import Restorer
@@ -111,6 +111,32 @@ def test_topic_that_only_a_report_of_an_earlier_release_shows(archive, run, tmp_
         is_reported = "all of its objects are missing" in result.out + result.err
         assert (result.code == 1, is_reported) == (not is_deleted_in_kafka,) * 2
         assert "were not archived" not in result.out
+
+
+def lose_segment_of_headless_partition(archive, tmp_path, base):
+    log = add_days(archive, 3)
+    ends = (ArchivedEnds(topic="t", topic_id=log.topic_id, ends={0: 30}),)
+    put_node(archive.store, archive.keys, replace(read_node(archive.store, archive.keys, 1), archived_ends=ends))
+    for path in (tmp_path / "bucket").rglob(f"{base:020}-*"):
+        path.unlink()
+
+
+def test_report_proves_the_loss_of_last_segments_without_a_head(archive, run, tmp_path):
+    lose_segment_of_headless_partition(archive, tmp_path, 20)
+    verified = run("verify", "--json")
+    assert (verified.code, list_ranges(verified)[-1]) == (1, ("FAILURE", 20, 30))
+    read = run("cat", "t")
+    assert (read.code, "cannot read offsets 20 to 29" in read.err) == (1, True)
+    assert run("cat", "t", "--to-offset", "19").code == 0
+    restored = run("restore", "--to", tmp_path / "data")
+    assert (restored.code, "t-0: LOST: offsets 20 to 29" in restored.out) == (1, True)
+
+
+def test_first_segments_may_be_lost_or_expired_without_a_head(archive, run, tmp_path):
+    lose_segment_of_headless_partition(archive, tmp_path, 0)
+    for result in (run("cat", "t"), run("restore", "--to", tmp_path / "data")):
+        assert (result.code, "WARNING: t-0 starts at offset 10, but its head is missing" in result.err) == (0, True)
+    assert run("cat", "t", "--from-offset", "10", "--to-offset", "20").err == ""
 
 
 @pytest.mark.parametrize(

@@ -281,6 +281,9 @@ class BucketInventory:
         awaiting = {part: item for part, item in scanned.items() if item.view.awaited}
         self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
+        for part in (scanned.keys() - by_head.keys()) & self.coverage.archived_ends.keys():
+            _, reported_end = self.coverage.archived_ends[part]
+            scanned[part] = _with_reported_end(scanned[part], reported_end)
         self.wal_ends = None if wal_ends is None else wal_ends.result()
         self.heads = by_head
         self.erased_heads = {part: head for part, head in by_head.items() if head.erased_to or head.erased_all}
@@ -553,6 +556,15 @@ def _with_holders(part: PartitionId, item: PartitionInventory, index: HolderInde
     remote = item.view.remote
     holders = tuple(holder for span in remote.lost for holder in index.find(part, *span))
     return replace(item, view=replace(item.view, remote=replace(remote, holders=holders)))
+
+
+def _with_reported_end(item: PartitionInventory, end: int) -> PartitionInventory:
+    """Without a head, only a report shows that the last segments are lost."""
+    view = item.view
+    if end <= view.log_end:
+        return item
+    remote = replace(view.remote, copied_to=end, lost=(*view.remote.lost, (view.log_end, end)))
+    return replace(item, view=replace(view, remote=remote, log_end=end))
 
 
 def _topics(

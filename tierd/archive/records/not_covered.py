@@ -39,6 +39,7 @@ class NotCoveredKind(StrEnum):
     OPEN_TRANSACTION = "open_transaction"
     REPLACED = "replaced"
     COMPACTED_START = "compacted_start"
+    UNKNOWN_START = "unknown_start"
     UNKNOWN_PARTITIONS = "unknown_partitions"
     UNUSABLE_OBJECTS = "unusable_objects"
     IN_WAL = "in_wal"
@@ -52,7 +53,12 @@ class NotCoveredKind(StrEnum):
     @property
     def is_warning(self) -> bool:
         """Whether the state that the records add up to may be wrong."""
-        return self in (NotCoveredKind.COMPACTED_START, NotCoveredKind.COMPACTED_STATE, NotCoveredKind.UNDECODABLE_KEYS)
+        return self in (
+            NotCoveredKind.COMPACTED_START,
+            NotCoveredKind.UNKNOWN_START,
+            NotCoveredKind.COMPACTED_STATE,
+            NotCoveredKind.UNDECODABLE_KEYS,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +104,7 @@ def find_not_covered(
             found += _describe_unusable(contents, topic, selection)
         if not is_displaced(topic.original_name, topic.topic_id):  # nothing is ever appended to it
             found.append(_describe_compacted_start(contents, topic, selection))
+            found.append(_describe_unknown_start(contents, topic, selection))
             if (end := _describe_end(contents, topic, selection, bounded)) is not None:
                 found += [end, describe_wal_records(contents.inventory, topic, end.partitions)]
             found.append(_describe_unknown_partitions(contents, topic, selection))
@@ -253,6 +260,28 @@ def _describe_compacted_start(
     if is_whole_table:
         message = f"topic {topic.name} is compacted, but {message}, although the source may still have them"
     return NotCovered(kind=NotCoveredKind.COMPACTED_START, topic=topic.name, partitions=tuple(starts), message=message)
+
+
+def _describe_unknown_start(contents: ArchiveContents, topic: ArchivedTopic, selection: Selection) -> NotCovered | None:
+    """In a bucket that tierd has written, only the head shows whether the offsets before the first segment expired."""
+    inventory = contents.inventory
+    if not inventory.has_owner:
+        return None
+    starts = {}
+    for number in selection.select_partitions(len(topic.partitions)):
+        start = topic.partitions[number].log_start
+        has_head = PartitionId(topic.topic_id, number) in inventory.heads
+        if not has_head and start > (selection.from_offset or 0):
+            starts[number] = start
+    if not starts:
+        return None
+    first = min(starts)
+    more = f" (also in {counted(len(starts) - 1, 'more partition')})" if len(starts) > 1 else ""
+    message = (
+        f"{topic.name}-{first} starts at offset {starts[first]}, but its head is missing or corrupt, so the earlier "
+        f"records may be lost instead of expired{more}. If the bucket is a copy, copy it again"
+    )
+    return NotCovered(kind=NotCoveredKind.UNKNOWN_START, topic=topic.name, partitions=tuple(starts), message=message)
 
 
 def _starts_before(

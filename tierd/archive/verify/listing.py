@@ -27,7 +27,7 @@ from tierd.archive.verify.metadata_check import Unchecked, check_commit_history,
 from tierd.archive.verify.partition_check import CorruptManifest, PartitionToVerify, SegmentToVerify
 from tierd.archive.wal.presence import expects_wal, has_wal_keys
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import AccessRefused, NotFound
 from tierd.remote.metadata.archive_id import Archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
@@ -72,6 +72,8 @@ class BucketListing:
     """The objects of the partitions whose topic was listed as a whole."""
     vanished: Mapping[PartitionKey, int | None] = field(default_factory=dict)
     """Those of `partitions` that only a report shows, each with its end offset if that is known."""
+    reported_ends: Mapping[PartitionId, int] = field(default_factory=dict)
+    """The offsets up to which the daemons' reports show the partitions as archived."""
     kafka_topics: Mapping[Uuid, KafkaTopicSettings] = field(default_factory=dict)
     unverified: tuple[UnverifiedRange, ...] = ()
     """Those of deleted topics are excluded too."""
@@ -142,6 +144,7 @@ def list_bucket(
         archive=next((read for read in reads if isinstance(read, Archive)), None),
         partitions=tuple(sorted(key for key in {*present, *vanished} if key.topic_id not in deleted)),
         vanished=vanished,
+        reported_ends={part: end for part, (_, end) in coverage.archived_ends.items()},
         commit_history_warning=check_commit_history(bucket, node_reports),
         unverified=tuple(item for item in unverified if item.part.topic_id not in deleted),
         kafka_topics=coverage.kafka_topics,

@@ -117,9 +117,14 @@ class PartitionCheck:
     copied_to: int | None
 
 
-def check_partition(listing: PartitionToVerify, committed: Span | None = None) -> PartitionCheck:
-    """Select the authoritative segments by the same rule as readers, and check them as a sequence. *committed* is the
-    offset range that the owner's catalog listed before the bucket was read."""
+def check_partition(
+    listing: PartitionToVerify, committed: Span | None = None, reported_end: int | None = None
+) -> PartitionCheck:
+    """Select the authoritative segments by the same rule as readers, and check them as a sequence.
+
+    *committed* is the offset range that the owner's catalog listed before the bucket was read. *reported_end* is from
+    a daemon's report. It applies only without a head, because a truncation in Kafka lowers the head's end first.
+    """
     head = listing.head
     by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
     criteria = listing.criteria
@@ -129,7 +134,9 @@ def check_partition(listing: PartitionToVerify, committed: Span | None = None) -
         start = committed[0] if start is None else min(start, committed[0])
     segments = tuple(by_id[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)
     kept = _select_kept([by_id[row.remote.segment_id] for row in rows], head)
-    ends = (selection.copied_to, committed[1] if committed else None)
+    ends = [selection.copied_to, committed[1] if committed else None]
+    if head is None and segments:
+        ends.append(reported_end)
     copied_to = max((end for end in ends if end is not None), default=None)
     # If the leader epochs select the segments, invalid ones hide a segment from readers.
     discarded = [] if criteria.has_owner else [by_id[row.remote.segment_id] for row in selection.superseded]

@@ -342,7 +342,7 @@ class Verifier:
 
     def _check_partition(self, key: PartitionKey, partition: PartitionToVerify) -> PartitionCheck:
         committed = self._local.committed.get(key)
-        check = check_partition(partition, committed)
+        check = check_partition(partition, committed, self._listing.reported_ends.get(key.part))
         findings = [*check.findings, *self._local.check_log_start(key, partition.head)]
         if key in self._listing.vanished and committed is None and partition.head is None and not partition.segments:
             findings.append(_report_vanished(self._listing.vanished[key]))

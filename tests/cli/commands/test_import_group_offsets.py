@@ -1,5 +1,6 @@
 """`tierd import` of `__consumer_offsets` directories, and `serve --recover` on the result."""
 
+import json
 import shutil
 import struct
 from dataclasses import replace
@@ -132,9 +133,12 @@ def test_crash_that_lost_the_last_commits_keeps_the_earlier_ones(importer, archi
     assert "may be outdated" in report["warnings"][0]["reason"]
 
 
-@pytest.mark.e2e
-def test_recovered_group_resumes_inside_the_log_despite_a_stale_epoch(importer, tmp_path):
-    """The commit of offset 8 in `t` has the leader epoch that ends at 5, which is no evidence of a truncation."""
+UNVERIFIED = {"group": "g", "topic": "t", "partition": 0, "offset": 8, "epoch_end": 5}
+UNVERIFIED_TEXT = "group g: the offset of t-0 is 8, but its leader epoch ends at 5"
+
+
+def import_commit_above_its_epoch(importer):
+    """The commit of offset 8 in `t` has the leader epoch that ends at 5, which does not prove a truncation."""
     write_partition(importer.source, "late-0", [50, 60, 70])
     elected = write_partition(importer.source, "t-0", [0, 10, 20])
     with (elected / f"{0:020}.log").open("wb") as file:
@@ -145,8 +149,31 @@ def test_recovered_group_resumes_inside_the_log_despite_a_stale_epoch(importer, 
     (elected / "leader-epoch-checkpoint").write_text("0\n2\n0 0\n1 5\n")
     write_commits(importer, 0, ("g", "t", 8), ("g", "late", 3), committed_epoch=0)
     assert importer.run()[0] == 0
+
+
+@pytest.mark.e2e
+def test_recovered_group_resumes_inside_the_log_despite_a_stale_epoch(importer, tmp_path):
+    import_commit_above_its_epoch(importer)
     with running(tmp_path / "new", importer.remote, "--recover", "--take-over") as recovered:
         assert [committed_confluent(recovered.address, topic, "g") for topic in ("t", "late")] == [8, 50]
+        assert UNVERIFIED_TEXT in recovered.log.read_text()
+
+
+def test_restore_reports_an_offset_that_may_be_above_a_truncation(importer, capsys, tmp_path):
+    import_commit_above_its_epoch(importer)
+    restore = ["restore", "--remote", importer.remote, "--to", tmp_path / "restored"]
+    assert UNVERIFIED_TEXT in tierd(capsys, *restore, "--dry-run").out
+    assert json.loads(tierd(capsys, *restore, "--json").out)["groups"]["unverified"] == [UNVERIFIED]
+
+
+@pytest.mark.e2e
+def test_replay_reports_an_offset_that_may_be_above_a_truncation(importer, capsys, tmp_path):
+    import_commit_above_its_epoch(importer)
+    with running(tmp_path / "target") as target:
+        options = ["--bootstrap", target.address, "--groups", "--json"]
+        result = tierd(capsys, "replay", "t", "--remote", importer.remote, *options)
+    assert UNVERIFIED_TEXT in result.err
+    assert [(row["target_offset"], row["unverified"]) for row in json.loads(result.out)["groups"]] == [(8, UNVERIFIED)]
 
 
 def test_verify_reports_corrupt_offsets_and_another_import_repairs_them(importer, archived):

@@ -24,9 +24,9 @@ class OffsetsTopic:
 
     monotonic_ms = now_ms
 
-    def commit(self, group, topic, offset, producer=None):
+    def commit(self, group, topic, offset, producer=None, leader_epoch=None):
         """Return the offset of the batch. An *offset* of None writes a tombstone."""
-        commit = OffsetCommit(offset=offset, leader_epoch=None, metadata=f"at {offset}", commit_ms=self.time_ms)
+        commit = OffsetCommit(offset=offset, leader_epoch=leader_epoch, metadata=f"at {offset}", commit_ms=self.time_ms)
         value = None if offset is None else encode_commit(commit)
         record = Record(self.end, self.time_ms, encode_commit_key(CommitKey(group, topic, 0)), value)
         fields = producer and {"producer_id": producer[0], "producer_epoch": producer[1], "attributes": TRANSACTIONAL}
@@ -64,16 +64,16 @@ class OffsetsTopic:
 
 
 class Follower:
-    def __init__(self, bucket, topic, *, node=1, exclude=()):
+    def __init__(self, bucket, topic, *, node=1, exclude=(), mode="mirror"):
         async def blocking(work):
             return work()
 
-        mirror = MirrorOptions(include=("*",), exclude=exclude, client={})
+        modes = {"watch": None, "mirror": None, mode: MirrorOptions(include=("*",), exclude=exclude, client={})}
         self.topic, self.verdict = topic, SimpleNamespace(is_trusted=True)
         self.archiver = CommitArchiver(
             SimpleNamespace(
                 bucket=bucket,
-                options=SimpleNamespace(node_id=node, watch=None, mirror=mirror),
+                options=SimpleNamespace(node_id=node, **modes),
                 clock=topic,
                 clock_guard=SimpleNamespace(check=lambda: self.verdict),
                 outages=SimpleNamespace(current=lambda: None),

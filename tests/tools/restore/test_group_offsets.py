@@ -75,20 +75,23 @@ def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("committed", "restored"),
+    ("committed", "restored", "unverified"),
     [
-        pytest.param((2, 3, 3), (5, None), id="expired"),
-        pytest.param((9, 3, 3), (9, 3), id="valid"),
-        pytest.param((12, 3, 3), (10, None), id="truncated"),
-        pytest.param((12, None, 3), (10, None), id="truncated, and committed without an epoch"),
-        pytest.param((12, 3, 5), (12, None), id="stale epoch"),
-        pytest.param((12, 3, None), (12, None), id="no evidence"),
-        pytest.param((12, 5, 5), (12, 5), id="latest epoch"),
-        pytest.param((20, 9, 9), (20, None), id="unarchived epoch"),
+        pytest.param((2, 3, 3), (5, None), [], id="expired"),
+        pytest.param((2, 1, None), (5, None), [], id="expired with its epoch"),
+        pytest.param((9, 3, 3), (9, 3), [], id="valid"),
+        pytest.param((10, 3, 5), (10, 3), [], id="at the end of its epoch"),
+        pytest.param((12, 3, 3), (10, None), [], id="truncated"),
+        pytest.param((12, None, 3), (10, None), [], id="truncated, and committed without an epoch"),
+        pytest.param((12, 3, 5), (12, None), [(10, 12)], id="stale epoch, or first archived after a truncation"),
+        pytest.param((12, 3, None), (12, None), [(10, 12)], id="no proof"),
+        pytest.param((25, 3, None), (20, None), [(10, 20)], id="no proof, and past the log end"),
+        pytest.param((12, 5, 5), (12, 5), [], id="latest epoch"),
+        pytest.param((20, 9, 9), (20, None), [], id="unarchived epoch"),
     ],
 )
 def test_group_resumes_inside_the_log_and_its_leader_epochs(
-    tmp_path: Path, committed: tuple, restored: tuple[int, int | None]
+    tmp_path: Path, committed: tuple, restored: tuple[int, int | None], unverified: list
 ) -> None:
     part = PartitionBuilder("t")
     for number in range(4):
@@ -103,8 +106,10 @@ def test_group_resumes_inside_the_log_and_its_leader_epochs(
             ),
         ),
     )
-    (group,) = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000).groups
+    clamped = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000)
+    (group,) = clamped.groups
     assert [(entry.offset, entry.leader_epoch) for entry in group.offsets] == [restored]
+    assert [(item.epoch_end, item.offset) for item in clamped.unverified] == unverified
 
 
 @pytest.mark.parametrize(("cut_ms", "offset"), [(999, 5), (1_000, 12)])

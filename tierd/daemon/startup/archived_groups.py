@@ -15,7 +15,8 @@ from tierd.mirror.saved_state import SavedState
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, parse_groups
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
-from tierd.tiering.metadata.kafka_restore_policy import clamp_offset, merge_group_files
+from tierd.tiering.metadata.kafka_restore_policy import merge_group_files
+from tierd.tiering.metadata.offset_clamping import clamp_offset
 from tierd.tiering.model.kafka_resume import ContinuedLog
 
 log = logging.getLogger(__name__)
@@ -105,9 +106,9 @@ def _adapt_kafka_offsets(file: GroupFile, partitions: PartitionManager) -> Group
         if (partition := partitions.get(entry.topic, entry.partition)) is not None:
             # The epoch that this recovery has begun is empty, and Kafka's logs may have had one with the same number.
             starts = {e.epoch: e.start_offset for e in partition.log.epochs if e.start_offset < partition.log.log_end}
-            entry, lowered = clamp_offset(group, entry, partition.log.log_start, entry.offset, starts)
-            if lowered is not None:
-                log.warning("%s", lowered)
+            entry, lowered, unverified = clamp_offset(group, entry, partition.log.log_start, entry.offset, starts)
+            for finding in filter(None, (lowered, unverified)):
+                log.warning("%s", finding)
         return replace(entry, expire_ms=None)
 
     groups = (replace(g, offsets=tuple(adapt(g.group, entry) for entry in g.offsets)) for g in file.groups)

@@ -1,16 +1,12 @@
 """Decides which of Kafka's archived group offsets and topic settings a restore or recovery applies. Pure."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from enum import StrEnum
+from collections.abc import Mapping
+from dataclasses import dataclass
 
-from tierd.base.text import counted, printable
 from tierd.config.topic_definitions import BY_NAME, TopicConfigError, check_overrides
-from tierd.config.topic_names import MAX_CHARS
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
+from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 
-_MAX_LISTED = 20
 _POLICY = "cleanup.policy"
 _RETENTION_LIMITS = ("retention.ms", "retention.bytes")
 _LONG_MAX = str(2**63 - 1)
@@ -41,71 +37,6 @@ def merge_group_files(own: GroupFile | None, kafka: GroupFile | None, until_ms: 
     known = {group.group for group in winner.groups}
     groups = [*winner.groups, *(group for group in other.groups if group.group not in known)]
     return GroupFile(winner.taken_ms, tuple(sorted(groups, key=lambda group: group.group)))
-
-
-class LoweredReason(StrEnum):
-    """Why a committed offset cannot be kept. The values appear in JSON output."""
-
-    TRUNCATED = "truncated"
-    LOG_END = "log_end"
-    LATER_COMMIT = "later_commit"
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class LoweredOffset:
-    """A committed offset that cannot be kept. Field names are JSON keys."""
-
-    group: str
-    topic: str
-    partition: int
-    committed: int
-    offset: int
-    reason: LoweredReason
-
-    def __str__(self) -> str:
-        why = "the log ends there"
-        if self.reason is LoweredReason.TRUNCATED:
-            why = "the log was truncated there after the commit, and the records that follow are new"
-        elif self.reason is LoweredReason.LATER_COMMIT:
-            why = "the archive has no offset that the group committed before the selected time"
-        where = f"group {printable(self.group)}: the offset of {printable(self.topic, MAX_CHARS)}-{self.partition}"
-        return f"{where} is lowered from {self.committed} to {self.offset}, because {why}"
-
-
-def clamp_offset(
-    group: str, committed: GroupOffset, start: int, end: int, epoch_starts: Mapping[int, int], cut_ms: int | None = None
-) -> tuple[GroupOffset, LoweredOffset | None]:
-    """Move *committed* into a restored log, given the first offset of each of its leader epochs.
-
-    An offset outside the log would let `auto.offset.reset` skip records. So would one above a truncation that replaced
-    what the group had read. Only `log_epoch` is evidence of that: some clients commit the same epoch for years.
-
-    An offset that was committed after *cut_ms* becomes *start*. With that offset, the group would skip input whose
-    output the cut has removed, and without any, `auto.offset.reset` could skip it too.
-    """
-
-    def find_end(epoch: int | None) -> int:
-        later = (first for other, first in epoch_starts.items() if epoch is not None and other > epoch)
-        return min(later, default=committed.offset)
-
-    offset = max(start, min(committed.offset, end, find_end(committed.log_epoch)))
-    # Consumers ignore metadata with a leader epoch below the committed one, and go back to the end of a stale one.
-    epoch = committed.leader_epoch
-    keeps_epoch = offset == committed.offset <= find_end(epoch) and epoch in epoch_starts
-    clamped = replace(committed, offset=offset, leader_epoch=epoch if keeps_epoch else None, log_epoch=None)
-    reason = LoweredReason.LOG_END if offset == end else LoweredReason.TRUNCATED
-    if cut_ms is not None and committed.commit_ms > cut_ms and offset > start:
-        clamped, reason = replace(clamped, offset=start, leader_epoch=None, metadata=""), LoweredReason.LATER_COMMIT
-    if clamped.offset >= committed.offset:
-        return clamped, None
-    return clamped, LoweredOffset(group, committed.topic, committed.partition, committed.offset, clamped.offset, reason)
-
-
-def describe_lowered(lowered: Sequence[LoweredOffset]) -> Iterator[str]:
-    """Yield a bounded number of lines, truncations first."""
-    yield from map(str, sorted(lowered, key=lambda item: item.reason is LoweredReason.LOG_END)[:_MAX_LISTED])
-    if more := len(lowered[_MAX_LISTED:]):
-        yield f"{counted(more, 'more offset is', 'more offsets are')} lowered; --json lists all"
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.status.views import ArchivedTopic
-from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, clamp_offset
+from tierd.tiering.metadata.offset_clamping import LoweredOffset, UnverifiedCommit, clamp_offset
 from tierd.tools.replay.progress import Span
 
 
@@ -38,6 +38,8 @@ class SourceOffset(NamedTuple):
     """Set if `offset` is below the committed one."""
     is_share: bool = False
     """Whether it is the start offset of a share group."""
+    unverified: UnverifiedCommit | None = None
+    """Set if `offset` may be above a truncation of the source."""
 
 
 class Translation(NamedTuple):
@@ -65,8 +67,15 @@ def select_offsets(
             continue
         end = stops.get(partition, committed.offset)
         epoch_starts = {entry.epoch: entry.start for entry in topic.partitions[partition].epochs}
-        clamped, lowered = clamp_offset(group, committed, start=0, end=end, epoch_starts=epoch_starts, cut_ms=cut_ms)
-        selected[group, partition] = SourceOffset(group, partition, clamped.offset, clamped.metadata, lowered)
+        clamped = clamp_offset(group, committed, start=0, end=end, epoch_starts=epoch_starts, cut_ms=cut_ms)
+        selected[group, partition] = SourceOffset(
+            group,
+            partition,
+            clamped.entry.offset,
+            clamped.entry.metadata,
+            clamped.lowered,
+            unverified=clamped.unverified,
+        )
     return list(selected.values())
 
 

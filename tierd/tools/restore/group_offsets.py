@@ -5,8 +5,14 @@ from dataclasses import dataclass, replace
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
-from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, LoweredReason, clamp_offset
-from tierd.tools.restore.plan import RestorePlan
+from tierd.tiering.metadata.offset_clamping import (
+    ClampedOffset,
+    LoweredOffset,
+    LoweredReason,
+    UnverifiedCommit,
+    clamp_offset,
+)
+from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,6 +22,7 @@ class RestoredOffsets:
     groups: tuple[GroupOffsets, ...]
     """With the names and ids of the restored topics."""
     lowered: Sequence[LoweredOffset]
+    unverified: Sequence[UnverifiedCommit]
     dropped: int
     """The number of offsets for partitions that are not restored."""
     reset: Mapping[str, Sequence[TopicPartition]]
@@ -34,6 +41,7 @@ def clamp_offsets(
     by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
     by_name = {(entry.name.topic, entry.name.partition): entry for entry in plan.partitions}
     groups, lowered, dropped = list[GroupOffsets](), list[LoweredOffset](), 0
+    unverified: list[UnverifiedCommit] = []
     reset: dict[str, list[TopicPartition]] = {}
     for group in file.groups:
         kept = []
@@ -44,17 +52,31 @@ def clamp_offsets(
             if part is None:
                 dropped += 1
                 continue
-            moved = replace(entry, topic=part.name.topic)
-            epoch_starts = {item.epoch: item.start for item in part.epochs}
-            restored, change = clamp_offset(group.group, moved, part.log_start, part.log_end, epoch_starts, cut_ms)
-            if change is not None and change.reason is LoweredReason.LATER_COMMIT:
+            clamped = clamp_to_partition(group.group, entry, part, cut_ms)
+            if clamped.lowered is not None and clamped.lowered.reason is LoweredReason.LATER_COMMIT:
                 reset.setdefault(group.group, []).append(part.name)
-            elif change is not None:
-                lowered.append(change)
-            kept.append(_to_restored_topic(restored, ids[part.source.topic_id], now_ms))
+            elif clamped.lowered is not None:
+                lowered.append(clamped.lowered)
+            if clamped.unverified is not None:
+                unverified.append(clamped.unverified)
+            kept.append(_to_restored_topic(clamped.entry, ids[part.source.topic_id], now_ms))
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
-    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), lowered=lowered, dropped=dropped, reset=reset)
+    return RestoredOffsets(
+        taken_ms=file.taken_ms,
+        groups=tuple(groups),
+        lowered=lowered,
+        unverified=unverified,
+        dropped=dropped,
+        reset=reset,
+    )
+
+
+def clamp_to_partition(group: str, entry: GroupOffset, plan: PartitionRestorePlan, cut_ms: int | None) -> ClampedOffset:
+    """Apply `clamp_offset` to the planned log. The result has the restored topic's name."""
+    renamed = replace(entry, topic=plan.name.topic)
+    epoch_starts = {item.epoch: item.start for item in plan.epochs}
+    return clamp_offset(group, renamed, plan.log_start, plan.log_end, epoch_starts, cut_ms)
 
 
 def _to_restored_topic(committed: GroupOffset, topic_id: Uuid, now_ms: int) -> GroupOffset:

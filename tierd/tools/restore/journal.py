@@ -105,6 +105,7 @@ class InexactReason(StrEnum):
     HANGING_TRANSACTION = "hanging_transaction"
     REUSED_NAME = "reused_name"
     INPUT_MISSING = "input_missing"
+    POSSIBLE_TRUNCATION = "possible_truncation"
     TOPIC_MISSING = "topic_missing"
     TRANSLATION = "translation"
 

@@ -15,7 +15,7 @@ from tierd.cli.common.output import plain_table, print_json, size
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
 from tierd.kafka_client.admin import describe_names
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
-from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
+from tierd.tiering.metadata.offset_clamping import describe_lowered, describe_unverified_commits
 from tierd.tools.replay.group_offsets import GroupOutcome
 from tierd.tools.replay.record_checker import ALTERATIONS
 from tierd.tools.replay.request import AccessResult, ReplayRequest, ReplayResult
@@ -113,7 +113,9 @@ class Report:
             if count := sum(result.altered[kind] for result in results):
                 yield f"{counted(count, 'record has', 'records have')} {description}"
         offsets = [(result.target, item) for result in results for item in result.groups]
-        yield from describe_lowered([item.source.lowered for _, item in offsets if item.source.lowered])
+        sources = [item.source for _, item in offsets]
+        yield from describe_lowered([source.lowered for source in sources if source.lowered])
+        yield from describe_unverified_commits([source.unverified for source in sources if source.unverified])
         for target, item in offsets:
             if item.translation is not None and not item.translation.is_exact:
                 yield (
@@ -259,6 +261,7 @@ def _topic_document(request: ReplayRequest, result: ReplayResult) -> dict[str, A
                 "partition": item.source.partition,
                 "source_offset": (item.source.lowered.committed if item.source.lowered else item.source.offset),
                 "lowered": item.source.lowered and asdict(item.source.lowered),
+                "unverified": item.source.unverified and asdict(item.source.unverified),
                 "target_offset": item.translation and item.translation.offset,
                 "exact": item.translation and item.translation.is_exact and not item.source.lowered,
                 "existing_offset": item.existing,

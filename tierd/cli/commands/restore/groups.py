@@ -23,6 +23,7 @@ def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
         "offsets": clamped.offsets,
         "set_back": len(clamped.lowered),
         "lowered": list(map(asdict, clamped.lowered)),
+        "unverified": list(map(asdict, clamped.unverified)),
         "dropped": clamped.dropped,
         "reset_to_log_start": [
             {"group": group, **asdict(name)} for group, names in clamped.reset.items() for name in names

@@ -20,7 +20,7 @@ from tierd.cli.commands.restore.groups import (
 )
 from tierd.cli.commands.restore.topic_settings import describe_replicas, describe_settings, settings_document
 from tierd.cli.common.output import format_offsets, size
-from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
+from tierd.tiering.metadata.offset_clamping import describe_lowered, describe_unverified_commits
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.partition_directory import RestoredPartition
@@ -69,6 +69,7 @@ def print_summary(result: RestoreResult, to: Path, state_dir: Path) -> None:
         _deletion_notes(result),
         _timestamp_notes(result),
         describe_lowered(() if result.groups is None else result.groups.lowered),
+        describe_unverified_commits(() if result.groups is None else result.groups.unverified),
         _dropped_lines(result),
         () if result.job.wal is None else result.job.wal.lines(),
         () if cut is None else cut.lines(),

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from kit.builders.plugin_bucket import EPOCH
 from kit.builders.watch_archive import GROUP, MINUTE_MS, START_MS, WatchArchive
 from kit.harnesses.cli import tierd
 from kit.harnesses.commit_history import Follower, OffsetsTopic
@@ -25,18 +26,19 @@ class Application:
     def __init__(self, folder, *, version=2, seed=0):
         self.archive, self.topic, self.rng = WatchArchive(folder / "bucket"), OffsetsTopic(START_MS), Random(seed)
         self.source, self.sink = self.archive.add_topic("source"), self.archive.add_topic("sink")
-        self.follower = Follower(Bucket(self.archive.store, self.archive.keys, self.archive.url), self.topic)
+        bucket = Bucket(self.archive.store, self.archive.keys, self.archive.url)
+        self.follower = Follower(bucket, self.topic, mode="watch")
         self.version, self.epoch, self.committed, self.coverage = version, 0, 0, None
         self.ledger = []
         """For each commit: the offset of its marker in `sink` or None, the time of its last marker, and its offset."""
 
-    def process(self, *, has_output=True, abort=False, marker_delay_ms=1, clock_ahead_ms=0):
+    def process(self, *, has_output=True, abort=False, marker_delay_ms=1, clock_ahead_ms=0, leader_epoch=None):
         topic, producer = self.topic, (7, self.epoch)
         topic.time_ms += 1000
         self.source.data(topic.time_ms + clock_ahead_ms)
         if has_output:
             self.sink.data(topic.time_ms, producer=producer)
-        topic.commit(GROUP, "source", self.source.end, producer)
+        topic.commit(GROUP, "source", self.source.end, producer, leader_epoch)
         self.epoch += self.version == 2
         logs, markers = [topic, self.sink][: 1 + has_output], {}
         for log in self.rng.sample(logs, len(logs)):
@@ -233,6 +235,14 @@ def test_snapshot_between_the_markers_of_a_transaction_skips_nothing(tmp_path, f
     app.sink.marker(app.topic.time_ms + 400, (8, 1))
     app.report(follows=follows)
     assert (app.recover().get(GROUP, 0), app.ends["sink"]) == (earlier, 2 * earlier)
+
+
+@pytest.mark.parametrize(("epoch", "inexact"), [(EPOCH, {}), (EPOCH - 1, {GROUP: ("possible_truncation", 0)})])
+def test_group_is_named_if_a_later_leader_wrote_the_records_below_its_commit(app, epoch, inexact):
+    app.process(leader_epoch=epoch)
+    app.report()
+    assert (app.recover(), app.inexact) == ({GROUP: 3}, inexact)
+    assert ("an unclean election may have replaced records" in app.text) is bool(inexact)
 
 
 def test_history_may_lag_a_little_without_transactions(app):

@@ -23,6 +23,7 @@ _SNAPSHOT_REASONS = {
 }
 _OTHER_REASONS = {
     InexactReason.INPUT_MISSING: "its results include input that is not recovered",
+    InexactReason.POSSIBLE_TRUNCATION: "an unclean election may have replaced records below one of its offsets",
     InexactReason.TOPIC_MISSING: (
         "one of its changelog or repartition topics is not recovered, so it would continue without that state; select "
         "the topic if the archive has it, and otherwise reset the application"

@@ -12,6 +12,8 @@ so is reported. For each group and partition, the newest commit in the history t
 Where the history cannot decide, the snapshot's offset stays, and the group is named as inexact. `cut_finder.py` has
 chosen that snapshot so that it skips no input. If the bucket has only a later offset, it keeps its commit time, from
 which `clamp_offset` resets the group to the log start offset.
+
+A group is also inexact if its offset may be above a truncation that tierd cannot prove (`offset_clamping.py`).
 """
 
 from collections import defaultdict
@@ -26,6 +28,7 @@ from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, Gro
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.tiering.commit_history.entries import Commit
 from tierd.tools.restore.cut.consistent.offset_logs import OffsetLog, OffsetLogs
+from tierd.tools.restore.group_offsets import clamp_to_partition
 from tierd.tools.restore.journal import ConsistentTime, InexactGroup, InexactReason
 from tierd.tools.restore.plan import PartitionRestorePlan
 
@@ -81,6 +84,7 @@ def find_exact_offsets(
             result = choice.choose(versions.get(key, ()), complete_ms)
         else:
             result = choice.choose_for_reused_name()
+        result = choice.check_leader_epoch(group, result)
         if result.offset is not None:
             by_group[group].append(result.offset)
         if result.reason is not None:
@@ -165,9 +169,16 @@ class _OffsetChoice:
         is_empty = self.plan.log_end <= self.plan.log_start
         return _Result(self.polled, None if is_empty else InexactReason.REUSED_NAME)
 
+    def check_leader_epoch(self, group: str, result: _Result) -> _Result:
+        """Make an otherwise exact *result* inexact if its leader epoch ends below its offset."""
+        if result.offset is None or result.reason is not None:
+            return result
+        clamped = clamp_to_partition(group, result.offset, self.plan, self.cut.offsets_ms)
+        return result if clamped.unverified is None else _Result(result.offset, InexactReason.POSSIBLE_TRUNCATION)
+
     def find_age_ms(self, reason: InexactReason, snapshot_ms: int) -> int | None:
         """Return `InexactGroup.age_ms`."""
-        if reason is InexactReason.INPUT_MISSING:
+        if reason in (InexactReason.INPUT_MISSING, InexactReason.POSSIBLE_TRUNCATION):
             return 0
         if self._polled_before_cut is None:
             return None

@@ -6,8 +6,8 @@ import threading
 from concurrent.futures import Future
 
 import pytest
-from confluent_kafka import KafkaError
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka import IsolationLevel, KafkaError
+from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, TopicMetadata
 
 from kit.fakes.unstable_cluster import DESCRIBE_CONFIGS, log_end, log_start, unstable_cluster
 from kit.fault_injection.kafka_proxy import LIST_OFFSETS
@@ -16,6 +16,7 @@ from kit.servers.daemon import running
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.admin import create_admin
 from tierd.kafka_client.broker_connection import BrokerConnection
+from tierd.kafka_client.offset_query_client import OffsetQueryClient
 
 pytestmark = pytest.mark.e2e
 
@@ -74,6 +75,16 @@ def test_unresponsive_leader_does_not_hide_the_others(cluster):
     expected = [log_end(TOPIC, 0), KafkaError._TIMED_OUT, log_end(TOPIC, 2)]
     until("the other leaders respond", lambda: outcomes(admin.list_offsets(PARTITIONS)) == expected)
     released.set()
+
+
+def test_denied_topic_is_not_reported_as_unknown():
+    metadata = ClusterMetadata()
+    metadata.topics[TOPIC] = TopicMetadata()
+    metadata.topics[TOPIC].error = KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    client = OffsetQueryClient({"bootstrap.servers": "127.0.0.1:1"}, WAIT_S)
+    client.update_leaders(metadata, has_all_topics=False)
+    results = client.list_offsets(PARTITIONS[:1], -1, IsolationLevel.READ_UNCOMMITTED)
+    assert outcomes(results) == [KafkaError.TOPIC_AUTHORIZATION_FAILED]
 
 
 def test_metadata_request_refreshes_the_leaders(cluster):

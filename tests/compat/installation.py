@@ -66,6 +66,10 @@ EXPORT_WHERE = "export keyed --format jsonl --where value.key=='a' --to ROOT/pro
 EXPORT_STATE = "export keyed --format jsonl --latest-per-key --to ROOT/progress/state REMOTE"
 REPLAY_WHERE = "replay keyed --to-topic where --where value.key=='a' BOOTSTRAP REMOTE"
 REPLAY_STATE = "replay keyed --to-topic state --latest-per-key BOOTSTRAP REMOTE"
+DECODING_OPTIONS = ("--decode", "--connect-types", "--key-schema ROOT/key.avsc", "--value-schema ROOT/value.avsc")
+_DECODING = " ".join(DECODING_OPTIONS)
+EXPORT_DECODED = f"export avro --format jsonl {_DECODING} --to ROOT/progress/decoded REMOTE"
+REPLAY_DECODED = f"replay avro --to-topic decoded --where value.key=='a' {_DECODING} BOOTSTRAP REMOTE"
 """The same for the scenarios."""
 
 

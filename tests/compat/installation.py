@@ -70,6 +70,7 @@ DECODING_OPTIONS = ("--decode", "--connect-types", "--key-schema ROOT/key.avsc",
 _DECODING = " ".join(DECODING_OPTIONS)
 EXPORT_DECODED = f"export avro --format jsonl {_DECODING} --to ROOT/progress/decoded REMOTE"
 REPLAY_DECODED = f"replay avro --to-topic decoded --where value.key=='a' {_DECODING} BOOTSTRAP REMOTE"
+REPLAY_GAP = "replay gap --to-topic copy BOOTSTRAP REMOTE"
 """The same for the scenarios."""
 
 

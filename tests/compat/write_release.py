@@ -21,6 +21,7 @@ from compat.writers import (
     consistent,
     deleted_topics,
     erasure,
+    gaps,
     kafka_events,
     local_state,
     mirror,
@@ -45,6 +46,7 @@ SCENARIOS = {
     "local-files": local_state.write_local_files,
     "selections": selections.write_selections,
     "kafka-events": kafka_events.write_kafka_events,
+    "gaps": gaps.write_gaps,
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {

@@ -27,6 +27,7 @@ from compat.writers import (
     mirror,
     own,
     selections,
+    source_ids,
     tools,
     wal,
     watch,
@@ -47,6 +48,7 @@ SCENARIOS = {
     "selections": selections.write_selections,
     "kafka-events": kafka_events.write_kafka_events,
     "gaps": gaps.write_gaps,
+    "source-ids": source_ids.write_source_ids,
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {

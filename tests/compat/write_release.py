@@ -20,6 +20,7 @@ from compat.installation import OBSERVERS, RELEASES, WRITTEN_AT, Installation, c
 from compat.writers import (
     consistent,
     deleted_topics,
+    displaced_pins,
     erasure,
     gaps,
     kafka_events,
@@ -49,6 +50,7 @@ SCENARIOS = {
     "kafka-events": kafka_events.write_kafka_events,
     "gaps": gaps.write_gaps,
     "source-ids": source_ids.write_source_ids,
+    "displaced-pins": displaced_pins.write_displaced_pins,
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {

@@ -1,6 +1,8 @@
 """Writes the compatibility fixtures of one release: `PYTHONPATH=tests python -m compat.write_release COMMIT`.
 
-The release is taken from git and runs with the current environment's libraries. Watch mode needs Java and Maven.
+The release is taken from git and runs with the current environment's libraries. Watch mode needs Java and Maven,
+and `old-versions` needs MinIO.
+
 A complete fixture is never replaced, so the command can be repeated after a failure. To add fixtures to an earlier
 release, name scenarios after the commit. Never regenerate a fixture to make a test pass.
 """
@@ -26,6 +28,7 @@ from compat.writers import (
     kafka_events,
     local_state,
     mirror,
+    old_versions,
     own,
     selections,
     source_ids,
@@ -51,6 +54,7 @@ SCENARIOS = {
     "gaps": gaps.write_gaps,
     "source-ids": source_ids.write_source_ids,
     "displaced-pins": displaced_pins.write_displaced_pins,
+    "old-versions": old_versions.write_old_versions,
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {

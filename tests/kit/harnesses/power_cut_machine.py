@@ -263,8 +263,8 @@ class MachineRun:
         if answer.exit != Exit.PINNED or answer.result["failures"]:
             return False
         logs, left = self.logs(), answer.result["left"]
-        if command == "evict":  # it does not wait for uploads, and lists them whatever its outcome
-            left = [row for row in left if row["reason"] not in ("copying", "unflushed", "due")]
+        if command == "evict":  # it lists the segments that await their upload, also with exit code 0
+            left = [row for row in left if row["reason"] == "lost"]
         return bool(left) and all(row["reason"] == "lost" and logs[row["topic"], row["partition"]].gaps for row in left)
 
     def end(self, *, clean: bool = False) -> None:

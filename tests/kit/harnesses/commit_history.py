@@ -90,4 +90,4 @@ class Follower:
     async def _flush(self, is_thorough):
         await self.archiver.flush(is_thorough=is_thorough)
         await self.archiver.step(self.topic)
-        return await self.archiver.flush(is_thorough=False)
+        return self.archiver.describe({})

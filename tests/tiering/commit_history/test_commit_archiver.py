@@ -68,6 +68,32 @@ def test_repeated_commits_of_an_idle_consumer_write_no_file(bucket, topic, follo
     assert len(keys(bucket)) == 1
 
 
+def commit_more_than_a_step_reads(topic):
+    topic.batches_per_read = 1
+    topic.time_ms += 1000
+    for _ in range(8):
+        topic.commit("g", "t", topic.end)
+
+
+@pytest.mark.parametrize("event", [None, "election", "isolation"])
+def test_busy_partition_gets_a_point_for_the_time_when_it_last_caught_up(topic, follower, event):
+    commit_more_than_a_step_reads(topic)
+    assert follower.flush().points == ()
+    assert not asyncio.run(follower.archiver.step(topic))
+    caught_up_ms = topic.time_ms
+    commit_more_than_a_step_reads(topic)
+    topic.epoch += event == "election"
+    topic.is_isolated = event == "isolation"
+    assert [point.time_ms for point in follower.flush().points] == ([] if event else [caught_up_ms])
+
+
+def test_partition_that_stays_behind_is_reported(topic, follower):
+    assert follower.flush().problem is None
+    topic.time_ms += HOUR_MS
+    commit_more_than_a_step_reads(topic)
+    assert follower.flush().problem == "__consumer_offsets-0 has not been read to its end"
+
+
 def test_idle_group_survives_pruning(bucket, topic, follower, monkeypatch):
     monkeypatch.setattr(history_writer, "MAX_FILES_PER_CHECKPOINT", 4)
     topic.commit("idle", "t", 7)

@@ -149,23 +149,29 @@ class CommitArchiver:
         clock = self._context.clock
         for _ in range(_READS_PER_STEP):
             if sum(item.unwritten_rows for item in self._partitions.values()) >= MAX_UNWRITTEN_ROWS:
-                await self._write((), 0)  # while this fails, the rest waits in Kafka
+                await self._write({})  # while this fails, the rest waits in Kafka
             requested_ms = clock.now_ms()
             topic = await source.describe()
             self._partition_count = topic.partition_count
             await self._assign(topic.assigned)
             advanced, decoding_ms = await self._read(source, topic.ends)
             complete = {number for number, end in topic.ends.items() if self._partitions[number].has_reached(end)}
+            for number in complete:
+                self._partitions[number].record_reached(topic.ends[number], requested_ms)
             if not (has_backlog := bool(advanced - complete)):
                 break
             await asyncio.sleep(_PAUSE_PER_DECODING_TIME * decoding_ms / 1000)
         writes |= self.tracks_unwritten and any(item.awaits_checkpoint for item in self._partitions.values())
+        confirmed: set[int] = set()
         if self._partitions and (writes or self.tracks_unwritten):
-            complete.intersection_update(await source.confirm_leaders())
+            confirmed = topic.ends.keys() & await source.confirm_leaders()
         if self._partitions and writes:
-            await self._write(complete, requested_ms)
+            # A busy partition may be behind in every step that writes, and catch up only in those that follow.
+            times_ms = {number: self._partitions[number].find_complete_ms(topic.ends[number]) for number in confirmed}
+            await self._write({number: time_ms for number, time_ms in times_ms.items() if time_ms is not None})
         if self.tracks_unwritten:
-            self.unwritten = self.unwritten.advance((self._partitions[n] for n in sorted(complete)), requested_ms)
+            current = (self._partitions[number] for number in sorted(complete & confirmed))
+            self.unwritten = self.unwritten.advance(current, requested_ms)
         return has_backlog
 
     async def _assign(self, numbers: Collection[int]) -> None:
@@ -218,16 +224,18 @@ class CommitArchiver:
         point = self._points.get(number)
         return point is not None and self._context.clock.now_ms() - point.time_ms <= MAX_STEP_BACK_MS
 
-    async def _write(self, complete: Collection[int], time_ms: int) -> None:
+    async def _write(self, complete_ms: Mapping[int, int]) -> None:
         renews, self._is_thorough = self._is_thorough, False
         loaded = [item for item in self._partitions.values() if not item.is_loading]
 
         def write() -> tuple[list[CommitPoint], set[str]]:
-            points = self._writer.write(loaded, complete, time_ms, renews=renews)
-            current = (item for item in loaded if item.number in complete)
-            return points, {group for item in current for group in item.find_hanging_groups(time_ms)}
+            points = self._writer.write(loaded, complete_ms, renews=renews)
+            current = (item for item in loaded if item.number in complete_ms)
+            return points, {group for item in current for group in item.find_hanging_groups(complete_ms[item.number])}
 
         points, self._hanging = await self._context.blocking(write)
         for point in points:
+            previous = self._points.get(point.partition)
+            if previous is None or previous.time_ms != point.time_ms:
+                self._advanced_ms[point.partition] = self._context.clock.monotonic_ms()
             self._points[point.partition] = point
-            self._advanced_ms[point.partition] = self._context.clock.monotonic_ms()

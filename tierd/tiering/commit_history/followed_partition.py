@@ -67,6 +67,8 @@ class FollowedPartition:
         self.unwritten_rows = 0
         self._written: Position | None = history.stop
         """Where `_unwritten` starts, or None if the bucket has no history up to there."""
+        self._reached: tuple[LogEnd, int] | None = None
+        """The last end that the reads have reached, and when it was requested."""
         self._compacted = compact(history.entries)
         self._unwritten: list[Entry] = []
         self._plain_offsets: dict[OffsetKey, CommittedOffset] = {}
@@ -82,6 +84,19 @@ class FollowedPartition:
 
     def has_reached(self, end: LogEnd) -> bool:
         return self.position.offset == end.high_watermark and self._is_verified(end) and not self.is_loading
+
+    def record_reached(self, end: LogEnd, requested_ms: int) -> None:
+        self._reached = end, requested_ms
+
+    def find_complete_ms(self, current: LogEnd) -> int | None:
+        """Return the last time before which it has all entries, even if it is behind the *current* end again.
+
+        Only the current leader can be confirmed, so the end of an earlier one proves nothing.
+        """
+        if self._reached is None:
+            return None
+        end, requested_ms = self._reached
+        return requested_ms if end.leader_epoch == current.leader_epoch else None
 
     def _is_verified(self, end: LogEnd) -> bool:
         has_same_leader = self._verified_end is not None and self._verified_end.leader_epoch == end.leader_epoch

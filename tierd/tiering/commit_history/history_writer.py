@@ -1,7 +1,7 @@
 """Writes one node's files of the commit history, and deletes its obsolete ones. Blocking."""
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 
 from tierd.archive.listing.commit_history import ListedFile, list_commit_files
 from tierd.base.clock import Clock
@@ -37,12 +37,13 @@ class HistoryWriter:
         self._checked_ms = clock.monotonic_ms()
 
     def write(
-        self, partitions: Sequence[FollowedPartition], complete: Collection[int], time_ms: int, *, renews: bool
+        self, partitions: Sequence[FollowedPartition], complete_ms: Mapping[int, int], *, renews: bool
     ) -> list[CommitPoint]:
-        """Store what is new, and return the points of the partitions that were *complete* at *time_ms*.
+        """Store what is new, and return the points of the partitions that have a time in *complete_ms*.
 
         *renews* writes a checkpoint, so that the points depend on no earlier file.
         """
+        complete = [item for item in partitions if item.number in complete_ms]
         if renews:
             self._etags = {}
         if self._etags and self._clock.monotonic_ms() - self._checked_ms >= _CHECK_INTERVAL_MS:
@@ -51,10 +52,12 @@ class HistoryWriter:
         lacks_checkpoint = any(not (item.has_checkpoint and self._etags) for item in used)
         if lacks_checkpoint or any(item.unwritten_rows for item in used):
             is_due = len(self._etags) >= MAX_FILES_PER_CHECKPOINT or self._rows_until_checkpoint <= 0
-            points = [CommitPoint(p.number, p.position, time_ms) for p in partitions if p.number in complete]
+            points = [CommitPoint(item.number, item.position, complete_ms[item.number]) for item in complete]
             self._write_file(partitions, points, is_checkpoint=lacks_checkpoint or is_due)
-        stored = ((item.number, item.stored_position) for item in partitions if item.number in complete)
-        return [CommitPoint(number, position, time_ms) for number, position in stored if position is not None]
+        stored = ((item.number, item.stored_position) for item in complete)
+        return [
+            CommitPoint(number, position, complete_ms[number]) for number, position in stored if position is not None
+        ]
 
     def _write_file(
         self, partitions: Sequence[FollowedPartition], points: Sequence[CommitPoint], *, is_checkpoint: bool

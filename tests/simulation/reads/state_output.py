@@ -73,8 +73,9 @@ class StateOutput:
             self._fail(f"wrote {records[-1:]} in spite of missing records", partition)
 
     def _require_state(self, partition, records, report):
-        """Unless the report has a missing range, a run that could not read one has had no effect."""
-        intact = [topic for topic in self._states if not _has_missing(topic.read().report, partition)]
+        """Unless the report has a missing range, a run that could not read the state has had no effect."""
+        end = self._end_offsets.get(partition, 0)
+        intact = [topic for topic in self._states if not _has_missing(topic.read().report, partition, end)]
         topics = intact if intact and not _has_missing(report, partition) else self._states
         states = [set(self._states[topic].get(partition, ())) for topic in topics]
         if lacking := set.intersection(*states) - records:
@@ -103,5 +104,5 @@ def _find_end_offsets(topic):
     return ends
 
 
-def _has_missing(report, partition):
-    return any(missing.partition == partition for missing in report.missing)
+def _has_missing(report, partition, end=math.inf):
+    return any(missing.partition == partition and missing.start < end for missing in report.missing)

@@ -41,6 +41,14 @@ class StoredOffsets:
     """In watch mode, the start offsets of those lost ranges at which consumers wait."""
     is_tiered: bool = True
 
+    @property
+    def accepted(self) -> Sequence[Span]:
+        """Once the partition is archived, a gap must be accepted in the bucket, where its readers look."""
+        remote = self.remote
+        if remote is not None and (self.is_tiered or remote.copied_to):
+            return remote.accepted
+        return (*self.accepted_locally, *(() if remote is None else remote.accepted))
+
     def without_purged(self, spans: Iterable[Span]) -> list[Span]:
         """Return *spans* without the offsets that an application has purged, or for which that is being checked."""
         remote = self.remote
@@ -60,10 +68,9 @@ def find_pending_purges(topic: str, gaps: Iterable[Span], decided: Iterable[Span
 def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
     name = stored.name
     remote = stored.remote
-    accepted = (*stored.accepted_locally, *(() if remote is None else remote.accepted))
     gaps = merge_spans((*stored.gaps, *(() if remote is None else remote.never_uploaded)))
     for span in subtract(stored.without_purged(gaps), stored.unresolved):
-        if not covers(accepted, *span):
+        if not covers(stored.accepted, *span):
             detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
             yield Problem.of_partition(ProblemKind.LOST, name, detail, span)
             yield from _list_undecided(span, stored)

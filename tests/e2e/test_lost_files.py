@@ -198,6 +198,37 @@ def test_lost_directory_without_a_bucket_is_a_note(tmp_path):
         assert "the directory of t-0 was missing" in daemon.run_command("status").stdout
 
 
+def test_transaction_is_aborted_if_its_coordinator_is_lost_before_any_checkpoint(tmp_path):
+    extra = sets(transaction_state_log_num_partitions="1")
+    with tierd(tmp_path / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=extra) as daemon:
+        create(daemon, "t")
+        producer = transactions.producer(daemon.address, "open")
+        producer.begin_transaction()
+        producer.produce("t", b"never committed")
+        assert producer.flush(60) == 0
+        daemon.kill()
+        shutil.rmtree(daemon.data / "__transaction_state-0")
+        daemon.start()
+        daemon_ops.copy(daemon, roll=True)
+        assert "the directory of __transaction_state-0 was missing" in daemon.run_command("status").stdout
+
+
+def test_status_reports_an_accepted_gap_until_the_bucket_has_its_acceptance(tmp_path):
+    with tierd(tmp_path / "data", state=tmp_path / "state", remote=tmp_path / "bucket") as daemon:
+        create(daemon, "t", remote_storage_enable="false")
+        write_segments(daemon, "t", 3)
+        remove(daemon, "t", 10)
+        until("the gap", lambda: listed(daemon) == {("t", 10, 20)})
+        daemon.run_command("gaps", "accept", "t-0", "--why", "x")
+        assert losses(daemon) == set()
+        daemon_ops.alter(daemon, "t", remote_storage_enable="true")
+        daemon.run_command("copy", "--wait", "--roll", expect=BLOCKED)
+        assert losses(daemon) == listed(daemon) == {("t", 10, 20)}
+        daemon.run_command("gaps", "accept", "t-0", "--why", "x")
+        until("the acceptance", lambda: not losses(daemon))
+        daemon_ops.copy(daemon)
+
+
 def test_gap_without_a_bucket_is_listed_and_accepted(tmp_path):
     with tierd(tmp_path / "data", state=tmp_path / "state") as daemon:
         create(daemon, "t")

@@ -11,7 +11,8 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import list_some
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.broker.partitions.registry import Registry
+from tierd.broker.partitions.registry import INHERITED, Registry
+from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
@@ -40,13 +41,16 @@ class LostDirectories:
         self, partitions: PartitionManager, bounds: LogBoundsRecord, tierer: TiererClient | None, fences: int = 0
     ) -> None:
         """Call this once the logs have begun, and before clients connect. See `OpenReport.fences`."""
-        lost = [found for found in map(partitions.by_id, sorted(self._parts)) if found and not found.internal]
+        lost = [found for found in map(partitions.by_id, sorted(self._parts)) if found]
         if lost and not bounds.is_final_before(partitions.epoch - fences):
             names = list_some(sorted(str(partition.name) for partition in lost))
             note = f"the directory of {names} was missing: its last records may be lost, and their offsets reused"
             report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
-            if tierer is not None:
-                await tierer.call_while_responsive(m.RecordUnverified(tuple(map(_describe_end, lost))))
+            if any(partition.name.topic == STATE_TOPIC for partition in lost):
+                self._registry.put(INHERITED, "lost coordinator state")  # nothing else would end its transactions
+            unverified = tuple(_describe_end(partition) for partition in lost if not partition.internal)
+            if unverified and tierer is not None:
+                await tierer.call_while_responsive(m.RecordUnverified(unverified))
         self._save(set())
 
     def _save(self, parts: set[PartitionId]) -> None:

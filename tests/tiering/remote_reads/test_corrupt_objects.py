@@ -121,6 +121,24 @@ def test_concurrently_deleted_segment_is_looked_up_again(tmp_path: Path) -> None
     run(work)
 
 
+def test_segment_that_is_committed_between_two_lookups_is_no_gap(tmp_path: Path, monkeypatch) -> None:
+    log = synthetic(2, 40)
+    last = log.rows.segments.pop()
+    next_after = log.rows.next_after
+
+    def commit_first(part, offset):
+        if last not in log.rows.segments:
+            log.rows.segments.append(last)
+        return next_after(part, offset)
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path) as reader:
+            monkeypatch.setattr(log.rows, "next_after", commit_first)
+            assert content(await reader.read(PART, last.base, max_bytes=1, stop=FAR, committed=False))
+
+    run(work)
+
+
 def test_corrupt_object_is_logged_with_decreasing_frequency(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     log = synthetic(1, 40)
     stored = log.store._objects[log.rows.segments[0].log_key]

@@ -250,7 +250,8 @@ class RemoteReader:
         """Return the segment with *offset*, or None past the end. A gap is skipped if allowed, else CorruptFile."""
         segment = self._source.covering(part, offset)
         if segment is None and (segment := self._source.next_after(part, offset)) is not None:
-            if self._options.skip_gaps or self._is_skippable_gap(part, offset, segment.base):
+            was_just_committed = segment.base == offset  # by an upload thread, between the two lookups
+            if was_just_committed or self._options.skip_gaps or self._is_skippable_gap(part, offset, segment.base):
                 return segment
             reason = f"offsets [{offset}, {segment.base}) before this segment are missing from the bucket"
             raise CorruptFile(segment.log_key, 0, reason)

@@ -95,6 +95,29 @@ def test_catch_up_reports_closed_segments_immediately(tiered: RunningBroker, tie
     assert tier.views[-1].recovery_point == tier.views[-1].active_base > 0
 
 
+@pytest.mark.parametrize(
+    ("config", "reports"),
+    [
+        ({"local_retention_bytes": "100"}, 1),
+        ({"retention_bytes": "1000000"}, 1),
+        ({"local_retention_bytes": "1000000"}, 0),
+        ({}, 0),
+    ],
+)
+def test_growth_of_the_active_segment_is_reported_for_size_limits(tiered, tier, clock, config, reports):
+    fill(tiered, batches=1, **config)
+    tiered.run(tiered.broker.housekeeping.roll())
+    with Client(tiered.address) as client:
+        for _ in range(2):
+            client.produce("t", batch())
+            step(tiered)
+    tier.views.clear()
+    for _ in range(2):
+        clock.advance(30_000)
+        step(tiered)
+    assert [view.active_bytes for view in tier.views] == [2 * len(batch())] * reports
+
+
 def test_first_append_to_an_empty_segment_is_reported(tiered: RunningBroker, tier: FileTier) -> None:
     fill(tiered, batches=0)
     step(tiered)

@@ -63,6 +63,8 @@ class Housekeeping:
         self._thread = ThreadPoolExecutor(1, "flush")
         self.flusher = LogFlusher(tier, clock, lambda partition: self._dirty.setdefault(partition))
         self._dirty: dict[Partition, None] = {}
+        self._grown: dict[Partition, None] = {}
+        """The partitions that have been dirty since the last retention check."""
         self._stopped = asyncio.Event()
         self._wakeup = asyncio.Event()
         self._stale_checkpoints: set[tuple[str, ...]] = set()
@@ -127,11 +129,13 @@ class Housekeeping:
         if dirty:
             self._mark_checkpoints_stale()
             self._expiries.mark(dirty)
+            self._grown.update(dirty)
         await self.flush(dirty)
         if self._is_due("retention", self._retention_check_ms):
             expiring = await self._expiries.due()
             await self._roll_expired(expiring)
             await self._apply_retention(expiring)
+            await self._report_growth()
         await self._checkpoint()
         for directory in self._partitions.directories:
             await self._in_thread(directory.purge)
@@ -165,6 +169,13 @@ class Housekeeping:
         """Report the log end of every tiered partition to the tierer, which normally hears only of closed segments."""
         for partition in self._partitions:
             if partition.tiered and not partition.deleted and not partition.offline and partition.log.size_bytes:
+                partition.notify_tierer(self._tier)
+
+    async def _report_growth(self) -> None:
+        """Size limits count the active segment, so the tierer must not wait for its roll."""
+        grown, self._grown = self._grown, {}
+        async for partition in iter_yielding(grown, _PARTITIONS_PER_YIELD):
+            if partition.has_unreported_growth:
                 partition.notify_tierer(self._tier)
 
     async def flush(self, partitions: Iterable[Partition]) -> None:

@@ -185,6 +185,16 @@ class Partition:
         closed = reported.active_base < self.log.sealed
         return unblocked or closed or (reported.active_append_ms is None and self.log.log_end > reported.active_base)
 
+    @property
+    def has_unreported_growth(self) -> bool:
+        """Whether appends that the tierer's view lacks may make a size limit remove an older segment."""
+        if not self.tiered or self._reported is None or self._reported.log_end == self.log.log_end:
+            return False
+        settings = self.log.settings
+        local_limit = settings.local_retention_bytes
+        may_evict = local_limit is not None and bool(self._reported.closed) and self.log.size_bytes > local_limit
+        return may_evict or settings.retention_bytes is not None
+
     def is_remote_unavailable(self, now_ms: int) -> bool:
         """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
         return self.unanswered_reads is not None and self.unanswered_reads.is_unavailable(now_ms)

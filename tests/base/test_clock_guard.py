@@ -135,6 +135,33 @@ def test_timestamps_of_a_slow_clock_expire_by_their_true_age(host, has_bucket):
     assert host.guard.expiry_time_ms(7 * DAY_MS) == host.clock.now_ms()
 
 
+@pytest.mark.parametrize("has_bucket", [False, True])
+@pytest.mark.parametrize(
+    "steps_h", [(958, -2), (958, 2), (480, 480), (960, -2), (960, -2, 2), (962, -2), (900, *[1] * 20)], ids=str
+)
+def test_slow_clock_that_is_corrected_in_steps_expires_nothing_early(host, has_bucket, steps_h):
+    host.has_bucket = has_bucket
+    stamp_ms = host.step(-960 * HOUR_MS).now_ms
+    for step_h in steps_h:
+        host.step(step_h * HOUR_MS)
+        assert host.guard.expiry_time_ms(7 * DAY_MS) < stamp_ms + 7 * DAY_MS
+        host.run(min(abs(step_h) * HOUR_MS, MAX_WAIT_MS))
+        verdict = host.restart(0)
+        assert host.guard.expiry_time_ms(7 * DAY_MS) < stamp_ms + 7 * DAY_MS
+        assert verdict.skew_ms or verdict.deadline_ms(stamp_ms, 7 * DAY_MS) > verdict.now_ms
+    verdict = host.run(8 * DAY_MS)
+    assert verdict.skew_ms or verdict.deadline_ms(stamp_ms, 7 * DAY_MS) <= verdict.now_ms
+    assert verdict.skew_ms or host.guard.expiry_time_ms(7 * DAY_MS) == verdict.now_ms
+
+
+def test_daily_downtime_after_correcting_a_fast_clock_does_not_stop_expiry(host):
+    host.step(-YEAR_MS)
+    for _ in range(40):
+        host.restart(HOUR_MS)
+        host.run(23 * HOUR_MS)
+    assert host.clock.now_ms() - host.guard.expiry_time_ms(7 * DAY_MS) < DAY_MS
+
+
 def test_correcting_a_fast_clock_delays_nothing(host):
     host.step(YEAR_MS)
     host.run(MAX_WAIT_MS)

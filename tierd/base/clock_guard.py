@@ -5,7 +5,7 @@ the broker saves and see the same clocks, so they agree without exchanging verdi
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from tierd.base.clock import Clock
@@ -83,11 +83,18 @@ class ClockGuard:
 
         It is 0, so that nothing expires, while the clock is contradicted or a slow clock may have stamped such data.
         This is coarser than `ClockVerdict.deadline_ms`, and serves callers that compare timestamps themselves.
+        While the clock may still be slow, every downtime counts as a correction. The recent steps are then subtracted
+        instead, so that regular restarts do not suspend expiry forever.
         """
         verdict = self.check()
         trusted_ms = verdict.now_ms - verdict.jump_ms
-        is_recently_corrected = any(0 <= trusted_ms - past.corrected_ms < duration_ms for past in verdict.corrections)
-        return 0 if verdict.skew_ms or is_recently_corrected else trusted_ms
+        expiry_ms = trusted_ms
+        for past in sorted(verdict.corrections, key=lambda correction: -correction.corrected_ms):
+            is_undone = past.corrected_ms > trusted_ms + self._limit_ms  # see `_repeat_later_corrections`
+            if expiry_ms - duration_ms < min(past.corrected_ms, trusted_ms) and not is_undone:
+                expiry_ms -= past.step_ms
+        is_recently_corrected = expiry_ms < trusted_ms and self._record.slow is None
+        return 0 if verdict.skew_ms or is_recently_corrected else max(expiry_ms, 0)
 
 
 def add_slow_periods(record: ClockRecord, copy: ClockRecord, now_ms: int) -> ClockRecord:
@@ -98,7 +105,7 @@ def add_slow_periods(record: ClockRecord, copy: ClockRecord, now_ms: int) -> Clo
         slow = copy.slow or slow
     corrections = sorted({*record.corrections, *copy.corrections}, key=lambda correction: correction.corrected_ms)
     trusted_ms = record.trusted_ms if slow is record.slow else min(record.trusted_ms, now_ms)
-    return replace(record, trusted_ms=trusted_ms, slow=slow, corrections=tuple(corrections[-_MAX_CORRECTIONS:]))
+    return replace(record, trusted_ms=trusted_ms, slow=slow, corrections=_limit_corrections(corrections))
 
 
 def _has_period(record: ClockRecord, slow: SlowPeriod) -> bool:
@@ -134,6 +141,8 @@ def _follow_bucket(record: ClockRecord, now_ms: int, bucket_ms: int, limit_ms: i
     """Return the state after comparing *now_ms* with the bucket's time, which overrides what was accepted before."""
     skew_ms = now_ms - bucket_ms
     if skew_ms < -limit_ms:
+        if record.slow is not None and record.slow.behind_ms + skew_ms > limit_ms:  # it is less slow than before
+            record = _accept(record, now_ms, limit_ms)
         slow = _extend(record.slow, now_ms, -skew_ms)
         return replace(record, trusted_ms=now_ms, jump_ms=0, waited_ms=0, slow=slow)
     record = _accept(record, bucket_ms if skew_ms > limit_ms else now_ms, limit_ms)
@@ -141,22 +150,47 @@ def _follow_bucket(record: ClockRecord, now_ms: int, bucket_ms: int, limit_ms: i
 
 
 def _accept(record: ClockRecord, time_ms: int, limit_ms: int) -> ClockRecord:
-    """Trust *time_ms*. A step back begins a slow period, and a step forward that makes up for it is a correction."""
+    """Trust *time_ms*. A step back begins a slow period, and each step forward in it is a correction.
+
+    The period ends when these steps have made up for it.
+    """
     step_ms = time_ms - record.trusted_ms
     slow = record.slow
     corrections = record.corrections
     if step_ms < -limit_ms:
         slow = _extend(slow, time_ms, (0 if slow is None else slow.behind_ms) - step_ms)
-    elif slow is not None and step_ms > limit_ms and step_ms >= slow.behind_ms - limit_ms:
+        corrections += _repeat_later_corrections(corrections, time_ms)
+    elif slow is not None and step_ms > limit_ms:
+        is_complete = step_ms >= slow.behind_ms - limit_ms
         correction = ClockCorrection(
             start_ms=slow.start_ms - SAVE_INTERVAL_MS,  # the clock was not read at the very ends of the period
             stop_ms=slow.stop_ms + SAVE_INTERVAL_MS,
-            step_ms=max(step_ms, slow.behind_ms),
+            step_ms=max(step_ms, slow.behind_ms) if is_complete else step_ms,
             corrected_ms=time_ms,
         )
-        corrections = (*corrections, correction)[-_MAX_CORRECTIONS:]
-        slow = None
-    return ClockRecord(trusted_ms=time_ms, slow=slow, corrections=corrections)
+        corrections += (correction,)
+        slow = None if is_complete else _extend(slow, time_ms, slow.behind_ms - step_ms)
+    return ClockRecord(trusted_ms=time_ms, slow=slow, corrections=_limit_corrections(corrections))
+
+
+def _repeat_later_corrections(corrections: Sequence[ClockCorrection], time_ms: int) -> tuple[ClockCorrection, ...]:
+    """Return what is left of a correction that a step back to *time_ms* has partly undone and moved into the future."""
+    remainders = (
+        replace(later, step_ms=later.step_ms - (later.corrected_ms - time_ms), corrected_ms=time_ms)
+        for later in corrections
+        if 0 < later.corrected_ms - time_ms < later.step_ms
+    )
+    return tuple(sorted(remainders, key=lambda remainder: remainder.step_ms)[-1:])
+
+
+def _limit_corrections(corrections: Sequence[ClockCorrection]) -> tuple[ClockCorrection, ...]:
+    """Drop the oldest. The steps of one period are added up instead, so that small ones cannot displace a large one."""
+    while len(corrections) > _MAX_CORRECTIONS:
+        oldest, following, *rest = corrections
+        if following.start_ms <= oldest.start_ms and oldest.stop_ms <= following.stop_ms:
+            following = replace(following, step_ms=oldest.step_ms + following.step_ms)
+        corrections = (following, *rest)
+    return tuple(corrections)
 
 
 def _extend(slow: SlowPeriod | None, now_ms: int, behind_ms: int) -> SlowPeriod:

@@ -6,7 +6,7 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockCorrection:
-    """The end of a period in which the clock was slow. The timestamps in [start_ms, stop_ms) may be too early."""
+    """A forward step of a clock that was slow. The timestamps in [start_ms, stop_ms) may be too early."""
 
     start_ms: int
     stop_ms: int

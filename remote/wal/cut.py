@@ -44,6 +44,8 @@ class PartitionUpdate(NamedTuple):
     """Set if the partition needs no object before this one any longer."""
     passes_gap: bool = False
     """Whether `logged_end` moves past offsets that the local log has lost."""
+    skips_uploaded: bool = False
+    """Whether the state begins to rely on segments for offsets that the needed objects do not have."""
     error: str | None = None
     """Why the broker cannot supply the ranges. Only `log_start` and `log_end` count then."""
 

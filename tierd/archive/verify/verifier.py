@@ -30,7 +30,7 @@ from tierd.archive.verify.routine_compaction import RoutineCompaction
 from tierd.archive.verify.segment_check import check_count, check_segment, estimate_cost
 from tierd.archive.verify.topic_file_check import check_topic_files
 from tierd.archive.verify.transaction_check import TransactionCheck
-from tierd.archive.verify.wal_check import WalCheck, WalFindings
+from tierd.archive.verify.wal_check import WalCheck, WalFindings, add_wal_ranges
 from tierd.base.clock import Clock
 from tierd.base.errors import (
     ArchiveNotFound,
@@ -266,7 +266,7 @@ class Verifier:
         ).run()
         for key, ranges in self._wal.ranges.items():
             report = self._reports.get(key) or _build_empty_report(key)
-            self._reports[key] = replace(report, ranges=(*report.ranges, *ranges))
+            self._reports[key] = replace(report, ranges=add_wal_ranges(report.ranges, ranges))
         if self._wal.cursor is None:
             self._position = None
 

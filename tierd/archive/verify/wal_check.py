@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.verify.checkpoint import VerifyCheckpoint, WalCursor, WalPartitionCursor
 from tierd.archive.verify.findings import FindingKind, RangeVerdict, Verdict, is_in_sample
+from tierd.archive.verify.missing_offsets import RECORDED_LOSS
 from tierd.archive.verify.request_budget import Cost
 from tierd.archive.wal.chunk_reader import Chunk
 from tierd.archive.wal.damage import ObjectDamage, find_missing_last, find_object_damage
@@ -189,6 +190,19 @@ class WalCheck:
         result.warnings += (message for message in messages if message not in result.problems)
 
 
+def add_wal_ranges(earlier: Sequence[RangeVerdict], in_wal: Sequence[RangeVerdict]) -> tuple[RangeVerdict, ...]:
+    """Return a partition's verdicts in offset order. A loss that its head records is reported only once."""
+    failed = [(item.start, item.stop) for item in earlier if item.verdict is Verdict.FAILURE]
+    added = (
+        replace(item, start=start, stop=stop)
+        for item in in_wal
+        for start, stop in subtract(
+            [(item.start, item.stop)], failed if FindingKind.RECORDED_LOSS in item.kinds else ()
+        )
+    )
+    return tuple(sorted((*earlier, *added), key=lambda item: item.start))
+
+
 def _start_cursor(plan: WalPlan) -> WalCursor:
     partitions = tuple(
         WalPartitionCursor(
@@ -224,7 +238,12 @@ def _judge(item: WalPartitionCursor, now: PartitionPlan | None) -> list[RangeVer
     absent = subtract(item.expected, item.found)
     needed = now.added if now is not None and now.since == item.since else ()
     lost = [span for needed_span in needed for span in intersect(absent, *needed_span)]
-    verdicts = [RangeVerdict(Verdict.FAILURE, *span, (_LOST,), (FindingKind.WAL,)) for span in lost]
+    damaged = subtract(lost, () if now is None else now.stored.lost)
+    verdicts = [RangeVerdict(Verdict.FAILURE, *span, (_LOST,), (FindingKind.WAL,)) for span in damaged]
+    verdicts += (
+        RangeVerdict(Verdict.FAILURE, *span, (RECORDED_LOSS,), (FindingKind.RECORDED_LOSS,))
+        for span in subtract(lost, damaged)
+    )
     verdicts += (
         RangeVerdict(Verdict.OK, *span, (_IN_WAL,), (FindingKind.WAL,)) for span in subtract(item.expected, absent)
     )

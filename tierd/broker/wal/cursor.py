@@ -130,6 +130,7 @@ class Cursor:
             ranges=tuple(map(_describe_range, ranges)),
             since_sequence=since_sequence,
             passes_gap=appended is None and self._has_gap_in(new_span[0], logged_end),
+            skips_uploaded=new_span[0] > self.logged_end or since_sequence is not None,
         )
         return Step(update, repetition)
 
@@ -167,7 +168,7 @@ class Cursor:
         self._mark = after
         if before is None or before.segment is not after.segment or before.offset == after.offset:
             return None
-        if span != (before.offset, after.offset):
+        if span != (before.offset, after.offset) or self._has_gap_in(*span):
             return None
         return SegmentRange(after.segment, before.position, after.position - before.position, *span)
 

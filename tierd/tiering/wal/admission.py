@@ -6,7 +6,8 @@ in the bucket, and the broker offers it again. It is left out if:
 - its topic is deleted, or the topic's file could not be written to the bucket,
 - an erasure has passed the log start offset of the cut, whose batches may therefore include erased records,
 - its local files cannot be read, or
-- it passes a gap in the local log that the partition's head in the bucket does not describe yet.
+- it passes a gap in the local log, or an empty segment, that the partition's head in the bucket does not describe yet.
+  Readers would take these offsets for damage to the WAL.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from tierd.remote.status.failures import Operation
 from tierd.remote.wal.cut import Cut, PartitionUpdate
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.model.options import COMMIT_WITHIN_MS
 from tierd.tiering.wal.range_reader import find_read_error
 
 
@@ -47,9 +49,9 @@ class CutAdmission:
             is_being_erased = partition.log_start < self._context.catalog.erased.of(part)
             if part.topic_id not in names or is_being_erased:
                 left_out.add(part)
-            elif partition.passes_gap:
-                are_gaps_published = await self._publish_gaps(partition)
-                if not are_gaps_published:
+            elif partition.passes_gap or partition.skips_uploaded:
+                publish = self._publish_gaps if partition.passes_gap else self._publish_empty_segment
+                if not await publish(partition):
                     left_out.add(part)
         return Admitted(names, left_out)
 
@@ -77,11 +79,21 @@ class CutAdmission:
         return set(errors)
 
     async def _publish_gaps(self, partition: PartitionUpdate) -> bool:
-        """Return whether the head says which missing offsets are purged. A recovery reports the others as lost."""
+        """Record which missing offsets are lost or purged, and return whether that has succeeded.
+
+        A new gap does not make the head dirty until the uploads reach it, so a clean head is written too.
+        """
         view = self._context.views.get(partition.part)
         if view is None or any(start < partition.logged_end for start, _ in self._context.purges.list_in(view)):
             return False
-        return await self._publisher.ensure_head_current(partition.part)
+        if not await self._context.ownership.verify(COMMIT_WITHIN_MS):
+            return False
+        return await self._publisher.write_heads([partition.part])
+
+    async def _publish_empty_segment(self, partition: PartitionUpdate) -> bool:
+        """Return whether the bucket shows the uploaded end. An empty segment has no objects; only the head has it."""
+        last = self._context.catalog.last(partition.part)
+        return last is None or bool(last.remote.size_bytes) or await self._publisher.ensure_head_current(partition.part)
 
 
 def _find_read_errors(partitions: Sequence[PartitionUpdate]) -> dict[PartitionId, str]:

@@ -1,0 +1,64 @@
+"""Scripted runs of a mirror with the WAL, for faults that seeds have found."""
+
+from simulation import readers
+from simulation.kafka.cluster import Transaction
+from simulation.kernel import kernel
+from simulation.mirror_cases import Case
+from simulation.wal import recoveries
+from simulation.wal.setup import INTERVAL
+
+_SETTINGS = {INTERVAL: 2_000, "remote.head.interval.ms": 600_000, "defaults.local.retention.ms": 3_600_000}
+_WITHOUT_UPLOADS = _SETTINGS | {"defaults.tierd.copy.lag.ms": 600_000}
+
+
+def _require_recorded_loss(case, start, stop):
+    """`verify` must report the offsets once, and not as damage to the WAL."""
+    case.network.is_down = False
+    kernel.sleep(20)
+    case.mirror.crash()
+    ranges = (found for row in readers.verify(case.bucket.snapshot())["partitions"] for found in row["ranges"])
+    failures = [
+        (item["start"], item["stop"], "wal" in item["kinds"]) for item in ranges if item["verdict"] == "FAILURE"
+    ]
+    assert failures == [(start, stop, False)], failures
+    case.checker.check_snapshot()
+    restored = recoveries.restore_mirror(case.bucket.snapshot(), case.ledger)
+    assert any(restored.missing.covers(topic, 0, start) for topic in case.ledger.topics), restored
+    assert max(restored.offsets.values()) >= stop, restored
+
+
+def _expire_unfetched_records(case):
+    case.produce("ab")
+    case.wait_for_mirror()
+    case.mirror.command("copy", "--roll", "--wait")
+    case.network.is_down = True
+    kernel.sleep(2)
+    case.produce("cde")
+    case.cluster.delete_records(case.partition, 4)
+    _require_recorded_loss(case, 2, 4)
+
+
+def mirror_wal_passes_a_gap_before_the_uploads(rng, root):
+    _expire_unfetched_records(Case(rng, root, settings=_WITHOUT_UPLOADS))
+
+
+def mirror_wal_follows_an_empty_segment(rng, root):
+    """The gap is uploaded before the next cut, as a segment that only the next head records."""
+    _expire_unfetched_records(Case(rng, root, settings=_SETTINGS))
+
+
+def mirror_wal_has_a_marker_in_a_gap(rng, root):
+    """The mirror's own marker has the only lost offset, and the partition has no head yet."""
+    case, first, second = Case(rng, root, settings=_WITHOUT_UPLOADS), Transaction(100, 0), Transaction(101, 0)
+    case.produce("a", first)
+    case.produce("b", second)
+    case.end(first, commit=True)
+    case.wait_for_mirror()
+    case.network.is_down = True
+    case.end(second, commit=True)
+    case.produce("cd")
+    case.cluster.delete_records(case.partition, 2)
+    _require_recorded_loss(case, 1, 2)
+
+
+CASES = {name: function for name, function in list(globals().items()) if name.startswith("mirror_wal_")}

@@ -45,10 +45,15 @@ class RecoveryPointTracker:
                 self._points.setdefault(PartitionId(point.topic_id, number), (point.topic, point.time_ms))
 
     def record_source(self, source: SourceState, to_monotonic_ms: int) -> None:
-        """Add a mirror's samples. *to_monotonic_ms* converts their times."""
+        """Add a mirror's samples. *to_monotonic_ms* converts their times.
+
+        A sample in the future was taken before the wall clock was set back. It would hide all later ones.
+        """
+        latest_ms = self.context.clock.monotonic_ms() + _MIN_CLOCK_STEP_MS
         for topic in source.topics:
             for number, offset, time_ms in topic.samples:
-                self.history.record(PartitionId(topic.topic_id, number), offset, time_ms + to_monotonic_ms)
+                if time_ms + to_monotonic_ms <= latest_ms:
+                    self.history.record(PartitionId(topic.topic_id, number), offset, time_ms + to_monotonic_ms)
             for number, time_ms in topic.empty_times:
                 self._points.setdefault(PartitionId(topic.topic_id, number), (topic.topic, time_ms))
 

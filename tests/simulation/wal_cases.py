@@ -152,6 +152,35 @@ def wal_is_restored_while_a_later_transaction_reaches_a_segment(case):
     assert len(case.ledger.transactions["group"]) == 2
 
 
+def _release_objects_during_a_restore(case, request):
+    """Before that *request* of the restore, a group file and segments replace the objects with two groups' offsets."""
+
+    def release(process, operation, key, _):
+        if process.name.startswith("reader/") and operation == request[0] and key.startswith(request[1]):
+            case.suspend_faults()
+            case.a.command("copy", "--roll", "--wait")
+            kernel.sleep(70)
+
+    for group in ("first", "second"):
+        case.clients.transact(case.a, group, [_DURABLE])
+    assert not list(case.bucket.store.list("tierd/groups/"))
+    case.bucket.before_send = release
+    case.ledger.check(partial(recoveries.restore, case.bucket))
+    assert not objects.list_keys(case.bucket)
+
+
+def wal_is_released_before_a_restore_lists_it(case):
+    _release_objects_during_a_restore(case, ("list", "tierd/owner/"))
+
+
+def wal_is_released_before_a_restore_reads_its_end(case):
+    _release_objects_during_a_restore(case, ("get", objects.FOLDER))
+
+
+def wal_is_released_before_a_restore_reads_its_group_offsets(case):
+    _release_objects_during_a_restore(case, ("get", "tierd/topics/t-durable"))
+
+
 def wal_object_of_a_replaced_owner_arrives_after_an_erasure(case):
     """The next sweep finds it."""
 

@@ -70,6 +70,12 @@ def read_wal_tail(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
     return _read_newest_state(bucket, tail)
 
 
+def read_first_needed(bucket: Bucket) -> WalPosition:
+    """Return the position before which the objects are released. Raise RemoteUnavailable or NewerFormat."""
+    record = _read_record(bucket, ()).record
+    return WAL_START if record is None else record.first
+
+
 def _find_last_position(
     from_record: WalTail, objects: Collection[WalPosition], runs: Sequence[OwnerClaim]
 ) -> WalPosition:

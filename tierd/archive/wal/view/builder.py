@@ -13,7 +13,7 @@ from tierd.archive.wal.plan import retry_if_changed
 from tierd.archive.wal.view.documents import WalDocuments, build_documents
 from tierd.archive.wal.view.partition_objects import build_head_object, list_segment_objects
 from tierd.archive.wal.view.report import WalPartition, WalReport
-from tierd.archive.wal.view.snapshot import BucketSnapshot, TopicFilter, is_current, take_snapshot
+from tierd.archive.wal.view.snapshot import BucketSnapshot, TopicFilter, confirm_absence, is_current, take_snapshot
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
@@ -51,6 +51,8 @@ def open_converted_view(
                     bucket, snapshot.plan, directory, disk, on_segment=sync, on_progress=on_progress
                 )
                 documents = building.result()
+            if documents.failures:
+                confirm_absence(bucket, snapshot.first_needed)
             return _build_overlay(snapshot, conversion, documents, wants), _build_report(conversion, documents)
 
         yield retry_if_changed(convert)

@@ -2,6 +2,9 @@
 
 Reports and group offsets are read before the WAL, so that they are not ahead of its cut. The segments are read after
 it, because its state relies on them.
+
+In the meantime, the daemon may store newer reports and group offsets, which the view hides, and delete the objects that
+they replace. The view would then have neither, so `confirm_absence` makes it start over.
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -12,12 +15,12 @@ from tierd.archive.listing.folders import PartitionKey, list_partitions, list_to
 from tierd.archive.listing.reported_coverage import ignoring_unreadable
 from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan
 from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
-from tierd.archive.wal.tail import list_wal_objects
+from tierd.archive.wal.tail import list_wal_objects, read_first_needed
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.heads import list_heads
 from tierd.remote.metadata.topic_files import list_topic_keys
-from tierd.remote.object_keys import KafkaSeries, Series
+from tierd.remote.object_keys import KafkaSeries, Series, WalPosition
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.tables import PartitionState
@@ -30,6 +33,8 @@ TopicFilter = Callable[[str, Uuid], bool]
 class BucketSnapshot:
     bucket: Bucket
     """Its reports, group files and Kafka snapshots are those from before the cut."""
+    first_needed: WalPosition
+    """What those files lack is in the objects from this position on."""
     plan: WalPlan
     topics: Set[Uuid]
     partitions: Set[PartitionId]
@@ -51,7 +56,8 @@ def is_mirrored(plan: WalPlan) -> bool:
 def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
     """Raise the bucket's errors or NewerFormat."""
     store, keys = bucket.store, bucket.keys
-    pinned = _pin_documents(bucket)  # first, because a report is only true of a later listing
+    first_needed = read_first_needed(bucket)
+    pinned = _pin_documents(bucket)  # early, because a report is only true of a later listing
     with bucket.transfers.group() as group:
         files = group.submit(list_topic_keys, store, keys)
         heads = group.submit(list_heads, store, keys)
@@ -63,14 +69,23 @@ def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
         topic_ids = {key.topic_id for key in files.result()}
     existing = [key for key in with_objects | with_head if wants(key.topic, key.topic_id)]
     plan = _plan_cut(bucket, wants)
+    if plan.tail.preamble is None or plan.has_unknown_end:
+        confirm_absence(bucket, first_needed)
     return BucketSnapshot(
         bucket=pinned,
+        first_needed=first_needed,
         plan=plan,
         topics=topic_ids | {key.topic_id for key in existing} | {part.topic_id for part in plan.tail.state},
         partitions={key.part for key in existing} | plan.tail.state.keys(),
         with_head={key.part for key in with_head},
         outside_state=_plan_outside_state(bucket, plan, existing) if is_current(plan) else {},
     )
+
+
+def confirm_absence(bucket: Bucket, first_needed: WalPosition) -> None:
+    """Call this if a view lacks an object's sections. Raise WalChanged if objects were released since it began."""
+    if read_first_needed(bucket) > first_needed:
+        raise WalChanged("objects of the write-ahead log were deleted while it was being read; try again")
 
 
 def _plan_cut(bucket: Bucket, wants: TopicFilter) -> WalPlan:

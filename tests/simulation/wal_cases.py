@@ -9,6 +9,7 @@ from simulation.own_wal_scenario import Scenario
 from simulation.wal import checks, objects, recoveries
 from simulation.wal.clients import INPUT
 from simulation.wal.setup import INTERVAL
+from tierd.base.errors import RemoteUnavailable
 
 _PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
 
@@ -179,6 +180,38 @@ def wal_is_released_before_a_restore_reads_its_end(case):
 
 def wal_is_released_before_a_restore_reads_its_group_offsets(case):
     _release_objects_during_a_restore(case, ("get", "tierd/topics/t-durable"))
+
+
+def _lose_host_before_a_topic_file(case, use_topic):
+    """A successor that finds only other objects of the topic would serve it without waiting for the bucket."""
+
+    def fail_topic_file(process, operation, key, _):
+        if process in case.a.processes and key.startswith("tierd/topics/t-new"):
+            raise RemoteUnavailable(f"simulated fault: {operation} {key}")
+
+    case.bucket.before_send = fail_topic_file
+    case.add_topic("t-new", 1, {"tierd.acks.durability": "bucket", "tierd.archive.max.age.ms": 1_000})
+    with suppress(OSError):
+        use_topic()
+    kernel.sleep(10)
+    case.a.crash()
+    assert not [info.key for info in case.bucket.store.list("") if "t-new" in info.key]
+
+
+def wal_topic_has_a_segment_before_its_topic_file(case):
+    _lose_host_before_a_topic_file(case, partial(case.clients.produce, case.a, ("t-new", 0)))
+
+
+def wal_owner_returns_before_a_topic_file(case):
+    """A takeover writes the heads of all partitions."""
+
+    def take_back():
+        kernel.sleep(1)
+        case.a.crash()
+        case.replace(case.b)
+        case.take_over(case.a)
+
+    _lose_host_before_a_topic_file(case, take_back)
 
 
 def wal_object_of_a_replaced_owner_arrives_after_an_erasure(case):

@@ -95,7 +95,11 @@ class BaseTierer:
         quarantine = Quarantine(options.state_dir / SET_ASIDE, self._disk)
         self.publisher = MetadataPublisher(self.context, quarantine, local.tombstone_written)
         self.scheduler = UploadScheduler(
-            self.context, self.publisher.ensure_head_current, self._record_upload, self._on_expired_before_upload
+            self.context,
+            self.publisher.ensure_head_current,
+            self.publisher.ensure_durability_stored,
+            self._record_upload,
+            self._on_expired_before_upload,
         )
         self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock, self._disk.free_bytes)
         self.integrity = IntegrityChecker(self.context, self.scheduler.wake)

@@ -206,6 +206,8 @@ class MetadataPublisher:
             head = self._writer.write(part, max(updated_ms, self._recorded[1]), accepted)
             gaps.extend(head.gaps if head else ())
 
+        if not await self.ensure_durability_stored(part):
+            return False
         async with self._lock(part):
             if only_dirty and not context.stopping and context.ownership.owns(part) and not self._is_dirty(part):
                 return True
@@ -224,6 +226,21 @@ class MetadataPublisher:
         """Mark a topic file dirty, after any write in flight. Raises DiskFull."""
         async with self._lock(topic_id):
             await asyncio.to_thread(self._context.catalog.mark_topic_dirty, topic_id)
+
+    async def ensure_durability_stored(self, part: PartitionId) -> bool:
+        """Write the dirty file of a topic with `tierd.acks.durability=bucket`. Return False if that fails.
+
+        Call this before writing any other object of the topic. A successor that found only such an object would serve
+        the topic with default settings, and acknowledge records that are not in the bucket.
+        """
+        context = self._context
+        view = context.views.get(part)
+        if view is None or not view.settings.waits_for_bucket:
+            return True
+        _, is_dirty = context.catalog.topic(part.topic_id) or (None, False)
+        if not is_dirty:
+            return True
+        return await context.ownership.verify(COMMIT_WITHIN_MS) and await self._publish_topic(part.topic_id)
 
     async def write_topics(self) -> set[Uuid]:
         """Write the dirty topic files. Return those that the bucket refuses, and raise any transient error."""

@@ -115,3 +115,14 @@ def test_pruned_backups_are_deletable() -> None:
     for series in Series:
         assert classify(deleted(KEYS.numbered(series, 1, 2))).deletable
     assert classify(deleted(KEYS.kafka_snapshot(KafkaSeries.GROUPS, 2))).deletable
+
+
+def test_repeated_delete_does_not_restart_the_age_guard() -> None:
+    page = KEYS.page("t", TOPIC, 0, 0, 99, TOPIC)
+    repeated = version(page, 4, NOW_MS, marker=True, current=True)
+    earlier = [version(page, 2, marker=True), version(page, 1)]
+    found = classify([repeated, *earlier])
+    assert (found.versions, found.markers) == (("v1",), ("v4", "v2"))
+    found = classify([repeated, version(page, 3, NOW_MS), *earlier])
+    assert (found.versions, found.markers) == (("v1",), ()), "v4 hides a recent version"
+    assert classify_all([repeated, version(page, 2, NOW_MS, marker=True), version(page, 1)]) == []

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby, islice, pairwise
+from itertools import groupby, islice, pairwise, takewhile
 
 from tierd.archive.versions.changes import read_document
 from tierd.base.clock import format_timestamp
@@ -86,13 +86,15 @@ def classify_versions(
 
 
 def _select_noncurrent(versions: Sequence[ObjectVersion], time_ms: int) -> list[ObjectVersion]:
-    """Return the versions that were noncurrent by *time_ms*, and the current one if it is a delete marker of that age.
+    """Return the versions that were noncurrent by *time_ms*, and the markers of a key that was deleted by then.
 
-    *versions* are newest first. A version became noncurrent when its successor was written.
+    *versions* are newest first. A version became noncurrent when its successor was written. A repeated delete adds a
+    marker that hides nothing, so the first one counts.
     """
-    current = versions[0]
-    old = [current] if current.marker and current.modified_ms <= time_ms else []
-    return old + [version for successor, version in pairwise(versions) if successor.modified_ms <= time_ms]
+    markers = list(takewhile(lambda version: version.marker, versions))
+    old = markers if markers and markers[-1].modified_ms <= time_ms else []
+    remaining = versions[max(len(old) - 1, 0) :]
+    return old + [version for successor, version in pairwise(remaining) if successor.modified_ms <= time_ms]
 
 
 def _find_needed(

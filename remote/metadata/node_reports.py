@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
@@ -9,7 +10,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.watch import is_archived_by_name
-from tierd.remote.errors import NotFound
+from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.metadata.wal_coverage import WalCoverage
@@ -22,6 +23,7 @@ STALE_AFTER_MS = 180_000
 """A running instance rewrites its report at least once a minute."""
 MAX_CLOCK_SKEW_MS = 500
 """The difference between the brokers' clocks that a consistent restore allows for."""
+_AMEND_ATTEMPTS = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,7 +173,10 @@ def drop_future_points(points: Iterable[RecoveryPoint], now_ms: int | None) -> t
 
 
 def _get_report(store: ObjectStore, key: str) -> NodeReport:
-    report = NODE.get(store, key)[0]
+    return _without_future_points(store, NODE.get(store, key)[0])
+
+
+def _without_future_points(store: ObjectStore, report: NodeReport) -> NodeReport:
     if report.recovery_points is None:
         return report
     return replace(report, recovery_points=drop_future_points(report.recovery_points, store.now_ms()))
@@ -188,6 +193,25 @@ def find_latest_times(points: Iterable[RecoveryPoint]) -> dict[PartitionId, int]
 
 def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:
     NODE.put(store, keys.node(report.node), report)
+
+
+def amend_node(store: ObjectStore, keys: Keys, node: int, change: Callable[[NodeReport], NodeReport]) -> None:
+    """Apply *change* to the node's report, if it has a readable one. Raise RemoteUnavailable.
+
+    The report keeps its time, so only the link of a conditional write tells this from an edit by another client.
+    """
+    key = keys.node(node)
+    for _ in range(_AMEND_ATTEMPTS):
+        try:
+            stored, etag = NODE.get(store, key)
+        except (NotFound, CorruptFile):
+            return
+        stored = _without_future_points(store, stored)
+        with suppress(PreconditionFailed):
+            if (report := change(stored)) != stored:
+                NODE.put(store, key, report, if_match=etag)
+            return
+    raise RemoteUnavailable(f"cannot update {key}: another instance keeps rewriting it")
 
 
 def read_node(store: ObjectStore, keys: Keys, node: int) -> NodeReport | None:

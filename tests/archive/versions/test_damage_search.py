@@ -8,10 +8,16 @@ from crc32c import crc32c
 from kit.builders.versioned_archive import DAY_MS, HEAD_KEY, KEYS, VersionedArchive
 from tierd.archive.versions import damage_search
 from tierd.archive.versions.damage_search import find_damage, read_purge_record
+from tierd.archive.wal.tail import WalTail
 from tierd.remote.metadata import head_pages
 from tierd.remote.metadata.heads import HEAD
+from tierd.remote.metadata.node_reports import read_node
 from tierd.remote.metadata.purge_record import PURGE_RECORD, Damage, PurgeRecord
 from tierd.remote.metadata.version_links import extend_chain
+from tierd.remote.metadata.wal_coverage import WalCoverage
+from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
+from tierd.remote.wal.preamble import Preamble
+from tierd.tiering.startup.mirror_documents import store_mirror_documents
 
 
 @pytest.fixture
@@ -128,3 +134,34 @@ def test_oldest_file_that_pruning_keeps_may_not_be_deleted(archive, folder):
     oldest = next(archive.store.list(f"{KEYS.own_folder}{folder}/")).key
     archive.store.delete([oldest])
     assert damaged_keys(archive) == [oldest]
+
+
+def store_wal_points(archive):
+    sections = MirrorSections(WalCoverage(node=1, written_ms=archive.clock.now_ms(), topics=()))
+    store_mirror_documents(archive.bucket, WalTail(preamble=Preamble("", None, encode_mirror_sections(sections), 0)))
+
+
+def test_wal_points_that_a_startup_adds_to_a_report_are_no_damage(archive):
+    archive.write_reports()
+    original = archive.store.get(KEYS.node(1))
+    for _ in range(2):
+        archive.clock.advance(1000)
+        store_wal_points(archive)
+    assert not damaged_keys(archive)
+    archive.put(KEYS.node(1), original)
+    assert damaged_keys(archive) == [KEYS.node(1)]
+
+
+def test_startup_does_not_roll_back_a_report_that_arrives_late(archive):
+    def write_report_first(operation, key):
+        if operation == "put":
+            archive.store.before = lambda *_: None
+            archive.write_reports()
+
+    archive.write_reports()
+    archive.clock.advance(DAY_MS)
+    archive.store.before = write_report_first
+    store_wal_points(archive)
+    report = read_node(archive.store, KEYS, 1)
+    assert report.written_ms == report.wal.written_ms == archive.clock.now_ms()
+    assert not damaged_keys(archive)

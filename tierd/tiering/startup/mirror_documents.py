@@ -6,7 +6,7 @@ Blocking and idempotent. The functions raise the bucket's errors and CorruptFile
 from tierd.archive.wal.mirror_section_reader import add_sections, build_source_files, find_sections
 from tierd.archive.wal.tail import WalTail
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.node_reports import put_node, read_node
+from tierd.remote.metadata.node_reports import amend_node
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.mirror_sections import MirrorSections
 
@@ -16,9 +16,7 @@ def store_mirror_documents(bucket: Bucket, tail: WalTail) -> None:
     if (sections := find_sections(tail)) is None:
         return
     store_source_files(bucket, sections)
-    stored = read_node(bucket.store, bucket.keys, sections.coverage.node)
-    if stored is not None and (report := add_sections(stored, sections)) != stored:
-        put_node(bucket.store, bucket.keys, report)
+    amend_node(bucket.store, bucket.keys, sections.coverage.node, lambda report: add_sections(report, sections))
 
 
 def store_source_files(bucket: Bucket, sections: MirrorSections) -> None:

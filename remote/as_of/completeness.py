@@ -12,6 +12,7 @@ from typing import Any
 from tierd.base.clock import format_timestamp
 from tierd.remote.as_of.version_index import KeyState, VersionIndex, iter_key_versions
 from tierd.remote.as_of.version_reads import read_document, read_head_version
+from tierd.remote.as_of.wal_lag import may_lack_last_objects
 from tierd.remote.errors import HistoryUnavailable, NotFound, RequestRefused
 from tierd.remote.features.versioning import NULL_VERSION, ObjectVersion
 from tierd.remote.metadata.archive_id import ARCHIVE
@@ -70,6 +71,8 @@ class CompletenessCheck:
     url: str
 
     def check(self, state: KeyState) -> None:
+        if state.key == self.keys.wal_record and state.before is not None and self._has_purged_wal_end:
+            raise self.refusal(f"the newest object in {self.keys.wal_folder}")
         if state.after is None:
             return
         is_gone = self._has_existed if state.before is None else self._skips_version
@@ -102,6 +105,22 @@ class CompletenessCheck:
             f"cannot read the archive as of {format_timestamp(self.index.time_ms)}: the version of {what} from that"
             " time is gone, because of a purge, a lifecycle rule or suspended versioning; choose a later time"
         )
+
+    def refuse_after_purge(self, what: str) -> None:
+        """Raise HistoryUnavailable if a purge has tried to delete the versions of the time."""
+        if not self._purge_record.is_complete_at(self.index.time_ms):
+            raise self.refusal(what)
+
+    def is_in_kept_window(self) -> bool:
+        """Return whether purges keep the versions of the time, because of damage."""
+        return any(item.kept_from_ms <= self.index.time_ms <= item.last_ms for item in self._purge_record.damage)
+
+    @cached_property
+    def _has_purged_wal_end(self) -> bool:
+        """An erasure also removes WAL objects, and must not make the segments of a recent time unreadable."""
+        if self._purge_record.is_complete_at(self.index.time_ms):
+            return False
+        return may_lack_last_objects(self.index, self.keys, self.index.find(self.keys.wal_record))
 
     def _refuse_unless_kept(self, what: str) -> None:
         """Around damage, a purge keeps a window of versions and removes later ones, whose absence proves nothing.

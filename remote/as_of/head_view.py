@@ -1,16 +1,23 @@
-"""Adds later erasures to the heads of an earlier time, so that no reader serves erased records."""
+"""Adds later erasures to the heads of an earlier time, so that no reader serves erased records.
 
-from collections.abc import Iterator
+It also adds the purged segments that a head may have lagged behind, so that readers report them as missing.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import islice, takewhile
 
 from tierd.base.clock import format_timestamp
 from tierd.base.errors import CorruptFile
+from tierd.remote.as_of.completeness import CompletenessCheck
 from tierd.remote.as_of.erasures import Erasure, find_erasure
+from tierd.remote.as_of.head_lag import HeadLag
 from tierd.remote.as_of.version_index import KeyState, VersionIndex
 from tierd.remote.as_of.version_reads import read_document, read_head_version
 from tierd.remote.errors import HistoryUnavailable
 from tierd.remote.features.versioning import ObjectVersion
-from tierd.remote.metadata.heads import Head, read_page, with_erased_to, with_fitted_expiry
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head, read_page, with_erased_to, with_fitted_expiry
 from tierd.remote.metadata.notices import NOTICE, Notice
 from tierd.remote.object_keys import HeadKey, Keys, SegmentObject
 from tierd.remote.store import ObjectStore
@@ -28,11 +35,14 @@ class HeadView:
         self._erasures: dict[str, tuple[ObjectVersion, Erasure]] = {}
         """By key: the newest version that was searched, and the result."""
 
-    def build(self, name: HeadKey, state: KeyState) -> Head | None:
+    def build(self, name: HeadKey, state: KeyState, completeness: CompletenessCheck) -> Head | None:
         """Return the head to serve, or None if the stored state needs no change. Raise HistoryUnavailable."""
         erasure = self._find_erasure(state)
+        erased_to = ALL_OFFSETS if erasure.erased_all else erasure.erased_to
+        lag = HeadLag(self._index, self._keys, completeness, name, state)
         if state.visible is None:
-            return self._build_missing(name, erasure) if erasure else None
+            unlisted = lag.find_entries(0, erased_to) if state.before is None else []
+            return self._build_missing(name, erasure, unlisted) if erasure or unlisted else None
         if not erasure and state.after is None:
             return None
         stored = read_head_version(self._index.reader, state.visible)
@@ -40,7 +50,7 @@ class HeadView:
             raise self._refusal(state.key, "this head or one of its pages was corrupt then; choose an earlier time")
         if stored is None:
             return None
-        head = erasure.apply(stored)
+        head = erasure.apply(_add_entries(stored, lag.find_entries(stored.end_offset, erased_to)))
         if head.node is not None:
             head = self._hide_displaced(state.key, head)
         return None if head == stored else with_fitted_expiry(head)
@@ -55,11 +65,12 @@ class HeadView:
         self._erasures[state.key] = state.newest[0], erasure
         return erasure
 
-    def _build_missing(self, name: HeadKey, erasure: Erasure) -> Head | None:
-        """Return a head that records only the erasure, or None if the partition had no segment."""
+    def _build_missing(self, name: HeadKey, erasure: Erasure, entries: Sequence[HeadEntry]) -> Head | None:
+        """Return a head that has only the erasure and the *entries*, or None if the partition had no segment."""
         listed = self._index.peek(self._keys.partition_folder(name.topic, name.topic_id, name.partition))
         first = next((key for item in listed if isinstance(key := self._keys.parse(item.key), SegmentObject)), None)
-        if first is None:
+        bases = [entry.base for entry in entries[:1]] + ([] if first is None else [first.name.base])
+        if not bases:
             return None
         empty = Head(
             topic=name.topic,
@@ -68,9 +79,9 @@ class HeadView:
             epoch=-1,  # excludes no segment as the upload of an earlier owner
             incarnation=name.topic_id,
             updated_ms=self._index.time_ms,
-            log_start=first.name.base,
+            log_start=min(bases),
         )
-        return erasure.apply(empty)
+        return erasure.apply(_add_entries(empty, entries))
 
     def _has_intact_pages(self, head: Head) -> bool:
         try:
@@ -117,6 +128,14 @@ class HeadView:
     def _refusal(self, key: str, why: str) -> HistoryUnavailable:
         when = format_timestamp(self._index.time_ms)
         return HistoryUnavailable(f"{key}: cannot hide the partition's erased records as of {when}: {why}")
+
+
+def _add_entries(head: Head, entries: Sequence[HeadEntry]) -> Head:
+    """An entry that overlaps the head's only moves its end."""
+    if not entries:
+        return head
+    following = (entry for entry in entries if entry.base >= (head.copied_to or 0))
+    return replace(head, entries=(*head.entries, *following), copied_to=entries[-1].next_base)
 
 
 def _is_same(version: ObjectVersion, other: ObjectVersion | None) -> bool:

@@ -29,8 +29,9 @@ T = TypeVar("T")
 class AsOfStore(WriteRefusingStore):
     """Shows the last version of each key that was written at or before *time_ms*. It is also a `GlacierStore`.
 
-    Heads are the exception: they include later erasures. A purged segment is absent, and purged metadata raises
-    HistoryUnavailable. The first call runs `check`. `backend_of` stops here, so that it bypasses none of this.
+    Heads are the exception: they include later erasures, and the purged segments that they may have lagged behind. A
+    purged segment is absent, and purged metadata raises HistoryUnavailable. The first call runs `check`. `backend_of`
+    stops here, so that it bypasses none of this.
     """
 
     def __init__(
@@ -183,9 +184,9 @@ class AsOfStore(WriteRefusingStore):
         )
 
     def _build_head(self, state: KeyState) -> tuple[ObjectInfo, bytes] | None:
-        """Return the object to serve if the key is that of a head which lacked a later erasure."""
+        """Return the object to serve if the key is that of a head which lacked a later erasure or a purged segment."""
         name = self._parse_metadata(state.key)
-        head = self._heads.build(name, state) if isinstance(name, HeadKey) else None
+        head = self._heads.build(name, state, self.check()) if isinstance(name, HeadKey) else None
         if head is None:
             return None
         raw = HEAD.encode(head)

@@ -21,10 +21,12 @@ from tierd.remote.metadata.heads import HEAD, Head, list_heads, read_head, updat
 from tierd.remote.metadata.notices import NOTICE, Displacement, Notice
 from tierd.remote.metadata.purge_record import PURGE_RECORD, Damage, PurgeRecord
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, put_topic, read_topic
-from tierd.remote.object_keys import KafkaSeries, Keys, ObjectKind, SegmentName, Series
+from tierd.remote.object_keys import KafkaSeries, Keys, ObjectKind, SegmentName, Series, WalPosition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.versioned_memory_store import VersionedMemoryStore
+from tierd.remote.wal.preamble import WalHeader, encode_preamble
+from tierd.remote.wal.record import WAL_RECORD, WalRecord
 from tierd.remote.wrappers.read_only import ReadOnlyStore, WriteRefused
 from tierd.tiering.metadata.group_and_acl_backups import BackupWriter
 
@@ -378,7 +380,7 @@ def test_records_that_were_displaced_and_then_erased_stay_hidden(history):
     assert [history.head_at(time_ms).erased_to for time_ms in (then, truncated)] == [80, 60]
 
 
-@pytest.mark.parametrize(("limit", "max_reads"), [(10_000, 5), (50, 13)])
+@pytest.mark.parametrize(("limit", "max_reads"), [(10_000, 8), (50, 15)])
 def test_linked_head_versions_need_few_reads(history, monkeypatch, limit, max_reads):
     monkeypatch.setattr(version_index, "MAX_STATE_VERSIONS", limit)
     monkeypatch.setattr(erasures, "_BATCH_VERSIONS", limit)
@@ -389,3 +391,95 @@ def test_linked_head_versions_need_few_reads(history, monkeypatch, limit, max_re
     requests = RequestLog(history.store)
     assert history.head_at(then).erased_to == 5
     assert requests.gets[HEAD_KEY] <= max_reads
+
+
+ENTRIES = tuple(replace(entry, size_bytes=7) for entry in PAGED)
+
+
+def manifest_key(base):
+    return KEYS.segment(SegmentName("t", ID, 0, base, ID), ObjectKind.MANIFEST)
+
+
+def record_purge(history, damage_ms):
+    damage = Damage(first_ms=damage_ms, last_ms=damage_ms, key="k", why="deleted")
+    record = PurgeRecord(url="memory:", searched_to_ms=history.mark(HOUR_MS), damage=(damage,))
+    PURGE_RECORD.put(history.store, KEYS.purge_record, record)
+
+
+def write_lagging_head(*, has_head=True, later_heads=(4,), entries=ENTRIES):
+    """Return a history, and a time at which three segments were committed and the head listed one."""
+    history = History()
+    if has_head:
+        history.write_head(entries=entries[:1], copied_to=1)
+    for base in range(3):
+        history.put(manifest_key(base))
+    then = history.mark()
+    history.put(manifest_key(3))
+    for count in later_heads:
+        history.write_head(entries=entries[:count], copied_to=count)
+    return history, then
+
+
+@pytest.mark.parametrize("has_head", [True, False])
+@pytest.mark.parametrize("later_heads", [(4,), (1, 2, 4), (70,)])
+@pytest.mark.parametrize("remainder", ["nothing", "marker", "copy"])
+def test_head_lists_a_purged_segment_that_may_have_been_committed(has_head, later_heads, remainder):
+    history, then = write_lagging_head(has_head=has_head, later_heads=later_heads)
+    assert history.head_at(then).copied_to == 1 if has_head else history.head_at(then) is None
+    history.mark()
+    if remainder == "marker":
+        history.store.delete([manifest_key(2)])
+    elif remainder == "copy":
+        history.put(manifest_key(2))
+    history.purge(manifest_key(2), 0)
+    head = history.head_at(then)
+    assert (head.log_start, head.copied_to, head.entries) == (0, 3, ENTRIES[:3])
+
+
+@pytest.mark.parametrize("evidence", ["kept window", "erasure", "append time"])
+def test_purged_segment_that_is_later_or_erased_is_not_listed(evidence):
+    last = replace(ENTRIES[3], append_ms=2**60 if evidence == "append time" else None)
+    history, then = write_lagging_head(entries=(*ENTRIES[:3], last))
+    history.purge(manifest_key(3), 0)
+    if evidence == "kept window":
+        record_purge(history, then + 1)
+    elif evidence == "erasure":
+        history.write_head(erased_to=4)
+    assert last not in history.head_at(then).entries
+
+
+def test_time_is_refused_if_the_page_of_the_next_head_is_purged():
+    history, then = write_lagging_head(later_heads=(70,))
+    record_purge(history, then - 1)
+    assert history.head_at(then).copied_to == 1
+    history.purge(next(history.store.list(KEYS.pages_folder("t", ID, 0))).key, 0)
+    with is_gone():
+        history.head_at(then)
+
+
+def test_time_is_refused_if_the_heads_with_the_next_segments_are_purged():
+    history, then = write_lagging_head(later_heads=(1, 4))
+    history.write_head(entries=(), log_start=4)
+    record_purge(history, then - 1)
+    history.purge(HEAD_KEY, 2)
+    with is_gone():
+        history.head_at(then)
+
+
+@pytest.mark.parametrize("purged", [(3,), (3, 5)])
+def test_time_is_refused_if_its_last_wal_object_may_be_purged(purged):
+    history, previous, times = History(), None, []
+    for position in (WalPosition(1, 1), WalPosition(1, 3), WalPosition(1, 5)):
+        header = WalHeader(position=position, previous=previous, cut_ms=0, data_bytes=0)
+        history.put(KEYS.wal_object(position), encode_preamble(header, {}))
+        if position.sequence != 3:
+            WAL_RECORD.put(history.store, KEYS.wal_record, WalRecord(first=position, last=position))
+        previous = position
+        times.append(history.mark())
+    record_purge(history, times[0])
+    expected = history.as_of(times[1]).get(KEYS.wal_record)
+    for sequence in purged:
+        history.purge(KEYS.wal_object(WalPosition(1, sequence)), 0)
+    assert history.as_of(times[0]).get(KEYS.wal_record) == expected
+    with is_gone():
+        history.as_of(times[1]).get(KEYS.wal_record)

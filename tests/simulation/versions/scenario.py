@@ -62,6 +62,7 @@ class Scenario(Hosts):
         self._check_random_times(8)
         for _, end_ms in self.ledger.copies:  # where a purge is most likely to have removed records
             self._checker.check_time(("cat", _EXPIRING), end_ms)
+        self._check_times_of_purged_uploads()
 
     def fail_over(self, node):
         node.crash()
@@ -191,3 +192,13 @@ class Scenario(Hosts):
         writes = [write for write in self._store.journal if write.listed_ms < kernel.now_ms - 1000]
         for write in self.rng.choices(writes, k=count):
             self._checker.check_time(self.rng.choice(self._checker.commands), write.listed_ms - self.rng.randrange(2))
+
+    def _check_times_of_purged_uploads(self):
+        """No head or WAL record names an object at first, and those from the time of the damage outlive it."""
+        intact_ms = self._checker.find_intact_ms()
+        later = (write for write in self._store.journal if write.listed_ms > intact_ms and write.content)
+        purged = [write for write in later if not self._store.has_version(write)]
+        for suffix, words in ((".rsm-manifest", ("cat", _EXPIRING)), (".wal", ("restore",))):
+            for write in [write for write in purged if write.key.endswith(suffix)][:2]:
+                kernel.count("--as-of: time of a purged upload")
+                self._checker.check_time(words, write.listed_ms)

@@ -9,6 +9,7 @@ from simulation.watch_ledger import read_values
 
 AGE_GUARD_MS = 86_400_000
 _ALWAYS_NEEDED = re.compile(r"tierd/(archive|(topics|partitions|owner)/.*)\.json")
+_HEAD = re.compile(r"tierd/partitions/([^/]+)/\d+\.json")
 _SNAPSHOT = re.compile(r"tierd/(groups|kafka/groups|kafka/topics)/.*")
 
 
@@ -19,7 +20,11 @@ def list_harmful_writes(store, ledger):
     for write in store.journal:
         if not write.is_foreign:
             own_objects[write.key] = write.content and write.content.data
-        elif _hides_own_version(write) and _is_needed(write.key, own_objects, ledger):
+        elif (
+            _hides_own_version(write)
+            and _is_needed(write.key, own_objects, ledger)
+            and not _deletes_spent_head(store, write, own_objects)
+        ):
             harmful.append(write)
     return harmful
 
@@ -28,6 +33,20 @@ def _hides_own_version(write):
     old = write.previous
     is_copy = old.content and write.content and old.content.data == write.content.data
     return not old.is_foreign and old.content is not None and not is_copy
+
+
+def _deletes_spent_head(store, write, own_objects):
+    """A deleted topic's head without segments is needed only for its erasure, which a remaining version may record."""
+    name = _HEAD.fullmatch(write.key)
+    if name is None or write.content is not None:
+        return False
+    topic = json.loads(own_objects.get(f"tierd/topics/{name[1]}.json") or "{}")
+    head = json.loads(write.previous.content.data)
+    if topic.get("deleted_ms") is None or head["entries"] or head["pages"]:
+        return False
+    own = (other for other in store.journal if other.key == write.key and other.content and not other.is_foreign)
+    remaining = (json.loads(other.content.data) for other in own if store.has_version(other))
+    return any(all(other[field] == head[field] for field in head if field.startswith("erased_")) for other in remaining)
 
 
 def _is_needed(key, own_objects, ledger):

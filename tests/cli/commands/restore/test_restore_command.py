@@ -323,7 +323,7 @@ def test_group_offsets_are_restored_and_limited_to_the_log_end(restore: RestoreC
     assert offsets_file.pop("reset_to_log_start") == []
     (lowered,) = offsets_file.pop("lowered")
     assert (lowered["committed"] > lowered["offset"], lowered["reason"]) == (True, "log_end")
-    assert offsets_file == {"taken_ms": 9, "groups": 1, "offsets": 2, "set_back": 1, "dropped": 1}
+    assert offsets_file == {"taken_ms": 9, "groups": 1, "offsets": 2, "set_back": 1, "dropped": 1, "unverified": []}
     result = restore()
     assert "51.9 KiB; 2 offsets of 1 group, 1 lowered" in result.out
     (folder,) = restore.to.glob("__consumer_offsets-*")

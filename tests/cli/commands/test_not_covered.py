@@ -77,6 +77,7 @@ def test_a_refetched_topic_is_not_called_deleted_and_its_older_offsets_are_named
     for _ in range(4):
         new.data(END_MS)
     new.upload(archive.store, (2, 4))
+    archive.put_head(new, log_start=2)
     note = (
         "topic ord was fetched again by `tierd refetch`; records that the source had lost or deleted by then, such as "
         f"offsets 0 to 1 of ord-0, are only in ord.{old.topic_id}"

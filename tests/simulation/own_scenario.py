@@ -434,7 +434,7 @@ class Scenario(Hosts):
             self.checker.check_snapshot()
             operations.use_archive()
             owner.command("verify", "--deep", "--heal")
-            kernel.sleep(1)
+            kernel.sleep(10)  # the daemon reads the segment again, in many small ranges
             for name in sorted({f"{row['topic']}-{row['partition']}" for row in owner.command("gaps", "list")[1]}):
                 owner.command("gaps", "accept", name, "--why", "simulated")
                 self.ledger.accepted_losses.add(name)

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 
@@ -263,11 +263,32 @@ def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(
         assert result.detail.startswith("the old key remains on 2 segments: ")
         assert result.segments == len(rows) - 2
         assert installation.store.get(broken) == raw
-        harness.catalog.mark_delete_started(rows[0])
+        harness.catalog.mark_delete_started(replace(rows[0], released_ms=installation.clock.now_ms()))
         result = await harness.tierer.rotation.rotate(no_report)
         assert result.detail.startswith("the old key remains on 1 segment: ")
         assert broken in result.detail
 
+    installation.run(ring(*BOTH, active="new"), work)
+
+
+def test_superseded_segment_needs_its_key_while_it_has_the_only_copy(installation: Installation) -> None:
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
+        rotation = harness.tierer.rotation
+        await rotation.rotate(no_report)
+        only_copy, expired = harness.catalog.segments(view.id)[1:3]
+        for row in (only_copy, expired):
+            key = row.remote.manifest_key
+            installation.store.put(key, before[key], crc32c=crc32c(before[key]))
+            harness.catalog.record_rewrap(row, "old", len(before[key]))
+        only_copy, expired = harness.catalog.segments(view.id)[1:3]
+        harness.catalog.mark_delete_started(only_copy, replace(expired, released_ms=installation.clock.now_ms()))
+        assert {use.key_id: use.segments for use in rotation.list_keys()}["old"] == 1
+        for result in (await rotation.plan(), await rotation.rotate(no_report)):
+            assert (result.outcome, result.segments) == (CommandOutcome.DONE, 1)
+        assert b'"dataKey":"new:' in installation.store.get(only_copy.remote.manifest_key)
+        assert {use.key_id: use.segments for use in rotation.list_keys()}["old"] == 0
+
+    before = installation.objects(".rsm-manifest")
     installation.run(ring(*BOTH, active="new"), work)
 
 

@@ -19,15 +19,21 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import read_lost_ids
 from tierd.archive.catalog.overlap_resolution import find_unique_offsets
 from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId, Uuid
 
 
 def without_kept(catalog: Catalog, rows: Iterable[CatalogSegment]) -> list[CatalogSegment]:
     """Return *rows* without the superseded segments that must not be deleted yet."""
-    return [row for row in rows if not _is_kept(catalog, row)]
+    return [row for row in rows if not is_only_copy(catalog, row)]
 
 
-def _is_kept(catalog: Catalog, row: CatalogSegment) -> bool:
+def list_kept(catalog: Catalog) -> list[CatalogSegment]:
+    return [row for row in catalog.in_state(CopyState.DELETE_STARTED) if is_only_copy(catalog, row)]
+
+
+def is_only_copy(catalog: Catalog, row: CatalogSegment) -> bool:
+    """Return whether *row* is a superseded segment that must be kept."""
     if not row.is_superseded:
         return False
     remote = row.remote

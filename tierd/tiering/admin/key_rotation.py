@@ -1,7 +1,8 @@
 """`tierd keys`: reports which key encrypts which segments, and rewraps their data keys with the active key.
 
 A rotation rewrites only manifests, each with a conditional write, and then updates the catalog row; the head is written
-later. An interrupted rotation resumes with the segments that remain.
+later. An interrupted rotation resumes with the segments that remain. A superseded segment needs its key for as long as
+it is kept; see `kept_segments`.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
 
+from tierd.archive.catalog.kept_segments import is_only_copy, list_kept
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.listing.known_segments import list_pages
@@ -150,7 +152,10 @@ class KeyRotation:
         return replace(result, segments=segments, bytes=size)
 
     def _count_uses(self) -> dict[str, tuple[int, int]]:
-        return self._context.catalog.key_uses()
+        uses = self._context.catalog.key_uses()
+        for row in list_kept(self._context.catalog):
+            add_key_use(uses, row.remote.key_id, row.remote.stored_bytes)
+        return uses
 
     async def _begin(self, active: str) -> None:
         """Load what `_pending` needs apart from the catalog. Raises TierdError."""
@@ -161,8 +166,12 @@ class KeyRotation:
     def _pending(self, active: str) -> Iterator[list[CatalogSegment]]:
         """Yield the segments whose data key is wrapped with another key than *active*, one partition at a time."""
         catalog = self._context.catalog
-        for part in catalog.partitions_with_other_keys(active):
-            rows = catalog.segments(part, CopyState.COPY_FINISHED)
+        kept: dict[PartitionId, list[CatalogSegment]] = {}
+        for row in list_kept(catalog):
+            kept.setdefault(row.remote.part, []).append(row)
+        for part in sorted({*catalog.partitions_with_other_keys(active), *kept}):
+            rows = catalog.segments(part, CopyState.COPY_FINISHED) + kept.get(part, [])
+            rows.sort(key=lambda row: row.remote.base)
             if rows := [row for row in rows if row.remote.key_id not in (None, active)]:
                 yield rows
 
@@ -230,8 +239,16 @@ class KeyRotation:
 
     def _is_deleted(self, row: CatalogSegment) -> bool:
         """Whether the deletion of the segment has begun since *row* was read. It then needs no key."""
-        current = self._context.catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
-        return current is None or current.state is not CopyState.COPY_FINISHED
+        catalog = self._context.catalog
+        current = catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
+        return current is None or not (current.state is CopyState.COPY_FINISHED or is_only_copy(catalog, current))
+
+
+def add_key_use(uses: dict[str, tuple[int, int]], key_id: str | None, stored_bytes: int | None) -> None:
+    """Count one segment in a result of `Catalog.key_uses`, if it is encrypted."""
+    if key_id is not None:
+        segments, size_bytes = uses.get(key_id, (0, 0))
+        uses[key_id] = segments + 1, size_bytes + (stored_bytes or 0)
 
 
 def _missing_manifest(row: CatalogSegment) -> CorruptFile:

@@ -14,7 +14,7 @@ from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import Head, list_heads, list_replaced_pages, read_head, update_head
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.admin.key_rotation import KeyRotation
+from tierd.tiering.admin.key_rotation import KeyRotation, add_key_use
 from tierd.tiering.core.context import TiererContext
 
 
@@ -34,9 +34,7 @@ class WatchKeyRotation(KeyRotation):
             if not is_displaced(head.topic, head.topic_id):
                 continue
             for entry in head.read_newest_first():
-                if (key_id := entry.key_id) is not None:
-                    segments, size_bytes = uses.get(key_id, (0, 0))
-                    uses[key_id] = segments + 1, size_bytes + (entry.stored_bytes or 0)
+                add_key_use(uses, entry.key_id, entry.stored_bytes)
         return uses
 
     async def _begin(self, active: str) -> None:

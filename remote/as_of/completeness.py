@@ -181,8 +181,10 @@ class CompletenessCheck:
         if write is None or write.link is None:
             may_replace_null_version = after.version_id == NULL_VERSION
             return may_replace_null_version or (write is not None and self._follows_kept_window())
+        # A link to an older version than the last one is not enough, because that may have been put back in between.
+        follows_directly = state.before is not None and write.link.names(state.before.etag)
         older = (version for version in self.index.list_all(state) if version.modified_ms <= self.index.time_ms)
-        if write.link.replaced_etag is None or any(write.link.names(v.etag) or v.etag == after.etag for v in older):
+        if write.link.replaced_etag is None or follows_directly or any(old.etag == after.etag for old in older):
             return False
         previous = None if state.before is None else self._read_write(state.before)
         return previous is None or write.progress >= previous.progress

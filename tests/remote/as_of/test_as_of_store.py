@@ -209,6 +209,21 @@ def test_only_the_times_of_purged_versions_are_refused(history, key, purged):
     assert list_topic_keys(history.as_of(before_topic), KEYS) == []
 
 
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_time_of_a_purged_head_that_was_put_back_is_refused(history, is_deleted):
+    history.write_head(log_start=3)
+    history.mark()
+    history.store.delete([HEAD_KEY]) if is_deleted else history.put(HEAD_KEY)
+    history.mark()
+    history.roll_back(HEAD_KEY, 0)
+    then = history.mark()
+    history.write_head(copied_to=9)  # it names the ETag of the first version
+    assert history.head_at(then).log_start == 3
+    history.purge(HEAD_KEY, 2)
+    with is_gone():
+        history.head_at(then)
+
+
 @pytest.mark.parametrize("write", [History.write_head, History.write_unlinked_head])
 def test_head_that_lagged_is_told_from_one_that_is_purged(history, write):
     history.write_topic()

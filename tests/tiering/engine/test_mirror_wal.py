@@ -34,12 +34,12 @@ class Wal:
         self.reporter.wal.record(self.reporter.source, self.mirror.clock.monotonic_ms() - time_ms)
         return time_ms
 
-    async def cut(self, *, backlog=0, fails=False):
+    async def cut(self, *, backlog=0, fails=False, has_records=False):
         """Return whether the sections have asked for an object."""
         part, end = self.mirror.part, self.mirror.view.log_end
         row = PartitionState(part=part, topic=NAME, log_start=0, logged_end=end - backlog, log_end=end, leader_epoch=0)
         sections = await self.provider.build_sections(SimpleNamespace(cut_ms=self.mirror.clock.now_ms()), {part: row})
-        is_change = any(section.is_change for section in sections)
+        is_change = has_records or any(section.is_change for section in sections)
         if is_change and not fails:
             preamble = Preamble("wal", None, {section.name: section.data for section in sections}, 0)
             self.tail = WalTail(last=WalPosition(1, self.tail.last.sequence + 1), preamble=preamble)
@@ -110,6 +110,24 @@ def test_objects_end_when_the_points_have_passed_the_last_change(run):
         assert await count_objects(wal) == 2
         await mirror.report()
         assert wal.read_point() == mirror.clock.now_ms()
+
+    run(work)
+
+
+def test_object_before_the_first_query_of_a_new_tierer_keeps_the_commit_history(run):
+    async def work(mirror):
+        wal = await open_wal(mirror)
+        wal.offsets.commit("g", NAME, 7)
+        await wal.fetched()
+        await mirror.report()
+        stored = NODE.get(mirror.store, KEYS.node(1))[0].commit_history
+        assert stored.partition_count
+        await mirror.restart()
+        mirror.clock.advance(1000)
+        wal = Wal(mirror)
+        await wal.cut(has_records=True)
+        raw = build_mirror_documents(mirror.bucket, wal.tail, lambda _: True)[KEYS.node(1)]
+        assert NODE.parse(raw, "").commit_history == stored
 
     run(work)
 

@@ -90,11 +90,15 @@ def apply_wal_points(
 
 
 def _merge_histories(oldest_first: Sequence[CommitCoverage]) -> CommitCoverage | None:
-    """Earlier points stay, because the later ones are useless if their WAL object is lost."""
+    """Earlier points stay, because the later ones are useless if their WAL object is lost.
+
+    A tierer that has just started writes objects before it knows the history. Their other fields do not count.
+    """
     if not oldest_first:
         return None
     points = {point for history in oldest_first for point in history.points}
-    return replace(oldest_first[-1], points=tuple(sorted(points)))
+    informed = [history for history in oldest_first if history.partition_count is not None]
+    return replace((informed or oldest_first)[-1], points=tuple(sorted(points)))
 
 
 def build_source_files(bucket: Bucket, sections: MirrorSections) -> dict[str, bytes]:

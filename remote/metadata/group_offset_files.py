@@ -57,6 +57,8 @@ class GroupFile:
     """In own mode, the log start offsets above 0 of the logs that have no head."""
     revision: int | None = None
     """With a write-ahead log, the number of changes in the writer's run. See `wal.group_section`."""
+    requested_ms: int | None = field(default=None, compare=False)
+    """If the offsets were queried from Kafka, when that began. They may lack any later commit."""
 
 
 def encode_groups(
@@ -116,13 +118,14 @@ def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> Gr
         log_ends = _parse_offsets(head.get("log_ends") or {})
         log_starts = _parse_offsets(head.get("log_starts") or {})
         revision = int(head["revision"]) if "revision" in head else None
+        requested_ms = int(head["requested_ms"]) if "requested_ms" in head else None
         for line in lines:
             if len(groups) == max_groups:
-                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts, revision)
+                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts, revision, requested_ms)
             if "group" not in line:
                 if line["offsets"] != count or next(lines, None) is not None:
                     raise CorruptFile(where, 0, f"found {counted(count, 'offset')}, expected {line['offsets']}")
-                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts, revision)
+                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts, revision, requested_ms)
             rows = zip(line["offsets"], line.get("log_epochs") or [None] * len(line["offsets"]), strict=True)
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)

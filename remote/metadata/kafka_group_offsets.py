@@ -42,6 +42,8 @@ class KafkaGroupFile:
 def encode_kafka_groups(file: KafkaGroupFile) -> bytes:
     imported = None if file.imported is None else [[number, *at] for number, at in sorted(file.imported.items())]
     optional: dict[str, object] = {}
+    if file.offsets.requested_ms is not None:
+        optional["requested_ms"] = file.offsets.requested_ms
     if file.end_offsets is not None:
         optional["end_offsets"] = {str(key): row for key, row in file.end_offsets.items()}
     if file.ends_requested_ms is not None:
@@ -98,4 +100,5 @@ def add_missing_offsets(file: GroupFile, later: GroupFile) -> GroupFile:
         for group in later.groups
         if (missing := tuple(entry for entry in group.offsets if identify(group, entry) not in known))
     ]
-    return GroupFile(file.taken_ms, tuple(sorted((*file.groups, *added), key=lambda group: group.group)))
+    groups = tuple(sorted((*file.groups, *added), key=lambda group: group.group))
+    return GroupFile(file.taken_ms, groups, requested_ms=file.requested_ms)

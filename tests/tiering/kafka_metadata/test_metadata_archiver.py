@@ -150,6 +150,14 @@ def test_lower_values_of_delete_retention_are_remembered_in_the_bucket(fleet):
     assert [history.find_lowest_ms(OLD, since_ms) for since_ms in times_ms] == [10, 10, 30, 90]
 
 
+def test_snapshot_records_when_its_offsets_were_requested(fleet):
+    requested_ms = fleet.clocks[1].now_ms()
+    fleet.kafka.after_fetch = lambda: fleet.clocks[1].advance(11_000)
+    fleet.step()
+    snapshot = read_kafka_group_offsets(fleet.bucket.store, fleet.bucket.keys)
+    assert (snapshot.requested_ms, snapshot.taken_ms) == (requested_ms, requested_ms + 11_000)
+
+
 def test_slow_writer_does_not_replace_newer_offsets_whatever_its_clock(fleet):
     fleet.step()
     fleet.clocks[1].step_wall(3_600_000)

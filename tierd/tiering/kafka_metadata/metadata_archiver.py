@@ -303,7 +303,7 @@ class MetadataArchiver:
         topics = await self._reader.run_in_thread(partial(merge_topics, old.topics, seen, ids))
         groups = await self._reader.run_in_thread(partial(merge_groups, old.groups.offsets.groups, seen, topics, ids))
         file = KafkaGroupFile(
-            GroupFile(seen.now_ms, groups),
+            GroupFile(seen.now_ms, groups, requested_ms=seen.groups_requested_ms),
             end_offsets=await self._reader.run_in_thread(partial(collect_end_offsets, seen, topics)),
             ends_requested_ms=seen.ends_requested_ms,
             inventory=merge_inventory(old.groups.inventory or GroupInventory(), seen, topics, ids),

@@ -42,6 +42,8 @@ class Observation:
     """None for a topic that does not exist. Each was the same before and after the offsets and settings were read."""
     configs: Mapping[str, TopicConfig] = field(default_factory=dict)
     groups: Mapping[str, Commits] = field(default_factory=dict)
+    groups_requested_ms: int | None = None
+    """When the first of their offsets was requested."""
     share_groups: Mapping[str, Commits] = field(default_factory=dict)
     inventory: GroupInventory = field(default_factory=GroupInventory)
     """Without its share groups, which `merge_inventory` adds."""

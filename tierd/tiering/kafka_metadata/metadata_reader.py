@@ -116,6 +116,7 @@ class MetadataReader:
         due = set() if is_brief else set(existing if all_configs else self._rotation.select(existing))
         due.update(name for name, topic in existing.items() if _lacks_config(live.get(name), topic))
         configs = await self._query(client.describe_configs, due)
+        groups_requested_ms = self._clock.now_ms()
         offsets = await self._query(client.fetch_offsets, {*listing.groups, *(g.group for g in groups if g.group)})
         commits = _readable(offsets)
         share_names = {*listing.typed.select(SHARE), *(group.group for group in inventory.share_groups)}
@@ -140,6 +141,7 @@ class MetadataReader:
             topics=_readable(described),
             configs=_readable(configs),
             groups=commits,
+            groups_requested_ms=groups_requested_ms,
             share_groups=starts,
             inventory=_build_inventory(inventory, listing, offsets, unread),
             high_watermarks=ends,

@@ -36,7 +36,8 @@ def merge_group_files(own: GroupFile | None, kafka: GroupFile | None, until_ms: 
     winner, other = (kafka, own) if until_ms is not None and until_ms < own.taken_ms else (own, kafka)
     known = {group.group for group in winner.groups}
     groups = [*winner.groups, *(group for group in other.groups if group.group not in known)]
-    return GroupFile(winner.taken_ms, tuple(sorted(groups, key=lambda group: group.group)))
+    groups.sort(key=lambda group: group.group)
+    return GroupFile(winner.taken_ms, tuple(groups), requested_ms=winner.requested_ms)
 
 
 @dataclass(frozen=True, slots=True)

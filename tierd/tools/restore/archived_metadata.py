@@ -84,7 +84,7 @@ def add_deleted_offsets(
         if not (pending := [topic for topic in pending if (topic.deleted_ms or 0) <= file.taken_ms]):
             break
     groups = tuple(GroupOffsets(group, tuple(entries)) for group, entries in sorted(offsets.items()) if entries)
-    return replace(metadata, offsets=GroupFile(newest.taken_ms, groups))
+    return replace(metadata, offsets=GroupFile(newest.taken_ms, groups, requested_ms=newest.requested_ms))
 
 
 def _offsets_in(file: GroupFile, ids: Mapping[str, Uuid]) -> Iterator[tuple[str, GroupOffset]]:

@@ -48,10 +48,11 @@ class Application:
             self.committed = self.source.end
             self.ledger.append((markers.get(True), topic.time_ms, self.committed))
 
-    def poll(self):
+    def poll(self, duration_ms=0):
         self.topic.time_ms += 100
+        requested_ms = self.topic.time_ms - duration_ms
         ends = {"source": self.source.end, "sink": self.sink.end}
-        self.archive.commit(self.topic.time_ms, ends=ends, source=self.committed)
+        self.archive.commit(self.topic.time_ms, ends=ends, requested_ms=requested_ms, source=self.committed)
 
     def report(self, *, follows=True):
         self.topic.time_ms += 600
@@ -111,6 +112,13 @@ def test_offsets_match_the_output_at_any_time(tmp_path, monkeypatch, version, se
         ]
         assert (offsets, app.inexact) == ({GROUP: kept[-1], "idle": 0}, {})
         assert kept[-1] <= app.ends["source"]
+
+
+def test_age_includes_the_duration_of_the_poll(app):
+    app.poll(duration_ms=11_000)
+    app.process()
+    app.report(follows=False)
+    assert (app.recover(), app.inexact) == ({GROUP: 2}, {GROUP: ("no_history", 12_602)})
 
 
 def test_archive_without_history_names_the_group_and_the_age(app):

@@ -75,6 +75,7 @@ def find_exact_offsets(
     unambiguous = {plan.source for plan in logs.inputs.values()}
     end_ms = cut.end_ms or cut.time_ms
     taken_ms = end_ms if snapshot is None else snapshot.taken_ms
+    requested_ms = taken_ms if snapshot is None else snapshot.requested_ms or taken_ms
     complete_ms = min(log.complete_ms for log in logs.logs.values()) if logs.has_all_partitions else None
     inexact: dict[str, InexactGroup] = {}
     for key in sorted(polled.keys() | versions.keys()):
@@ -88,7 +89,7 @@ def find_exact_offsets(
         if result.offset is not None:
             by_group[group].append(result.offset)
         if result.reason is not None:
-            age_ms = choice.find_age_ms(result.reason, taken_ms)
+            age_ms = choice.find_age_ms(result.reason, requested_ms)
             if group not in inexact or age_ms is None:  # an unknown offset is the worst finding
                 inexact[group] = InexactGroup(group=group, age_ms=age_ms, reason=result.reason)
     groups = tuple(GroupOffsets(name, tuple(sorted(by_group[name], key=_by_partition))) for name in sorted(by_group))

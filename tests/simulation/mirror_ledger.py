@@ -40,6 +40,11 @@ class MirrorLedger(ClusterLedger):
             if f"tierd/partitions/{partition.topic.name}-{partition.topic.id}/{partition.number}.json" not in keys:
                 del self.first_starts[partition]
 
+    def note_lost_disk(self):
+        """Only the topic file shows a successor when the topic was first fetched."""
+        keys = self._bucket.keys(".json")
+        self.undated.update(t for t in self.cluster.topics if f"tierd/topics/{t.name}-{t.id}.json" not in keys)
+
     def identify(self, topic, value):
         return value if b"@" in value else value + b"@" + topic.encode()
 

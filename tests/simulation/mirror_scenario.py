@@ -260,6 +260,7 @@ class Scenario(ClusterHosts):
         node.crash()
         node.held.clear()
         node.needs_recovery = True
+        self.ledger.note_lost_disk()
 
     def fill_disk(self, node):
         duration_s, node.disk.free_bytes = self.rng.uniform(1, 20), self.rng.choice([0, self.rng.randrange(2_000)])

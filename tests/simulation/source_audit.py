@@ -185,7 +185,8 @@ def has_cause(ledger, report):
             return has_removals or (has_expired and partition.state.epoch > 0)  # one side has nothing to compare
         case "tombstones":
             is_old_enough = kernel.now_ms - START_US // 1000 >= ledger.cluster.delete_retention_ms
-            may_seem_old = is_old_enough or kernel.has_had_wrong_clock  # a clock jump looks like an outage
+            has_unknown_age = kernel.has_had_wrong_clock or partition.topic in ledger.undated
+            may_seem_old = is_old_enough or has_unknown_age
             return partition.topic.is_compacted and may_seem_old and has_removals
         case "transaction_unknown" | "transaction outcome":
             return has_removals and any(item.transaction is not None for item in items)

@@ -3,6 +3,7 @@
 import json
 import re
 import struct
+import time
 from contextlib import contextmanager
 
 import pytest
@@ -14,6 +15,7 @@ from kit.harnesses.daemon_ops import delete, http, until
 from kit.harnesses.kafka_metadata import ArchivedMetadata
 from kit.servers import daemon, kafka, kafka_cluster
 from kit.workloads import cluster_workload
+from tierd.remote.metadata.node_reports import read_nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(900)]
 
@@ -139,7 +141,10 @@ def test_fetches_from_the_follower_in_its_rack_while_that_is_running(racks, buck
     words = *client_config(tmp_path, client_rack="rack-3", client_id="near"), "--set=mirror.topics.include=near"
     with mirroring(racks.bootstrap, tmp_path, bucket, *words) as mirror:
         writer.write("late")
-        mirror.run_command("copy", "--wait")
+        written_ms = time.time() * 1000
+        mirror.run_command("copy", "--wait", "--roll")
+        (report,) = read_nodes(bucket.bucket.store, bucket.bucket.keys)
+        assert [point.time_ms > written_ms for point in report.recovery_points] == [True]
         size_bytes = len(b"".join(path.read_bytes() for path in racks.nodes[1].data.glob("near-0/*.log")))
 
         def count_bytes():

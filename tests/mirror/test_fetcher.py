@@ -132,6 +132,48 @@ def test_lagging_follower_causes_no_gap_and_no_stop(source, start):
     assert (len(mirror.values()), mirror.log("t").gaps) == (7, ())
 
 
+@pytest.mark.parametrize("is_leader_reachable", [True, False])
+def test_lagging_follower_holds_back_the_complete_time(source, start, is_leader_reachable):
+    log = fill(source.create("t")[0], 5)
+    log.follower, log.follower_end = 2, 5
+    mirror = start()
+    assert mirror.clock.now_ms() - mirror.row().complete_through_ms <= 2000
+    produced_ms = mirror.clock.now_ms()
+    fill(log, 2)
+    source.down = set() if is_leader_reachable else {log.leader}
+    mirror.advance(10)
+    assert len(mirror.values()) == 5
+    assert mirror.row().complete_through_ms <= produced_ms
+    source.down, log.follower_end = set(), None
+    mirror.advance(15)
+    assert (len(mirror.values()), source.bytes_by_broker[log.leader]) == (7, 0)
+    assert mirror.clock.now_ms() - mirror.row().complete_through_ms <= 2000
+
+
+def test_complete_time_advances_while_a_follower_is_always_behind(source, start):
+    log = fill(source.create("t")[0], 5)
+    log.follower, log.follower_end = 2, 5
+    mirror = start()
+    produced_ms = {}
+    for _ in range(20):
+        produced_ms[log.end] = mirror.clock.now_ms()
+        fill(log, 1).follower_end = max(5, log.end - 3)
+        mirror.advance(1)
+        assert mirror.row().complete_through_ms <= produced_ms[mirror.row().position]
+    assert mirror.clock.now_ms() - mirror.row().complete_through_ms <= 10_000
+
+
+def test_end_of_a_deleted_topic_is_unknown_if_a_follower_served_it(source, start):
+    log = fill(source.create("t")[0], 5)
+    log.follower, log.follower_end = 2, 5
+    mirror = start()
+    fill(log, 2)
+    mirror.advance(1)
+    del source.topics["t"]
+    mirror.advance(30)
+    assert mirror.archive.unverified == [("t", 5, None, "unknown end")]
+
+
 def test_follower_that_falls_out_of_sync_is_left(source, start):
     log = fill(source.create("t")[0], 5)
     log.follower, log.follower_end = 2, 5

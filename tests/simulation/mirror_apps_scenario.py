@@ -21,7 +21,7 @@ class Scenario(scenario.Scenario):
 
     def start_faults(self):
         super().start_faults()
-        vars(self.network).update(vars(Network.choose(self.rng, self.cluster)), preferred_replica=None)
+        vars(self.network).update(vars(Network.choose(self.rng, self.cluster)))
 
     def suspend_faults(self):
         super().suspend_faults()

@@ -62,6 +62,8 @@ class Assignment:
     """Ahead of the local log while a response waits to be appended."""
     first_request: int
     """The number of the first request that has this assignment."""
+    is_with_leader: bool
+    """Otherwise the broker is a follower, whose responses do not show where the partition ends."""
     resumed_request: int = 0
     """The number of the first request after its last pause."""
     ended: asyncio.Future[int | Exception] = field(default_factory=asyncio.Future)
@@ -142,7 +144,8 @@ class BrokerFetcher:
         """The monotonic time of the last response that a quota throttled."""
 
     def add(self, partition: MirroredPartition, position: FetchPosition) -> Assignment:
-        assignment = Assignment(partition, partition.key, position, self._requests + 1)
+        is_with_leader = self.broker_id == partition.metadata.leader
+        assignment = Assignment(partition, partition.key, position, self._requests + 1, is_with_leader)
         self._assignments[assignment.key], self._changes[assignment.key] = assignment, position
         if partition.is_behind:
             self.behind[assignment] = self._clock.monotonic_ms()
@@ -168,7 +171,7 @@ class BrokerFetcher:
         """Nothing is appended for *assignment* after this. Ending it again has no effect."""
         if self._assignments.get(assignment.key) is assignment:
             self.update_completeness(assignment)
-            was_followed = self._is_followed(assignment)
+            was_followed = self._is_followed(assignment) and assignment.is_with_leader
             del self._assignments[assignment.key]
             self._changes[assignment.key] = None
             self.behind.pop(assignment, None)
@@ -197,6 +200,7 @@ class BrokerFetcher:
             partition.seen_ms = self._answered_ms
             if not partition.is_behind:
                 partition.stalls = 0
+            if not partition.is_behind and assignment.is_with_leader:
                 partition.complete_ms = max(self._confirmed_ms, partition.complete_ms or 0)
 
     async def run(self) -> None:
@@ -382,7 +386,10 @@ class BrokerFetcher:
             if assignment in self.behind:
                 self._busy_ms = partition.appended_ms
         partition.seen_ms = request.answered_ms
-        partition.note_progress(request.sent_ms)
+        if assignment.is_with_leader:
+            partition.note_leader_end(partition.last_stable, request.sent_ms)
+        else:
+            partition.note_position()
         if last is not None or not partition.is_behind:
             self.behind.pop(assignment, None)
         if partition.is_behind:

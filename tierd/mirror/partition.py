@@ -52,7 +52,7 @@ class MirroredPartition:
     empty_ms: int | None = None
     """See `PartitionProgress.empty_ms`."""
     _target: tuple[int, int] | None = None
-    """A last stable offset that is not reached yet, and when the source had it."""
+    """An end offset that is not reached yet, and when the leader had it."""
     throttled_ms: int | None = None
     """The monotonic time of the last response that a quota throttled before the last session ended."""
     seen_ms: int | None = None
@@ -60,7 +60,7 @@ class MirroredPartition:
     appended_ms: int | None = None
     """The monotonic time of the last response that had records."""
     interrupted_ms: int | None = None
-    """The monotonic time at which the last fetch session ended. None if the broker had not answered in it."""
+    """The monotonic time at which the last fetch session ended. None unless the leader had answered in it."""
     interruption_code: int = ErrorCode.NONE
     """The partition's error in the response that ended that session, if any."""
     stalls: int = 0
@@ -101,7 +101,7 @@ class MirroredPartition:
         self.tombstones = TombstoneWindow(self.tombstones.created_ms)
 
     def limit_completeness(self, time_ms: int | None) -> None:
-        """Discard the progress after *time_ms*, which a replaced leader or a stale follower may have reported."""
+        """Discard the progress after *time_ms*, which a replaced leader may have reported."""
         self._target = None
         if self.complete_ms is not None:
             self.complete_ms = None if time_ms is None else min(self.complete_ms, time_ms)
@@ -123,12 +123,19 @@ class MirroredPartition:
         if (first := next(dated, None)) and self.unlisted_ms <= first.max_timestamp_ms <= now_ms + MAX_CLOCK_SKEW_MS:
             self.empty_ms = self.unlisted_ms
 
-    def note_progress(self, requested_ms: int) -> None:
-        """Advance `complete_ms` after the response to a request that was sent at *requested_ms* has been appended."""
-        if not self.is_behind:
+    def note_leader_end(self, end: int | None, requested_ms: int) -> None:
+        """Advance `complete_ms` to *requested_ms* once the log has the *end* that the leader has reported since then.
+
+        The end that a follower reports proves nothing, because it may lag.
+        """
+        if end is not None and self.position >= end:
             self.complete_ms, self._target = requested_ms, None
             return
+        self.note_position()
+        if self._target is None and end is not None:
+            self._target = end, requested_ms
+
+    def note_position(self) -> None:
+        """Advance `complete_ms` if the log has reached an end that the leader has reported earlier."""
         if self._target is not None and self.position >= self._target[0]:
             self.complete_ms, self._target = self._target[1], None
-        if self._target is None and self.last_stable is not None:
-            self._target = self.last_stable, requested_ms

@@ -2,7 +2,7 @@
 
 The task alternates between a check with the leader (resume_check.py, continuity.py) and fetching. Whatever ends a
 fetch session, the next step is another check. Only the leader takes part in that, so a follower that lags can cause
-neither a gap nor a stop for a truncation.
+neither a gap nor a stop for a truncation. Only the leader's end offset advances the recovery point.
 
     The check or the session ends with                  The task
     --------------------------------------------------  -------------------------------------------------------------
@@ -14,6 +14,7 @@ neither a gap nor a stop for a truncation.
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -193,6 +194,20 @@ class PartitionTask:
         local, remote = self.partition.local, self.partition.local.remote
         lost = (*local.log.gaps, *(() if remote is None else (*remote.lost, *remote.never_uploaded, *remote.accepted)))
         return any(stop > max(self.partition.log_start or 0, local.log.log_start) for _, stop in lost)
+
+    @property
+    def uses_follower(self) -> bool:
+        return self._session is not None and not self._session.assignment.is_with_leader
+
+    async def query_leader_end(self) -> None:
+        """Let the recovery point advance while a follower serves the partition. It stays if the query fails."""
+        partition, session = self.partition, self._session
+        requested_ms = self.broker.partitions.clock.now_ms()
+        with suppress(NotFetchable):
+            leader = self.source.get_leader(partition.metadata.leader)
+            end = await leader.list_offset(partition, OffsetKind.HIGH_WATERMARK)
+            if session is not None and session.fetcher.is_confirmed(session.assignment):
+                partition.note_leader_end(end, requested_ms)
 
     async def may_be_compacted(self) -> bool:
         """Query the topic's cleanup policy in the source. Raise TierdError."""

@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 _MIN_SAVE_S, _MAX_SAVE_S = 5, 60
 _SAVED_PARTITIONS_PER_S = 100
 _POLL_S = 0.1
+_LEADER_WAIT_S = 1
+"""How long a refresh waits for the leaders of the partitions that followers serve."""
 _RESTART_GRACE_MS = 5000
 """After a restart, a ZooKeeper controller announces the brokers before the topics, so all brokers deny having any."""
 _TRANSACTION_WAIT_MS = 5000
@@ -73,6 +75,7 @@ class Mirror:
         """The metadata of each topic whose local topic needs no change."""
         self._changing: dict[str, asyncio.Task[None]] = {}
         self._topic_errors: dict[str, str] = {}
+        self._leader_queries: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         """Run until cancelled, and close the client."""
@@ -214,6 +217,19 @@ class Mirror:
                 await self._state.save()
         with suppress(TierdError, OSError):  # The next refresh tries again.
             await self._awaited.record_deleted(source.metadata)
+        await self._query_leader_ends()
+
+    async def _query_leader_ends(self) -> None:
+        """No recovery point is later than the last listing, so one query per listing is enough."""
+
+        async def query(tasks: list[PartitionTask]) -> None:
+            await asyncio.gather(*(task.query_leader_end() for task in tasks))
+
+        if self._leader_queries is not None and not self._leader_queries.done():
+            return
+        if tasks := [task for _, task in self._iter_tasks() if task.uses_follower]:
+            self._leader_queries = self._source.tasks.create_task(query(tasks))
+            await asyncio.wait([self._leader_queries], timeout=_LEADER_WAIT_S)
 
     def _is_selected(self, name: str) -> bool:
         return self._wants(name, self._get_listed(name))

@@ -344,7 +344,9 @@ class Scenario(Hosts):
             self.lose_host(node)
         self._await_claim()
         kernel.sleep(TRANSACTION_TIMEOUT_S + 2)
-        ledger.gaps.add_gaps(checks.accept_gaps(node))
+        ledger.gaps.add_gaps(gaps := checks.accept_gaps(node))
+        for place in sorted({(row["topic"], row["partition"]) for row in gaps}):
+            self.clients.produce(node, place)  # a consumer in a gap at the end of a log waits for the next record
         check = partial(ledger.check, is_damaged=is_damaged and is_lost)
         check(partial(recoveries.consume, node, list(ledger.transactions), INPUT))
         checks.require_cleanup(node)

@@ -6,9 +6,9 @@ import shutil
 import struct
 from io import BytesIO
 
-from simulation.kafka.formats import decode_aborted, decode_batches
-from simulation.kafka_client import committed_records
+from simulation.kafka.formats import decode_batches
 from simulation.kernel import Violation, kernel
+from simulation.readers import read_committed
 from simulation.reads.cuts import CLOCK_SKEW_MS, check_consistent, require_whole_transactions
 from simulation.reads.frozen_archive import EXIT_FAILED, EXIT_REFUSED, Missing, Report, parse_document
 from simulation.reads.omissions import require_end_noted
@@ -209,8 +209,7 @@ def _is_readable(topic, entry):
 def read_partition(directory, log_start):
     """Return the batches, and the records that a `read_committed` consumer gets."""
     batches = [batch for path in sorted(directory.glob("*.log")) for batch in decode_batches(path.read_bytes())]
-    aborted = [entry[:2] for path in directory.glob("*.txnindex") for entry in decode_aborted(path.read_bytes())]
-    records = [record for record in committed_records(batches, aborted) if record.offset >= log_start]
+    records = [record for record in read_committed(directory) if record.offset >= log_start]
     if sorted({record.offset for record in records}) != [record.offset for record in records]:
         raise Violation(f"8: the records in {directory} are repeated or out of order")
     return batches, records

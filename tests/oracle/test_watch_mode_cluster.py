@@ -1,6 +1,7 @@
 """With watch-mode tierers on three real Kafka brokers, the bucket gets every record once, whichever broker leads."""
 
 import asyncio
+import re
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -68,12 +69,21 @@ async def repeat_until(step: Callable[[], Awaitable[object]], done: Callable[[],
 
 
 async def archive(instances: Instances) -> None:
-    """Run until no instance has pins and all have seen the heads."""
+    """Run until all have seen the heads, and none has other pins than those that an election has discarded."""
+    stores = [instance.tierer.pin_manager.pins for instance in instances.values()]
     await repeat_until(
-        lambda: rounds(instances),
-        lambda: not any(instance.tierer.pin_manager.pins.parts for instance in instances.values()),
+        lambda: rounds(instances), lambda: all(pins.origin_of(part) for pins in stores for part in pins.parts)
     )
     await rounds(instances)
+
+
+def read_stranded(instance: WatchTiererHarness) -> list[bytes]:
+    """Return the values in the pins that *instance* reports as stranded."""
+    values = []
+    for records in instance.tierer.pin_manager.pins.stranded():
+        for path in sorted(records.folder.glob("*.log")):
+            values += re.findall(rb"\d{8}x{1000}", path.read_bytes())
+    return values
 
 
 async def pin(instance: WatchTiererHarness) -> None:
@@ -319,6 +329,7 @@ def test_records_discarded_by_an_unclean_election_are_removed_from_the_archive(
             dropped = fill(cluster, "unclean", 5_000, 100)
             await archive(instances)
             assert_archived(instances[3], part, sent + dropped)
+            archived = instances[3].records(part)
             cluster.nodes[1].kill()
             cluster.nodes[2].start()
             assert cluster.elect_unclean("unclean", 0).leader == 2
@@ -331,19 +342,22 @@ def test_records_discarded_by_an_unclean_election_are_removed_from_the_archive(
             sent += fill(cluster, "unclean", len(sent), 60)
             await archive(instances)
             assert_archived(instances[3], part, sent)
+            stranded = read_stranded(instances[1])
+            assert stranded
+            assert stranded == dropped[len(archived) - 70 :]
 
     asyncio.run(run())
 
 
 @pytest.mark.full
-def test_sole_copies_are_truncated_after_an_unclean_election(tmp_path: Path, cluster: Cluster) -> None:
+def test_sole_copies_are_stranded_after_an_unclean_election(tmp_path: Path, cluster: Cluster) -> None:
     part = led_by_one_of_two(cluster, "undone")
 
     async def run() -> None:
         async with running_instances(tmp_path, cluster, "undone") as instances:
             sent = fill(cluster, "undone", 0, 61)
             cluster.nodes[2].stop()
-            fill(cluster, "undone", 5_000, 150)
+            dropped = fill(cluster, "undone", 5_000, 150)
             await pin(instances[1])
             expire(cluster, "undone", 130)
             cluster.nodes[1].kill()
@@ -355,5 +369,6 @@ def test_sole_copies_are_truncated_after_an_unclean_election(tmp_path: Path, clu
             cluster.move_leader("undone", 0, 1)
             await archive({1: instances[1]})
             assert_archived(instances[1], part, sent)
+            assert read_stranded(instances[1])[-len(dropped) :] == dropped
 
     asyncio.run(run())

@@ -44,6 +44,8 @@ class Writer:
             values = [b"%d %d" % (self.number, next(numbers)) for _ in range(rng.randrange(1, 20))]
             for value in values:
                 client.produce("t", value.ljust(rng.randrange(16, 2000)), partition=rng.randrange(PARTITIONS))
+            # If a kill loses its first request, librdkafka would abort a transaction that has not begun.
+            assert client.flush(WAIT_S) == 0
             if self._end(client, commit=rng.random() < 0.6):
                 self.committed += values
 

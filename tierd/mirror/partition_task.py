@@ -201,13 +201,18 @@ class PartitionTask:
 
     async def query_leader_end(self) -> None:
         """Let the recovery point advance while a follower serves the partition. It stays if the query fails."""
-        partition, session = self.partition, self._session
+        session = self._session
         requested_ms = self.broker.partitions.clock.now_ms()
+        end = await self.query_high_watermark()
+        if end is not None and session is not None and session.fetcher.is_confirmed(session.assignment):
+            self.partition.note_leader_end(end, requested_ms)
+
+    async def query_high_watermark(self) -> int | None:
+        """Return the leader's high watermark, or None if the query fails."""
         with suppress(NotFetchable):
-            leader = self.source.get_leader(partition.metadata.leader)
-            end = await leader.list_offset(partition, OffsetKind.HIGH_WATERMARK)
-            if session is not None and session.fetcher.is_confirmed(session.assignment):
-                partition.note_leader_end(end, requested_ms)
+            leader = self.source.get_leader(self.partition.metadata.leader)
+            return await leader.list_offset(self.partition, OffsetKind.HIGH_WATERMARK)
+        return None
 
     async def may_be_compacted(self) -> bool:
         """Query the topic's cleanup policy in the source. Raise TierdError."""

@@ -11,7 +11,6 @@ from tierd.broker.broker import Broker
 from tierd.broker.partitions.manager import Topic
 from tierd.kafka_client.source_cluster import (
     ClusterMetadata,
-    OffsetKind,
     PartitionMetadata,
     SourceCluster,
     SourcePartition,
@@ -448,7 +447,7 @@ class Mirror:
         failed: dict[PartitionId, str] = {}
         while True:
             unknown = [part for part in waiting if ends.get(part) is None]
-            queries = (self._list_end(waiting[part].partition) for part in unknown)
+            queries = (waiting[part].query_high_watermark() for part in unknown)
             ends.update(zip(unknown, await asyncio.gather(*queries), strict=True))
             is_late = clock.monotonic_ms() > deadline_ms
             for part, task in list(waiting.items()):
@@ -462,9 +461,3 @@ class Mirror:
                 await self._save_evidence()  # an upload and an eviction may follow at once
                 return failed
             await asyncio.sleep(_POLL_S)
-
-    async def _list_end(self, partition: MirroredPartition) -> int | None:
-        with suppress(NotFetchable):
-            leader = self._source.get_leader(partition.metadata.leader)
-            return await leader.list_offset(partition, OffsetKind.HIGH_WATERMARK)
-        return None

@@ -64,8 +64,8 @@ _DESCRIPTIONS: dict[str, str] = {
         "written while it was"
     ),
     UnverifiedReason.KEPT_TAIL: (
-        "a returning host kept them, but moved diverged logs of other partitions to set-aside/, so transactions there "
-        "may be incomplete"
+        "a returning host kept them, but took the group offsets or other partitions from the bucket, so transactions "
+        "there may be incomplete or be repeated"
     ),
     UnverifiedReason.WAL_END: (
         "the last object of the write-ahead log was missing or corrupt at a recovery, so records from there on may "

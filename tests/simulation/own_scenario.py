@@ -15,7 +15,7 @@ from simulation.operations import Operations
 from simulation.programs import Node
 from simulation.reports import copy_everything
 from simulation.timestamps import Timestamps
-from simulation.watch_ledger import list_quarantined
+from simulation.watch_ledger import read_values
 
 
 class Owner(Node):
@@ -65,12 +65,16 @@ class Owner(Node):
 
     def note_evictions(self):
         if self._held:
-            for value in list_quarantined(self) if self.was_rolled_back else ():
+            for value in self._list_quarantined() if self.was_rolled_back else ():
                 if value in self._held and self._held[value].archived_by is None:
                     self._held.pop(value).damaged_by = "its quarantine"
             on_disk = self._read_disk()
             evicted = [entry for value, entry in self._held.items() if value not in on_disk]
             self.ledger.report_archived(evicted, f"an eviction on {self.name}")
+
+    def _list_quarantined(self):
+        logs = sorted((self.state / "set-aside").rglob("*.log"))
+        return [value for log in logs for _, value in read_values(log.read_bytes())]
 
     def crash(self):
         super().crash()

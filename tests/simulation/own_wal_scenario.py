@@ -15,7 +15,6 @@ from simulation.wal import checks, objects, recoveries
 from simulation.wal.clients import INPUT, TRANSACTION_TIMEOUT_S, TRANSACTIONS_PER_GROUP, Clients
 from simulation.wal.ledger import WalLedger
 from simulation.wal.setup import INTERVAL
-from simulation.watch_ledger import list_quarantined
 
 _NOT_ARCHIVED = "local"
 _HOUR_MS = 3_600_000
@@ -106,11 +105,8 @@ class Scenario(Hosts):
         node = self.owner
         if not node.is_running:
             node.start()
-        if not node.wait_until_ready(20):
-            self._start_without_faults(node)
-        self.ledger.quarantined.update(list_quarantined(node))
-
-    def _start_without_faults(self, node):
+        if node.wait_until_ready(20):
+            return
         with self._without_faults():
             for start in (Node.start, self.take_over, self.lose_host):
                 if not node.wait_until_ready():

@@ -113,15 +113,52 @@ def wal_ends_with_a_corrupt_object(case):
     case.check_restore(is_damaged=True)
 
 
-def wal_owner_returns_with_a_transaction_that_was_not_logged(case):
-    """Its successor has reused the offsets in one of the partitions."""
+def _replace_owner_after_unlogged_transaction(case, places):
     case.bucket.unreachable.add("a")
-    case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+    case.clients.transact(case.a, "group", places)
     kernel.sleep(1)
     case.a.crash()
     case.bucket.unreachable.clear()
     case.replace(case.b)
+
+
+def _return_to_reused_offsets(case):
     case.clients.produce(case.b, _PLAIN)
+    case.await_cut(case.b)
+    case.bring_back(case.a)
+    case.check_restore()
+
+
+def wal_owner_returns_with_a_transaction_that_was_not_logged(case):
+    """Its successor has reused the offsets in one of the partitions."""
+    _replace_owner_after_unlogged_transaction(case, [_PLAIN, _OTHER])
+    _return_to_reused_offsets(case)
+
+
+def wal_owner_returns_with_the_offset_of_a_discarded_transaction(case):
+    """The bucket has no offset of the group."""
+    _replace_owner_after_unlogged_transaction(case, [_PLAIN])
+    _return_to_reused_offsets(case)
+
+
+def wal_owner_returns_with_a_later_offset_than_its_successor_has_restored(case):
+    """The replaced owner commits after its successor's recovery, so the time of the commit favors it."""
+    case.clients.transact(case.a, "group", [_DURABLE])
+    kernel.sleep(1)
+    case.bucket.unreachable.add("a")
+    case.replace(case.b)
+    case.clients.transact(case.a, "group", [_PLAIN])
+    kernel.sleep(1)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+    _return_to_reused_offsets(case)
+
+
+def wal_owner_returns_with_a_transaction_whose_offset_its_successor_has_replaced(case):
+    """No log is discarded."""
+    case.clients.transact(case.a, "group", [_DURABLE])
+    kernel.sleep(1)
+    _replace_owner_after_unlogged_transaction(case, [_PLAIN])
     case.await_cut(case.b)
     case.bring_back(case.a)
     case.check_restore()

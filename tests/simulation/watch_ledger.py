@@ -19,12 +19,6 @@ _REWINDING = "an unclean election, until the new leader's tierd has uploaded the
 _parse = cache(json.loads)
 
 
-def list_quarantined(node):
-    """Return the values of the records that *node* has moved to its quarantine directory."""
-    logs = sorted((node.state / "set-aside").rglob("*.log"))
-    return [value for log in logs for _, value in read_values(log.read_bytes())]
-
-
 def qualify(name, topic_id):
     """Return the ledger's name of a topic, which is unambiguous after a re-creation. None for displaced records."""
     if ".displaced-" in name:
@@ -47,8 +41,6 @@ class ClusterLedger(Ledger):
         """The `Written` of each entry."""
         self.followed = {}
         """The keys are the partitions whose archiving is known to have begun."""
-        self.undated = set()
-        """The topics for which no record is left of when their archiving began."""
         self.has_begun = False
         """Whether every later partition must be archived from offset 0."""
         self.first_starts = {}

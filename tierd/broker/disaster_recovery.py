@@ -13,7 +13,7 @@ from functools import partial
 from tierd.base.ids import PartitionId
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.errors import CoordinatorNotAvailable
-from tierd.broker.groups.offset_backup import BackupMerge, RestoreCounts, restore
+from tierd.broker.groups.offset_restore import BackupMerge, RestoreCounts, TransactionalRevert, restore
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
@@ -130,22 +130,50 @@ async def merge_groups(
     end_of = partial(_find_end_offset, partitions)
     if shared_ends is None and all(end_of(one) is None for group in file.groups for one in group.offsets):
         return set()
-    count = await offsets.ensure()
-    by_index: dict[int, list[GroupOffsets]] = {}
-    for group in file.groups:
-        by_index.setdefault(partition_of(group.group, count), []).append(group)
+    by_index = _split_by_partition(file.groups, await offsets.ensure())
     topic = partitions.topic(OFFSETS_TOPIC)
     is_same_log = topic is not None and PartitionId(topic.id, 0) in file.log_ends
     merge = BackupMerge(coordinator, offsets, end_of, file.taken_ms, is_same_log)
     changed: set[str] = set()
     for index, shared_end in (dict.fromkeys(by_index, 0) if shared_ends is None else shared_ends).items():
-        try:
-            await coordinator.load(index)
-        except CoordinatorNotAvailable:
-            continue
-        changed |= await merge.apply(index, by_index.get(index, ()), shared_end)
+        if await _is_loadable(coordinator, index):
+            changed |= await merge.apply(index, by_index.get(index, ()), shared_end)
     await _flush_offsets_topic(partitions)
     return changed
+
+
+async def revert_transactional_offsets(
+    groups: Iterable[GroupOffsets], coordinator: GroupCoordinator, offsets: OffsetsLog, partitions: PartitionManager
+) -> set[str]:
+    """Durably replace the offsets that transactions have committed with those in *groups*.
+
+    Return the groups that change. Raise TierdError or OSError.
+    """
+    if not (count := offsets.count()):
+        return set()
+    by_index = _split_by_partition(groups, count)
+    revert = TransactionalRevert(coordinator, offsets, partial(_find_end_offset, partitions))
+    changed: set[str] = set()
+    for index in range(count):
+        if await _is_loadable(coordinator, index):
+            changed |= await revert.apply(index, by_index.get(index, ()))
+    await _flush_offsets_topic(partitions)
+    return changed
+
+
+def _split_by_partition(groups: Iterable[GroupOffsets], count: int) -> dict[int, list[GroupOffsets]]:
+    by_index: dict[int, list[GroupOffsets]] = {}
+    for group in groups:
+        by_index.setdefault(partition_of(group.group, count), []).append(group)
+    return by_index
+
+
+async def _is_loadable(coordinator: GroupCoordinator, index: int) -> bool:
+    try:
+        await coordinator.load(index)
+    except CoordinatorNotAvailable:
+        return False
+    return True
 
 
 def _find_end_offset(partitions: PartitionManager, offset: GroupOffset) -> int | None:

@@ -4,7 +4,8 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.broker.groups.offset_backup import OffsetBackup, RestoreCounts, restore
+from tierd.broker.groups.offset_backup import OffsetBackup
+from tierd.broker.groups.offset_restore import RestoreCounts, restore
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups
 from tierd.remote.status.views import Claim, ClaimState
 

@@ -18,8 +18,6 @@ class WalLedger(Ledger):
         """The entries that must not return, each with the reason."""
         self.transactions = defaultdict(list)
         """By group, in order. The n-th one commits offset n."""
-        self.quarantined = set()
-        """The values that a returning host has replaced with the bucket's. It reports that their offsets may stay."""
         self.erasing = None
         """The topic for which `tierd erase` is running."""
         self.gaps = Reports()
@@ -83,9 +81,6 @@ class WalLedger(Ledger):
         if not transaction.entries or not transaction.entries[0].may_be_committed:
             raise Violation(f"{has}, which was not committed")
         if found and all(_is_in_kept_tail(recovery, entry) for entry in found):
-            return
-        if not found and any(entry.value in self.quarantined for entry in transaction.entries):
-            kernel.count("wal: offsets of a quarantined transaction")
             return
         for entry in transaction.entries:
             if self._is_lacking(recovery, entry) and not _is_reported(recovery, entry):

@@ -83,6 +83,8 @@ class HostRepair:
         is_compared = report.claim.state is ClaimState.HELD
         if self._groups is not None and (not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_GROUPS)):
             group_recovery.save_baseline(self._registry, self._groups)
+        if select_repairs(report.repairs, RepairKind.REVERT_TRANSACTIONAL_OFFSETS):
+            group_recovery.request_revert(self._registry)
         if not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_ACCESS):
             acl_recovery.save_baseline(self._registry, self._access)
 
@@ -115,6 +117,7 @@ class HostRepair:
     async def restore_groups(self, report: OpenReport, backups: MetadataBackupClient, broker: Broker) -> None:
         if repairs := select_repairs(report.repairs, RepairKind.RESTORE_GROUPS):
             await group_recovery.restore_later_groups(broker, backups, repairs)
+        await group_recovery.revert_if_requested(broker, backups)
 
     def record_bounds(self) -> None:
         """Call this once the logs have begun. A discarded log may now end below its recorded end."""

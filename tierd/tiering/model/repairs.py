@@ -44,12 +44,15 @@ class RepairKind(Enum):
     RESTORE_GROUPS = auto()
     """The newest group file is later than the records below `start` in a partition of `__consumer_offsets`. Without a
     partition, that topic is missing."""
+    REVERT_TRANSACTIONAL_OFFSETS = auto()
+    """A log is discarded, so the group offsets that transactions have committed return to those in the bucket."""
     RESTORE_ACCESS = auto()
     """The newest access file is later than the registry's ACLs and quotas."""
     REPORT_REUSED_OFFSETS = auto()
     """A run without the bucket has assigned the offsets a second time."""
     REPORT_KEPT_TAIL = auto()
-    """Only this host has the offsets, and other logs are discarded, which may have had parts of their transactions."""
+    """Only this host has the offsets. The bucket replaces other logs or group offsets, which may have had parts of
+    their transactions."""
     REPORT_HIDDEN_TOPIC = auto()
     """A run without the bucket has created this topic, although the bucket has offsets of another with its name."""
     REPORT_RECENT_STATE_LOST = auto()

@@ -53,7 +53,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.options import OpenRequest, Role
-from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
+from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.comparison import compare, correct_head, find_retired
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
@@ -325,7 +325,8 @@ class BucketReconciler:
         return StoredGroupBackup(epoch, {**stored.log_ends, **section.file.log_ends}, log_starts=stored.log_starts)
 
     def _add_wal_groups(self, request: OpenRequest, found: Reconciliation) -> Reconciliation:
-        restores_groups = request.lost_host or select_repairs(found.repairs, RepairKind.RESTORE_GROUPS)
+        kinds = (RepairKind.RESTORE_GROUPS, RepairKind.REVERT_TRANSACTIONAL_OFFSETS)
+        restores_groups = request.lost_host or any(repair.kind in kinds for repair in found.repairs)
         if not restores_groups or found.wal.needs_recovery:  # another reconciliation follows a recovery
             return found
         groups = read_wal_groups(self.bucket, found.wal.tail, found.claims, on_progress=self.timer.reset)

@@ -89,6 +89,7 @@ class _Comparison:
                 repairs += self._compare_log(part, local, is_added=part in added)
         repairs += self._find_kept_tails()
         repairs += self._compare_groups()
+        repairs += self._find_discarded_transactions()
         repairs += self._compare_access()
         return repairs
 
@@ -279,7 +280,10 @@ class _Comparison:
     def _find_kept_tails(self) -> Iterator[Repair]:
         """Only a write-ahead log promises whole transactions. A mirror fetches the discarded records again."""
         bucket = self.bucket
-        if bucket is None or not bucket.diverged or not bucket.assigned or self.start.is_mirror:
+        if bucket is None or not bucket.assigned or self.start.is_mirror:
+            return
+        takes_successors_offsets = self.start.is_takeover and self._has_groups_of_later_run
+        if not bucket.diverged and not takes_successors_offsets:
             return
         for part, local in self.data.logs.items():
             if part in bucket.diverged or part.topic_id in self._deleted or part not in self.state.archived:
@@ -304,6 +308,12 @@ class _Comparison:
                 kind = RepairKind.REPORT_GROUPS_LOST
         yield Repair(kind, local.topic, part.topic_id, part.partition, local.bounds.end, assigned)
 
+    @property
+    def _has_groups_of_later_run(self) -> bool:
+        baseline = self.data.groups
+        backup = None if self.bucket is None else self.bucket.groups
+        return baseline is not None and backup is not None and backup.epoch > baseline.epoch
+
     def _compare_groups(self) -> Iterator[Repair]:
         baseline = self.data.groups
         backup = None if self.bucket is None else self.bucket.groups
@@ -316,7 +326,7 @@ class _Comparison:
             end = min(baseline.ends.get(part.partition, 0), local.bounds.end)
             backed_up = backup.log_ends.get(part)
             shared: int | None
-            if backup.epoch > baseline.epoch:
+            if self._has_groups_of_later_run:
                 shared = end
             elif backed_up is None:  # from an earlier release, or another `__consumer_offsets`
                 shared = end if part.partition in baseline.damaged or not baseline.ends else None
@@ -325,6 +335,11 @@ class _Comparison:
                 shared = min(end, backed_up) if lacks_records else None
             if shared is not None:
                 yield Repair(RepairKind.RESTORE_GROUPS, OFFSETS_TOPIC, part.topic_id, part.partition, start=shared)
+
+    def _find_discarded_transactions(self) -> Iterator[Repair]:
+        """A group must not keep the offsets of a transaction whose records are discarded, or it would skip input."""
+        if self.bucket is not None and self.bucket.diverged and self.data.groups is not None:
+            yield Repair(RepairKind.REVERT_TRANSACTIONAL_OFFSETS, OFFSETS_TOPIC)
 
     def _compare_access(self) -> Iterator[Repair]:
         baseline = self.state.access

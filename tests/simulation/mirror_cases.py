@@ -1,5 +1,6 @@
 """Scripted runs of mirror mode, for faults that few seeds reach. Unlike a seed, they outlast code changes."""
 
+import json
 from functools import partial
 from itertools import product
 
@@ -8,6 +9,7 @@ from simulation.kafka.cluster import Transaction
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from simulation.mirror_scenario import Scenario
+from simulation.programs import command
 from simulation.snapshots import Snapshot, remove
 from simulation.source_client import Network
 from simulation.watch_cases import change_routinely
@@ -394,6 +396,42 @@ def mirror_is_older_than_an_upload_without_a_head(rng, root):
     assert (row["log_start"], row["copied_to"]) == (0, 3)
 
 
+def mirror_recovers_from_an_incomplete_copy(rng, root):
+    """Only the node report shows the last segments. The new host replaces it before it can fetch them again."""
+    case = Case(rng, root)
+    bucket, node = case.bucket, case.mirror
+    case.produce("ab")
+    case.copy(node)
+    bucket.store.delete([info.key for info in bucket.store.list("tierd/partitions/")])
+    earlier_keys = {info.key for info in bucket.store.list("")}
+    kernel.sleep(5)
+    missing_since_ms = kernel.now_ms
+    case.produce("cd")
+    kernel.sleep(5)
+    case.copy(node)
+    node.wipe()
+    later_keys = {info.key for info in bucket.store.list("")} - earlier_keys
+    bucket.store.delete(sorted(key for key in later_keys if key.startswith(("t-", "tierd/partitions/"))))
+    assert _find_cut_ms(bucket) <= missing_since_ms
+    case.network.is_down = True
+    node.needs_recovery = True
+    case.start()
+    kernel.sleep(70)
+    assert _find_cut_ms(bucket) <= missing_since_ms
+    case.network.is_down = False
+    kernel.sleep(30)
+    case.copy(node)
+    assert _find_cut_ms(bucket) > missing_since_ms
+    assert readers.verify(bucket)["verdict"] == "OK"
+
+
+def _find_cut_ms(bucket):
+    target = bucket.root / f"restored-{next(kernel.ids)}" / "data"
+    process = command("reader/restore", "restore", "--consistent", "--remote", bucket.url, "--to", target, "--json")
+    assert process.out, process.err
+    return json.loads(process.out)["consistent"]["time_ms"]
+
+
 def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None):
     """The snapshot has topic `t`, which the source then creates again. The source has expired the new records."""
     case = Case(rng, root)
@@ -492,6 +530,7 @@ CASES = {
     "mirror_loses_records_before_its_promotion": mirror_loses_records_before_its_promotion,
     "mirror_loses_the_record_of_a_gap": mirror_loses_the_record_of_a_gap,
     "mirror_is_older_than_an_upload_without_a_head": mirror_is_older_than_an_upload_without_a_head,
+    "mirror_recovers_from_an_incomplete_copy": mirror_recovers_from_an_incomplete_copy,
     "mirror_host_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory=None),
     "mirror_data_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="data"),
     "mirror_state_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="state"),

@@ -30,6 +30,8 @@ class NodeReportWriter(ABC):
         self._has_read_previous = False
         self._writing = asyncio.Lock()
         self._archived_ends: dict[PartitionId, tuple[str, int]] = {}
+        self._previous_times: dict[PartitionId, int] = {}
+        """The recovery points in the report of the previous run."""
         self._limited: set[Uuid] = set()
 
     @abstractmethod
@@ -73,6 +75,7 @@ class NodeReportWriter(ABC):
                     if previous.commit_history is not None:
                         self.commits.load(previous.commit_history)
                     self._archived_ends = ungroup_archived_ends(previous.archived_ends or ())
+                    self._previous_times = find_latest_times(previous.recovery_points or ())
                     self._limited = set(previous.selection.limited if previous.selection else ())
                 self._has_read_previous = True
             report = self._add_selection(await self._add_archived_ends(await self._collect()))
@@ -89,13 +92,23 @@ class NodeReportWriter(ABC):
         return True
 
     async def _add_archived_ends(self, report: NodeReport) -> NodeReport:
-        """A partition that is no longer uploaded here stays listed for as long as its recovery point."""
-        context = self.context
-        current = await asyncio.to_thread(context.catalog.list_archived_ends)
+        """An end stays listed for as long as the recovery point that depends on it.
+
+        If the bucket has lost its last segments since the previous run, only the inherited end shows that.
+        """
+        ends = await asyncio.to_thread(self.context.catalog.list_archived_ends)
         points = find_latest_times(report.recovery_points or ())
-        kept = {part: end for part, end in self._archived_ends.items() if part in points and part not in context.views}
-        self._archived_ends = kept | current
-        return replace(report, archived_ends=group_archived_ends(self._archived_ends))
+        for part, earlier_end in self._archived_ends.items():
+            if part not in points:
+                continue
+            is_point_inherited = points[part] == self._previous_times.get(part)
+            is_uploaded_elsewhere = part not in self.context.views
+            if is_point_inherited:
+                ends[part] = max(earlier_end, ends.get(part, earlier_end))
+            elif is_uploaded_elsewhere:
+                ends.setdefault(part, earlier_end)
+        self._archived_ends = ends
+        return replace(report, archived_ends=group_archived_ends(ends))
 
     def _add_selection(self, report: NodeReport) -> NodeReport:
         """A topic stays in `limited` after its limit is removed, because the limit explains what has expired."""

@@ -42,6 +42,8 @@ class Gap:
     accepted_ms: int | None = None
     purged_by: str | None = None
     """The group that had consumed and purged these records of its repartition topic. They are then no loss."""
+    not_before_ms: int | None = None
+    """For purged records, the partition's last recovery point before them. A cut up to that time needs none of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

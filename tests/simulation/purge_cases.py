@@ -92,11 +92,18 @@ class Application:
 
     def restore(self, *flags):
         """Return the exit code, and the partition's row."""
+        code, document = self._run_restore(*flags)
+        return code, document["partitions"][0]
+
+    def find_cut_ms(self, *flags):
+        return self._run_restore("--consistent", *flags)[1]["consistent"]["time_ms"]
+
+    def _run_restore(self, *flags):
         bucket = self.case.bucket
         where = "--remote", bucket.url, "--to", bucket.root / f"restored-{next(kernel.ids)}" / "data"
         process = command("reader/restore", "restore", *where, "--topic", _TOPIC, "--json", *flags)
         assert process.out, process.err
-        return process.exit_code, json.loads(process.out)["partitions"][0]
+        return process.exit_code, json.loads(process.out)
 
     def require_no_alarm(self):
         assert self.list_problems() == [[], []]
@@ -115,6 +122,7 @@ class Application:
 
 def purge_is_no_loss(rng, root, mode, *, has_transaction=False):
     app = Application(rng, root, mode, has_transaction=has_transaction)
+    outage_cut_ms = app.find_cut_ms()
     app.start()
     assert app.copy() == 0, app.node.last_output
     app.require_no_alarm()
@@ -132,6 +140,7 @@ def purge_is_no_loss(rng, root, mode, *, has_transaction=False):
     code, row = app.restore("--until", app.purged_ms, "--consistent")
     assert (code, row["log_start"], row["lost"]) == (0, 2, []), row
     assert row["log_end"] <= 4, row
+    assert app.find_cut_ms("--until", app.purged_ms) >= outage_cut_ms, "a standby would be past the cut"
 
 
 def purge_lacks_evidence(rng, root, mode, cause):

@@ -47,4 +47,4 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
     process.spawn(tierer.archive_commits())
     if tierer.wal is not None:
         process.spawn(tierer.describe_source_in_wal())
-    process.spawn(PurgeCheck(tierer.context, tierer.gaps, tierer, resume_uploads).run())
+    process.spawn(PurgeCheck(tierer.context, tierer.gaps, tierer, tierer.reporter.write, resume_uploads).run())

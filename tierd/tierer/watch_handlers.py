@@ -85,7 +85,9 @@ class WatchModeHandlers:
         self._process.spawn(self._follow_rearranged())
         self._process.spawn(tierer.kafka_metadata.run())
         self._process.spawn(tierer.reporter.commits.run(WatchedOffsetsTopic(self._pipeline.poller)))
-        purge_check = PurgeCheck(tierer.context, tierer.gaps, tierer.kafka_metadata, tierer.leadership.refresh_view)
+        purge_check = PurgeCheck(
+            tierer.context, tierer.gaps, tierer.kafka_metadata, tierer.reporter.write, tierer.leadership.refresh_view
+        )
         self._process.spawn(purge_check.run())
         self._pipeline.polled.set()
 

@@ -25,10 +25,6 @@ class RecoveryCheck:
 
     def run(self):
         self._check_outcome()
-        if self._is_reported_behind_standby():
-            kernel.count("applications: cut before that of the standby")
-            self._check_results(is_exact=False)
-            return
         inexact = {row["group"]: row for row in self._cut["inexact_groups"]}
         for group, row in inexact.items():
             if (cause := self._find_cause(row)) is None:
@@ -40,11 +36,6 @@ class RecoveryCheck:
             elif isinstance(member, Processor) and inexact[member.group]["age_ms"] is not None:
                 self._check_age(member, inexact[member.group]["age_ms"])
         self._check_results(is_exact=APPLICATION not in inexact)
-
-    def _is_reported_behind_standby(self):
-        """A purge that the archive learns of later can move the cut back. A replay cannot take its records back."""
-        has_moved_back = self._cut["moved_for"] is not None and self._cut["end_ms"] < self._recovery.earlier_end_ms
-        return has_moved_back and not self._cut["guaranteed"]
 
     def _fail(self, problem):
         raise Violation(f"14: {self._recovery.name} {problem}. Its cut: {self._cut}")

@@ -25,8 +25,6 @@ class Recovery:
     """Whether a replay has continued from its checkpoints."""
     earlier_offsets: dict = field(default_factory=dict)
     """Those that a standby had before."""
-    earlier_end_ms: int = 0
-    """Where the standby's last cut ended."""
 
     @property
     def cut(self):
@@ -54,14 +52,14 @@ def replay(archive, *options, standby_of=()):
     """The target is first a standby of the earlier archives *standby_of*."""
     target = TargetCluster(archive.rng)
     words = "replay", "--all", "--consistent", "--groups", "--bootstrap", target.address
-    earlier_cuts = [parse_document(earlier.run(*words, "--standby")).get("consistent") for earlier in standby_of]
+    for earlier in standby_of:
+        earlier.run(*words, "--standby")
     earlier_offsets = _read_offsets(target)
     if is_interrupted := archive.rng.random() < 0.2:
         archive.run_interrupted(*words, *options, max_steps=25)
     command = "replay to a standby" if standby_of else "replay"
     recovery = Recovery(_describe(command, archive, options), archive.run(*words, *options))
     recovery.has_earlier_run = is_interrupted or bool(standby_of)
-    recovery.earlier_end_ms = max((cut["end_ms"] for cut in earlier_cuts if cut), default=0)
     for name, topic in target.topics.items():
         for number, partition in enumerate(topic.partitions):
             recovery.records[name, number] = partition.read_committed()

@@ -5,19 +5,23 @@ Both decisions are final. Event loop only.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers
+from tierd.config.topic_names import is_repartition_topic
+from tierd.remote.metadata.coverage_report import ungroup_archived_ends
 from tierd.remote.metadata.group_offset_files import GroupOffsets
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, parse_kafka_topics
+from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, read_nodes
+from tierd.remote.metadata.wal_coverage import find_wal_points
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
@@ -54,11 +58,25 @@ class _Inquiry:
     """The number of complete snapshots since Kafka is known to have deleted the range."""
 
 
+class _Point(NamedTuple):
+    """A recovery point, and the offset up to which the partition was archived when it was published."""
+
+    part: PartitionId
+    time_ms: int
+    end: int
+
+
 @dataclass(frozen=True, slots=True)
 class _Snapshots:
     groups: Sequence[GroupOffsets] = ()
     topic_files: Sequence[KafkaTopicFile] = ()
     """Newest first."""
+    points: Sequence[_Point] = ()
+
+    def find_last_point_ms(self, part: PartitionId, offset: int, now_ms: int) -> int | None:
+        """Return the latest recovery point of the partition that covers no record from *offset* on."""
+        earlier = (point.time_ms for point in self.points if point.part == part and point.end <= offset)
+        return max((time_ms for time_ms in earlier if time_ms <= now_ms), default=None)
 
     def find_offsets(self, part: PartitionId) -> dict[str, int]:
         return {
@@ -78,7 +96,7 @@ class _Snapshots:
 
 
 def _read_snapshots(bucket: Bucket, since_ms: int) -> _Snapshots:
-    """Read the newest offsets, and the settings from *since_ms* on. Blocking. Raises TierdError."""
+    """Read the newest offsets and recovery points, and the settings from *since_ms* on. Blocking. Raises TierdError."""
     store, keys = bucket.store, bucket.keys
     newest = next(read_snapshots(store, list_snapshots(store, keys, KafkaSeries.GROUPS), parse_kafka_groups), None)
     if newest is None:
@@ -89,7 +107,22 @@ def _read_snapshots(bucket: Bucket, since_ms: int) -> _Snapshots:
         if file.taken_ms <= since_ms:
             break
     share_groups = () if newest.inventory is None else newest.inventory.share_groups
-    return _Snapshots((*newest.offsets.groups, *share_groups), topic_files)
+    points = list(_iter_points(read_nodes(store, keys)))
+    return _Snapshots((*newest.offsets.groups, *share_groups), topic_files, points)
+
+
+def _iter_points(reports: Iterable[NodeReport]) -> Iterator[_Point]:
+    """Yield the points of repartition topics, those of the segments and those of the write-ahead log."""
+    for report in reports:
+        if report.archived_ends is None:  # from release 0.2.0
+            continue
+        ends = {part: end for part, (_, end) in ungroup_archived_ends(report.archived_ends).items()}
+        reported = (point for point in report.recovery_points or () if is_repartition_topic(point.topic))
+        for part, time_ms in find_latest_times(reported).items():
+            yield _Point(part, time_ms, ends.get(part, 0))
+        for part, point in find_wal_points([report.wal]).items():
+            if is_repartition_topic(point.topic):
+                yield _Point(part, point.time_ms, point.end)
 
 
 @dataclass(slots=True)
@@ -97,6 +130,7 @@ class PurgeCheck:
     context: TiererContext
     gaps: GapManager
     writer: SnapshotWriter
+    write_report: Callable[[], Awaitable[object]]
     resume_uploads: Callable[[PartitionId], Awaitable[None]]
     _inquiries: dict[tuple[PartitionId, Span], _Inquiry] = field(default_factory=dict)
 
@@ -127,6 +161,7 @@ class PurgeCheck:
             return
         if not (due := [item for item in inquiries if item.polls or self._is_overdue(item)]):
             return
+        await self.write_report()  # the write-ahead log may have later recovery points than the last report
         try:
             since_ms = min(inquiry.archived_ms for inquiry in due)
             snapshots = await context.blocking(partial(_read_snapshots, context.bucket, since_ms))
@@ -159,7 +194,7 @@ class PurgeCheck:
         verdict = judge_purge(evidence, inquiry.span[1])
         try:
             if isinstance(verdict, Purged):
-                await self._record_purge(inquiry, verdict)
+                await self._record_purge(inquiry, verdict, snapshots)
             elif inquiry.polls >= _POLLS_FOR_LOSS or self._is_overdue(inquiry):
                 self._record_loss(inquiry, verdict)
             else:
@@ -170,15 +205,17 @@ class PurgeCheck:
         del self._inquiries[part, inquiry.span]
         await self.resume_uploads(part)
 
-    async def _record_purge(self, inquiry: _Inquiry, verdict: Purged) -> None:
+    async def _record_purge(self, inquiry: _Inquiry, verdict: Purged, snapshots: _Snapshots) -> None:
         start, stop = inquiry.span
+        now_ms = self.context.clock.now_ms()
         gap = Gap(
             start=start,
             stop=stop,
             reason=f"group {verdict.group} had consumed and purged them before they were archived",
             who="tierd",
-            accepted_ms=self.context.clock.now_ms(),
+            accepted_ms=now_ms,
             purged_by=verdict.group,
+            not_before_ms=snapshots.find_last_point_ms(inquiry.view.id, start, now_ms),
         )
         await self.gaps.write_gaps(inquiry.view.id, [gap])
 

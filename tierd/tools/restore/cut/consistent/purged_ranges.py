@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.heads import Gap
 from tierd.remote.store_factory import Bucket
 from tierd.tools.restore.cut.consistent.end_offset_history import EndOffsetHistory
 from tierd.tools.restore.cut.consistent.offset_times import find_time_before
@@ -40,10 +41,16 @@ def find_needed_ranges(
         is_consumed = committed.get((gap.purged_by or "", plan.source.topic_id, plan.source.partition), 0) >= gap.stop
         if is_consumed:
             continue
-        not_before_ms = find_time_before(bucket, history, plan, gap.start)
+        not_before_ms = _date_range(bucket, history, plan, gap)
         is_written_later = not_before_ms is not None and not_before_ms >= cut.time_ms
         if not is_written_later:
             yield NeededRange(str(plan.name), not_before_ms)
+
+
+def _date_range(bucket: Bucket, history: EndOffsetHistory, plan: PartitionRestorePlan, gap: Gap) -> int | None:
+    """The gap's own time keeps the cut from moving before one that a standby has already reached."""
+    times_ms = gap.not_before_ms, find_time_before(bucket, history, plan, gap.start)
+    return max((time_ms for time_ms in times_ms if time_ms is not None), default=None)
 
 
 def _index_offsets(file: GroupFile | None, until_ms: int) -> dict[tuple[str, Uuid | None, int], int]:

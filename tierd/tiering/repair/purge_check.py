@@ -59,7 +59,7 @@ class _Inquiry:
 
 
 class _Point(NamedTuple):
-    """A recovery point, and the offset up to which the partition was archived when it was published."""
+    """A recovery point, and the end of the segments or of the write-ahead log on which it rests."""
 
     part: PartitionId
     time_ms: int
@@ -67,7 +67,7 @@ class _Point(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Snapshots:
+class _StoredEvidence:
     groups: Sequence[GroupOffsets] = ()
     topic_files: Sequence[KafkaTopicFile] = ()
     """Newest first."""
@@ -95,20 +95,28 @@ class _Snapshots:
         return found
 
 
-def _read_snapshots(bucket: Bucket, since_ms: int) -> _Snapshots:
+def _read_evidence(bucket: Bucket, since_ms: int) -> _StoredEvidence:
     """Read the newest offsets and recovery points, and the settings from *since_ms* on. Blocking. Raises TierdError."""
     store, keys = bucket.store, bucket.keys
     newest = next(read_snapshots(store, list_snapshots(store, keys, KafkaSeries.GROUPS), parse_kafka_groups), None)
     if newest is None:
-        return _Snapshots()
+        return _StoredEvidence()
     topic_files = []
     for file in read_snapshots(store, list_snapshots(store, keys, KafkaSeries.TOPICS), parse_kafka_topics):
         topic_files.append(file)
         if file.taken_ms <= since_ms:
             break
     share_groups = () if newest.inventory is None else newest.inventory.share_groups
-    points = list(_iter_points(read_nodes(store, keys)))
-    return _Snapshots((*newest.offsets.groups, *share_groups), topic_files, points)
+    return _StoredEvidence((*newest.offsets.groups, *share_groups), topic_files, _read_points(bucket))
+
+
+def _read_points(bucket: Bucket) -> list[_Point]:
+    """They only date a purge, so a failure must not make it count as a loss. Blocking."""
+    try:
+        return list(_iter_points(read_nodes(bucket.store, bucket.keys)))
+    except TierdError as error:
+        log.warning("cannot read the recovery points before purged records: %s", error)
+        return []
 
 
 def _iter_points(reports: Iterable[NodeReport]) -> Iterator[_Point]:
@@ -164,12 +172,12 @@ class PurgeCheck:
         await self.write_report()  # the write-ahead log may have later recovery points than the last report
         try:
             since_ms = min(inquiry.archived_ms for inquiry in due)
-            snapshots = await context.blocking(partial(_read_snapshots, context.bucket, since_ms))
+            stored = await context.blocking(partial(_read_evidence, context.bucket, since_ms))
         except (TierdError, OSError) as error:
             log.warning("cannot read the evidence for purged records: %s", error)
-            snapshots = _Snapshots()
+            stored = _StoredEvidence()
             due = list(filter(self._is_overdue, due))
-        await context.bucket.transfers.for_each(due, partial(self._decide, snapshots))
+        await context.bucket.transfers.for_each(due, partial(self._decide, stored))
 
     async def _archive_snapshots(self) -> bool:
         result = await self.writer.complete_copy(
@@ -180,7 +188,7 @@ class PurgeCheck:
     def _is_overdue(self, inquiry: _Inquiry) -> bool:
         return self.context.clock.monotonic_ms() >= inquiry.deadline_ms
 
-    async def _decide(self, snapshots: _Snapshots, inquiry: _Inquiry) -> None:
+    async def _decide(self, stored: _StoredEvidence, inquiry: _Inquiry) -> None:
         context, part = self.context, inquiry.view.id
         view = context.views.get(part)
         if view is None or not covers(context.purges.list_in(view), *inquiry.span):
@@ -188,13 +196,13 @@ class PurgeCheck:
         evidence = PurgeEvidence(
             topic=view.name.topic,
             source_start=context.purges.source_starts.get(part, 0),
-            offsets=snapshots.find_offsets(part),
-            settings=snapshots.list_settings(part, inquiry.archived_ms),
+            offsets=stored.find_offsets(part),
+            settings=stored.list_settings(part, inquiry.archived_ms),
         )
         verdict = judge_purge(evidence, inquiry.span[1])
         try:
             if isinstance(verdict, Purged):
-                await self._record_purge(inquiry, verdict, snapshots)
+                await self._record_purge(inquiry, verdict, stored)
             elif inquiry.polls >= _POLLS_FOR_LOSS or self._is_overdue(inquiry):
                 self._record_loss(inquiry, verdict)
             else:
@@ -205,7 +213,7 @@ class PurgeCheck:
         del self._inquiries[part, inquiry.span]
         await self.resume_uploads(part)
 
-    async def _record_purge(self, inquiry: _Inquiry, verdict: Purged, snapshots: _Snapshots) -> None:
+    async def _record_purge(self, inquiry: _Inquiry, verdict: Purged, stored: _StoredEvidence) -> None:
         start, stop = inquiry.span
         now_ms = self.context.clock.now_ms()
         gap = Gap(
@@ -215,7 +223,7 @@ class PurgeCheck:
             who="tierd",
             accepted_ms=now_ms,
             purged_by=verdict.group,
-            not_before_ms=snapshots.find_last_point_ms(inquiry.view.id, start, now_ms),
+            not_before_ms=stored.find_last_point_ms(inquiry.view.id, start, now_ms),
         )
         await self.gaps.write_gaps(inquiry.view.id, [gap])
 

@@ -1,6 +1,7 @@
 """Scripted runs of mirror mode, for faults that few seeds reach. Unlike a seed, they outlast code changes."""
 
 import json
+from dataclasses import replace
 from functools import partial
 from itertools import product
 
@@ -13,6 +14,7 @@ from simulation.programs import command
 from simulation.snapshots import Snapshot, remove
 from simulation.source_client import Network
 from simulation.watch_cases import change_routinely
+from tierd.remote.metadata.node_reports import NODE
 
 _DAY_MS = 86_400_000
 _SETTINGS = {
@@ -396,7 +398,7 @@ def mirror_is_older_than_an_upload_without_a_head(rng, root):
     assert (row["log_start"], row["copied_to"]) == (0, 3)
 
 
-def mirror_recovers_from_an_incomplete_copy(rng, root):
+def _recover_from_an_incomplete_copy(rng, root, *, has_ends):
     """Only the node report shows the last segments. The new host replaces it before it can fetch them again."""
     case = Case(rng, root)
     bucket, node = case.bucket, case.mirror
@@ -407,11 +409,14 @@ def mirror_recovers_from_an_incomplete_copy(rng, root):
     kernel.sleep(5)
     missing_since_ms = kernel.now_ms
     case.produce("cd")
-    kernel.sleep(5)
+    kernel.sleep(70)
     case.copy(node)
     node.wipe()
     later_keys = {info.key for info in bucket.store.list("")} - earlier_keys
     bucket.store.delete(sorted(key for key in later_keys if key.startswith(("t-", "tierd/partitions/"))))
+    if not has_ends:  # as from release 0.2.0
+        (key,) = (info.key for info in bucket.store.list("tierd/nodes/"))
+        NODE.put(bucket.store, key, replace(NODE.get(bucket.store, key)[0], archived_ends=None))
     assert _find_cut_ms(bucket) <= missing_since_ms
     case.network.is_down = True
     node.needs_recovery = True
@@ -530,7 +535,8 @@ CASES = {
     "mirror_loses_records_before_its_promotion": mirror_loses_records_before_its_promotion,
     "mirror_loses_the_record_of_a_gap": mirror_loses_the_record_of_a_gap,
     "mirror_is_older_than_an_upload_without_a_head": mirror_is_older_than_an_upload_without_a_head,
-    "mirror_recovers_from_an_incomplete_copy": mirror_recovers_from_an_incomplete_copy,
+    "mirror_recovers_from_an_incomplete_copy": partial(_recover_from_an_incomplete_copy, has_ends=True),
+    "mirror_recovers_from_an_incomplete_copy_without_ends": partial(_recover_from_an_incomplete_copy, has_ends=False),
     "mirror_host_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory=None),
     "mirror_data_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="data"),
     "mirror_state_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="state"),

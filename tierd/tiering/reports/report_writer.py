@@ -32,6 +32,8 @@ class NodeReportWriter(ABC):
         self._archived_ends: dict[PartitionId, tuple[str, int]] = {}
         self._previous_times: dict[PartitionId, int] = {}
         """The recovery points in the report of the previous run."""
+        self._has_previous_ends = True
+        """False if that report is from release 0.2.0."""
         self._limited: set[Uuid] = set()
 
     @abstractmethod
@@ -71,12 +73,7 @@ class NodeReportWriter(ABC):
             if not self._has_read_previous:
                 previous = await context.blocking(lambda: read_node(bucket.store, bucket.keys, context.options.node_id))
                 if previous is not None:
-                    self._load(previous)
-                    if previous.commit_history is not None:
-                        self.commits.load(previous.commit_history)
-                    self._archived_ends = ungroup_archived_ends(previous.archived_ends or ())
-                    self._previous_times = find_latest_times(previous.recovery_points or ())
-                    self._limited = set(previous.selection.limited if previous.selection else ())
+                    self._inherit(previous)
                 self._has_read_previous = True
             report = self._add_selection(await self._add_archived_ends(await self._collect()))
             report = replace(report, commit_history=await self.commits.flush(is_thorough=is_thorough))
@@ -91,19 +88,29 @@ class NodeReportWriter(ABC):
         context.failures.succeeded(Operation.NODE_REPORT)
         return True
 
+    def _inherit(self, previous: NodeReport) -> None:
+        self._load(previous)
+        if previous.commit_history is not None:
+            self.commits.load(previous.commit_history)
+        self._archived_ends = ungroup_archived_ends(previous.archived_ends or ())
+        self._previous_times = find_latest_times(previous.recovery_points or ())
+        self._has_previous_ends = previous.archived_ends is not None
+        self._limited = set(previous.selection.limited if previous.selection else ())
+
     async def _add_archived_ends(self, report: NodeReport) -> NodeReport:
         """An end stays listed for as long as the recovery point that depends on it.
 
         If the bucket has lost its last segments since the previous run, only the inherited end shows that.
+        If there is none, the report lists no ends, so that readers continue to use the snapshots' high watermarks.
         """
         ends = await asyncio.to_thread(self.context.catalog.list_archived_ends)
         points = find_latest_times(report.recovery_points or ())
+        inherited = {part for part, time_ms in points.items() if time_ms == self._previous_times.get(part)}
+        if not self._has_previous_ends and any(part in self.context.views for part in inherited):
+            return report
         for part, earlier_end in self._archived_ends.items():
-            if part not in points:
-                continue
-            is_point_inherited = points[part] == self._previous_times.get(part)
-            is_uploaded_elsewhere = part not in self.context.views
-            if is_point_inherited:
+            is_uploaded_elsewhere = part in points and part not in self.context.views
+            if part in inherited:
                 ends[part] = max(earlier_end, ends.get(part, earlier_end))
             elif is_uploaded_elsewhere:
                 ends.setdefault(part, earlier_end)

@@ -8,6 +8,7 @@ MAX_CHARS = 249
 KRAFT_LOG = "__cluster_metadata"
 """The KRaft controller's metadata log. It is stored in the log directories but is not a topic."""
 OFFSETS_TOPIC = "__consumer_offsets"
+TRANSACTIONS_TOPIC = "__transaction_state"
 SCHEMAS_TOPIC = "_schemas"
 """The default topic in which Confluent Schema Registry, Karapace and Redpanda store their schemas."""
 _LEGAL = re.compile(r"[a-zA-Z0-9._-]+")

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from functools import partial
+from unittest.mock import patch
 
 from simulation import thresholds
 from simulation.kernel import kernel
@@ -10,6 +11,7 @@ from simulation.wal import checks, objects, recoveries
 from simulation.wal.clients import INPUT
 from simulation.wal.setup import INTERVAL
 from tierd.base.errors import RemoteUnavailable
+from tierd.daemon.startup import discarded_transactions
 
 _PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
 
@@ -136,9 +138,31 @@ def wal_owner_returns_with_a_transaction_that_was_not_logged(case):
 
 
 def wal_owner_returns_with_the_offset_of_a_discarded_transaction(case):
-    """The bucket has no offset of the group."""
+    """The bucket has no offset of either group. The records of the other one are kept, and so is its offset."""
+    case.bucket.unreachable.add("a")
+    case.clients.transact(case.a, "other", [_OTHER])
     _replace_owner_after_unlogged_transaction(case, [_PLAIN])
     _return_to_reused_offsets(case)
+    assert recoveries.restore(case.bucket.snapshot()).groups == {"other": 1}
+    assert "records in a discarded log: group." in str(case.a.command("status")[1])
+
+
+def wal_owner_crashes_between_a_discard_and_the_reset_of_its_groups(case):
+    case.clients.transact(case.a, "group", [_DURABLE])
+    kernel.sleep(1)
+    case.bucket.unreachable.add("a")
+    case.replace(case.b)
+    case.clients.transact(case.a, "group", [_PLAIN])
+    kernel.sleep(1)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+    case.clients.produce(case.b, _PLAIN)
+    case.await_cut(case.b)
+    with patch.object(discarded_transactions, "revert_offsets", lambda *_: case.a.crash()):
+        case.take_over(case.a)
+        assert not case.a.wait_until_ready()
+    case.bring_back(case.a)
+    case.check_restore()
 
 
 def wal_owner_returns_with_a_later_offset_than_its_successor_has_restored(case):

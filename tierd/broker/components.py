@@ -44,12 +44,11 @@ from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
 from tierd.broker.transactions.cut_rules import BucketTransactions, CommitMarkerTracker
 from tierd.broker.transactions.marker_writer import MarkerWriter
-from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.producer_ids import ProducerIdManager
 from tierd.broker.wal.cutter import WalCutter
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, writes_wal
-from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 
 
 class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):
@@ -243,7 +242,7 @@ class BrokerComponents:
         config = self.settings.transactions
         bucket = self.bucket_commits
         return TransactionCoordinator(
-            self._internal(STATE_TOPIC, config.topic_partitions),
+            self._internal(TRANSACTIONS_TOPIC, config.topic_partitions),
             self.markers,
             self._clock,
             self.producer_ids.next_id,

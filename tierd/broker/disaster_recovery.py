@@ -6,9 +6,10 @@ idempotent, so an interrupted startup can be repeated. Event loop thread only.
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from tierd.base.ids import PartitionId
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
@@ -136,29 +137,38 @@ async def merge_groups(
     merge = BackupMerge(coordinator, offsets, end_of, file.taken_ms, is_same_log)
     changed: set[str] = set()
     for index, shared_end in (dict.fromkeys(by_index, 0) if shared_ends is None else shared_ends).items():
-        if await _is_loadable(coordinator, index):
+        if await _try_load(coordinator, index):
             changed |= await merge.apply(index, by_index.get(index, ()), shared_end)
     await _flush_offsets_topic(partitions)
     return changed
 
 
-async def revert_transactional_offsets(
-    groups: Iterable[GroupOffsets], coordinator: GroupCoordinator, offsets: OffsetsLog, partitions: PartitionManager
-) -> set[str]:
-    """Durably replace the offsets that transactions have committed with those in *groups*.
+class RevertResult(NamedTuple):
+    groups: set[str]
+    unreadable: list[int]
+    """The partitions of `__consumer_offsets` that could not be checked."""
 
-    Return the groups that change. Raise TierdError or OSError.
-    """
+
+async def revert_transactional_offsets(
+    producer_ids: Collection[int],
+    groups: Iterable[GroupOffsets],
+    coordinator: GroupCoordinator,
+    offsets: OffsetsLog,
+    partitions: PartitionManager,
+) -> RevertResult:
+    """Durably reset the groups of these producers to the offsets in *groups*. Raise TierdError or OSError."""
+    result = RevertResult(set(), [])
     if not (count := offsets.count()):
-        return set()
+        return result
     by_index = _split_by_partition(groups, count)
-    revert = TransactionalRevert(coordinator, offsets, partial(_find_end_offset, partitions))
-    changed: set[str] = set()
+    revert = TransactionalRevert(coordinator, offsets, partial(_find_end_offset, partitions), producer_ids)
     for index in range(count):
-        if await _is_loadable(coordinator, index):
-            changed |= await revert.apply(index, by_index.get(index, ()))
+        if await _try_load(coordinator, index):
+            result.groups.update(await revert.apply(index, by_index.get(index, ())))
+        else:
+            result.unreadable.append(index)
     await _flush_offsets_topic(partitions)
-    return changed
+    return result
 
 
 def _split_by_partition(groups: Iterable[GroupOffsets], count: int) -> dict[int, list[GroupOffsets]]:
@@ -168,7 +178,7 @@ def _split_by_partition(groups: Iterable[GroupOffsets], count: int) -> dict[int,
     return by_index
 
 
-async def _is_loadable(coordinator: GroupCoordinator, index: int) -> bool:
+async def _try_load(coordinator: GroupCoordinator, index: int) -> bool:
     try:
         await coordinator.load(index)
     except CoordinatorNotAvailable:

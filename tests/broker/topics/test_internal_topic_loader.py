@@ -8,10 +8,9 @@ import pytest
 from broker.client import Client
 from broker.running import RunningBroker, running
 from tierd.broker.monitoring.problems import list_problems
-from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.record_codec import encode_key
 from tierd.config.coordinators import TransactionSettings
-from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.status.problems import ProblemKind
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -71,14 +70,14 @@ def flip(root: Path, topic: str) -> None:
 
 def test_undecodable_transaction_blocks_only_its_id(tmp_path: Path) -> None:
     begin(tmp_path)
-    at = put(tmp_path, STATE_TOPIC, encode_key("x"), b"\0\x63later")
+    at = put(tmp_path, TRANSACTIONS_TOPIC, encode_key("x"), b"\0\x63later")
     with running(tmp_path, **ONE_PARTITION) as broker, Client(broker.address) as client:
         assert [init(client, name) for name in ("x", "y", "new")] == [COORDINATOR_NOT_AVAILABLE, 0, 0]
         listed = client.call(ApiKey.LIST_TRANSACTIONS, 1, state_filters=(), producer_id_filters=(), duration_filter=-1)
         assert listed.error_code == 0
         assert {row.transactional_id for row in listed.transaction_states} == {"y", "new"}
         [line] = reported_problems(broker)
-        assert line.startswith(f"{STATE_TOPIC}-0: offset {at}: cannot decode transaction metadata: ")
+        assert line.startswith(f"{TRANSACTIONS_TOPIC}-0: offset {at}: cannot decode transaction metadata: ")
         assert "'x'" in line
 
 
@@ -102,12 +101,12 @@ def test_undecodable_offset_blocks_only_its_group(tmp_path: Path) -> None:
         assert reported_problems(broker) == []
 
 
-@pytest.mark.parametrize("topic", [STATE_TOPIC, OFFSETS_TOPIC])
+@pytest.mark.parametrize("topic", [TRANSACTIONS_TOPIC, OFFSETS_TOPIC])
 def test_crc_error_blocks_the_partition_until_it_is_repaired(tmp_path: Path, topic: str) -> None:
     begin(tmp_path)
     flip(tmp_path, topic)
     with running(tmp_path, **ONE_PARTITION) as broker, Client(broker.address) as client:
-        ask = init if topic == STATE_TOPIC else commit
+        ask = init if topic == TRANSACTIONS_TOPIC else commit
         assert [ask(client, name) for name in ("x", "y", "new")] == [COORDINATOR_NOT_AVAILABLE] * 3
         [line] = reported_problems(broker)
         assert line.startswith(f"{topic}-0: its ")
@@ -118,7 +117,7 @@ def test_crc_error_blocks_the_partition_until_it_is_repaired(tmp_path: Path, top
         assert reported_problems(broker) == []
 
 
-@pytest.mark.parametrize("topic", [STATE_TOPIC, OFFSETS_TOPIC])
+@pytest.mark.parametrize("topic", [TRANSACTIONS_TOPIC, OFFSETS_TOPIC])
 def test_partition_without_files_starts_empty(tmp_path: Path, topic: str) -> None:
     begin(tmp_path)
     for path in (tmp_path / "data" / f"{topic}-0").iterdir():

@@ -17,9 +17,9 @@ from broker.running import RunningBroker, running
 from kit.fakes.clock import FakeClock
 from kit.golden import golden
 from tierd.broker.transactions.metadata import State, TransactionMetadata
-from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.record_codec import decode_key, decode_transaction
 from tierd.config.coordinators import TransactionSettings
+from tierd.config.topic_names import TRANSACTIONS_TOPIC
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import iter_records
 from tierd.wire.api_versions import API, ApiKey
@@ -49,7 +49,7 @@ def client(broker: RunningBroker) -> Iterator[Client]:
 
 def stored(broker: RunningBroker) -> list[tuple[str, TransactionMetadata | None]]:
     """Every record of the topic."""
-    log = broker.log(STATE_TOPIC)
+    log = broker.log(TRANSACTIONS_TOPIC)
     found = []
     for header, raw in broker.call(lambda: list(log.batches())):
         for record in iter_records(raw, header):
@@ -124,7 +124,7 @@ def test_add_partitions_in_client_versions(client: Client, version: int) -> None
     assert add(client, producer, 0, 1, version=version) == [NONE, NONE]
     unknown, untried = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.OPERATION_NOT_ATTEMPTED
     assert add(client, producer, 0, 7, version=version) == [untried, unknown]
-    internal = add(client, producer, 0, version=version, topic=STATE_TOPIC)
+    internal = add(client, producer, 0, version=version, topic=TRANSACTIONS_TOPIC)
     assert internal == [ErrorCode.TOPIC_AUTHORIZATION_FAILED]
     assert add(client, producer, 0, version=version, name="") == [ErrorCode.INVALID_REQUEST]
     assert add(client, producer, 0, version=version, name="y") == [ErrorCode.INVALID_PRODUCER_ID_MAPPING]
@@ -271,7 +271,7 @@ def test_open_transaction_survives_restart(tmp_path: Path) -> None:
         assert produce(client, producer, version=9, sequence=3) == NONE
         assert end(client, producer, version=4).error_code == NONE
         assert started.log("t").last_stable == 7
-        topic = started.partitions.topic(STATE_TOPIC)
+        topic = started.partitions.topic(TRANSACTIONS_TOPIC)
         assert topic is not None
         assert topic.internal
         assert topic.settings.compacted
@@ -283,7 +283,7 @@ def test_transaction_state_written_by_kafka_is_adopted(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir(parents=True)
     for path in (golden("kafka") / "clean").iterdir():
-        if path.name in (f"{STATE_TOPIC}-0", "txn-0", "compacted-txn-0", "meta.properties"):
+        if path.name in (f"{TRANSACTIONS_TOPIC}-0", "txn-0", "compacted-txn-0", "meta.properties"):
             (shutil.copytree if path.is_dir() else shutil.copyfile)(path, data / path.name)
     # By the real clock the recorded ids have expired.
     with running(tmp_path, clock=FakeClock()) as started, Client(started.address) as client:

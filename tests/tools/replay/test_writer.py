@@ -320,7 +320,7 @@ def test_unavailable_coordinator_is_awaited_unless_brokers_are_missing(target, m
     settings = {}
     monkeypatch.setattr(producer_client.ProducerClient, "find_coordinator", find_late)
     monkeypatch.setattr(writer, "_FIRST_WAIT_S", 0)
-    monkeypatch.setattr(writer, "_STATE_TOPIC", "producer-absent")
+    monkeypatch.setattr(writer, "TRANSACTIONS_TOPIC", "producer-absent")
     refusal = pytest.raises(TargetError, match=r"has 1 broker but \S+factor=3; change either, or use --at-least-once")
     with Run(target) as run, refusal if factor == "3" else nullcontext():
         run.cluster.connect()

@@ -1,7 +1,7 @@
 """Applies a backup of committed offsets to `__consumer_offsets`, before clients connect. Event loop thread only."""
 
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple
@@ -112,42 +112,46 @@ class BackupMerge:
 
 @dataclass(frozen=True, slots=True)
 class TransactionalRevert:
-    """Returns the offsets that transactions have committed to those of a backup, before clients connect.
-
-    The records of such a transaction may have been discarded. Its group must then process their input again.
-    """
+    """Resets the groups of producers whose records were discarded to a backup, so that they repeat that input."""
 
     coordinator: GroupCoordinator
     offsets: OffsetsLog
     end_of: EndOffsetLookup
+    producer_ids: Collection[int]
 
     async def apply(self, index: int, groups: Iterable[GroupOffsets]) -> set[str]:
-        """Revert partition *index* to the backup's *groups*, and return those that change. May raise TierdError."""
-        shard = await self.coordinator.load(index)
-        saved = _index_by_key(groups)
-        last_records = {record.key: record async for record in _read_commit_records(self.offsets, index)}
-        changed = set()
-        for key, record in last_records.items():
-            if record.is_transactional and key.group not in shard.damaged and self._revert(shard, key, saved.get(key)):
-                changed.add(key.group)
-        return changed
+        """Reset the offsets that transactions have committed in partition *index* to the backup's *groups*.
 
-    def _revert(self, shard: Shard, key: CommitKey, saved: GroupOffset | None) -> bool:
-        """Return whether a record was written. It also overrides the offset of a transaction that is still open."""
+        Return the groups for which the producers have committed. Idempotent; may raise TierdError.
+        """
+        shard = await self.coordinator.load(index)
+        affected = set()
+        is_transactional: dict[CommitKey, bool] = {}
+        async for record in _read_commit_records(self.offsets, index):
+            is_transactional[record.key] = record.producer_id is not None
+            if record.producer_id in self.producer_ids:
+                affected.add(record.key.group)
+        saved = _index_by_key(groups)
+        for key in is_transactional:
+            if is_transactional[key] and key.group in affected and key.group not in shard.damaged:
+                self._reset(shard, key, saved.get(key))
+        return affected
+
+    def _reset(self, shard: Shard, key: CommitKey, saved: GroupOffset | None) -> None:
+        """The new record also overrides the offset of a transaction that is still open."""
         end = None if saved is None else self.end_of(saved)
         wanted = None if saved is None or end is None else _clamped_commit(saved, end)
         local = shard.commits.get(key.group, {}).get((key.topic, key.partition))
         old_offset = None if local is None else local.offset
         new_offset = None if wanted is None else wanted.offset
         if old_offset == new_offset and key not in shard.pending:
-            return False
+            return
         fields = {"group": key.group, "partition": f"{key.topic}-{key.partition}", "from": old_offset, "to": new_offset}
-        log.warning("reverting an offset whose transaction may have been discarded", extra=fields)
+        log.warning("resetting an offset whose transaction may have been discarded", extra=fields)
         if wanted is None:
             self.coordinator.delete(shard, [key])
         else:
             _commit_restored(self.coordinator, shard, key.group, {(key.topic, key.partition): wanted})
-        return True
 
 
 class _CommitRecord(NamedTuple):
@@ -155,7 +159,8 @@ class _CommitRecord(NamedTuple):
 
     key: CommitKey
     offset: int
-    is_transactional: bool
+    producer_id: int | None
+    """None outside a transaction."""
 
 
 async def _read_commit_records(offsets: OffsetsLog, index: int) -> AsyncIterator[_CommitRecord]:
@@ -169,7 +174,7 @@ async def _read_commit_records(offsets: OffsetsLog, index: int) -> AsyncIterator
             except CorruptFile:  # loading the partition has reported it
                 continue
             if isinstance(key, CommitKey):
-                yield _CommitRecord(key, record.offset, header.transactional)
+                yield _CommitRecord(key, record.offset, header.producer_id if header.transactional else None)
 
 
 def _index_by_key(groups: Iterable[GroupOffsets]) -> dict[CommitKey, GroupOffset]:

@@ -7,7 +7,6 @@ from tierd.base.ids import TopicPartition
 from tierd.broker.topics.internal_topic_loader import ReplayableLog
 from tierd.wire.errors import ErrorCode
 
-STATE_TOPIC: Final = "__transaction_state"
 BUCKET_WAIT_S: Final = 5.0
 """How long EndTxn waits for the bucket before it returns a retriable error. The request has no timeout of its own."""
 FINAL_MARKER_CODES: Final = frozenset(

@@ -18,9 +18,10 @@ from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.topics.internal_topic_loader import LazyLoader, iter_checked_records, replay_partition
 from tierd.broker.topics.key_partitioner import partition_of
 from tierd.broker.transactions.metadata import State, TransactionMetadata, is_valid_transition
-from tierd.broker.transactions.ports import STATE_TOPIC, StateLog
+from tierd.broker.transactions.ports import StateLog
 from tierd.broker.transactions.record_codec import decode_key, decode_transaction, encode_key, encode_transaction
 from tierd.broker.transactions.state_machine import TransactionError
+from tierd.config.topic_names import TRANSACTIONS_TOPIC
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.wire.errors import ErrorCode
@@ -174,21 +175,21 @@ class TransactionStore:
         try:
             count = await self._log.ensure()
         except (TierdError, OSError) as error:
-            raise StateLogUnavailable(f"{STATE_TOPIC}: {error}") from error
+            raise StateLogUnavailable(f"{TRANSACTIONS_TOPIC}: {error}") from error
         index = partition_of(transactional_id, count)
         await self._ensure_loaded(index)
         if (reason := self._damaged.get(transactional_id)) is not None:
-            raise StateLogUnavailable(f"{STATE_TOPIC}-{index}: {reason}")
+            raise StateLogUnavailable(f"{TRANSACTIONS_TOPIC}-{index}: {reason}")
         return index
 
     async def _ensure_loaded(self, index: int) -> None:
         try:
             await self._loading.get(index)
         except (TierdError, OSError) as error:
-            raise StateLogUnavailable(f"{STATE_TOPIC}-{index}: {error}") from error
+            raise StateLogUnavailable(f"{TRANSACTIONS_TOPIC}-{index}: {error}") from error
 
     async def _load(self, index: int) -> None:
-        replay = TransactionReplay(f"{STATE_TOPIC}-{index}")
+        replay = TransactionReplay(f"{TRANSACTIONS_TOPIC}-{index}")
         try:
             await replay_partition(self._log, index, replay, "transactional ids")
         except (TierdError, OSError) as error:
@@ -233,7 +234,7 @@ class TransactionStore:
         except TransactionError:
             raise
         except (TierdError, OSError) as error:
-            raise StateLogUnavailable(f"{STATE_TOPIC}-{entry.partition}: {error}") from error
+            raise StateLogUnavailable(f"{TRANSACTIONS_TOPIC}-{entry.partition}: {error}") from error
         return value
 
     def _check_memory(self, entry: Entry, value: TransactionMetadata) -> None:

@@ -1,4 +1,4 @@
-"""Restores consumer group offsets from the bucket if `__consumer_offsets` is outdated, or a log was discarded."""
+"""Restores consumer group offsets from the bucket if `__consumer_offsets` is older than its newest backup."""
 
 import asyncio
 import json
@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from tierd.base.clock import format_utc
-from tierd.base.text import counted, list_some, printable
+from tierd.base.text import counted
 from tierd.broker.broker import Broker
-from tierd.broker.disaster_recovery import merge_groups, revert_transactional_offsets
+from tierd.broker.disaster_recovery import merge_groups
 from tierd.broker.groups.offset_backup import OffsetBackup
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
@@ -20,7 +20,6 @@ from tierd.tiering.model.host_state import GroupBaseline
 from tierd.tiering.model.repairs import Repair
 
 _KEY = "groups.baseline"
-_REVERT_KEY = "groups.revert"
 
 
 def find_baseline(partitions: PartitionManager, local_epoch: int) -> GroupBaseline:
@@ -62,28 +61,6 @@ async def restore_later_groups(broker: Broker, backups: MetadataBackupClient, re
             f"bucket, as of {format_utc(file.taken_ms)}"
         )
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
-
-
-def request_revert(registry: Registry) -> None:
-    """Call this before a log is discarded, because a later startup would find no divergence."""
-    registry.put(_REVERT_KEY, "a log was discarded")
-
-
-async def revert_if_requested(broker: Broker, backups: MetadataBackupClient) -> None:
-    """Apply a REVERT_TRANSACTIONAL_OFFSETS repair, before clients connect. Raise TierdError or OSError."""
-    parts, partitions = broker.components, broker.partitions
-    if not partitions.registry.get(_REVERT_KEY):
-        return
-    file = await backups.newest_groups()
-    groups = () if file is None else file.groups
-    if changed := await revert_transactional_offsets(groups, parts.coordinator, parts.offsets, partitions):
-        names = printable(list_some(sorted(changed)))
-        note = (
-            f"reverted the offsets of {counted(len(changed), 'consumer group')} ({names}) to those in the bucket, "
-            "because records of their transactions may be in set-aside/; they process that input again"
-        )
-        report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
-    partitions.registry.put(_REVERT_KEY, "")
 
 
 async def release_baseline(broker: Broker) -> bool:

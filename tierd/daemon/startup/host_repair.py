@@ -17,7 +17,7 @@ from tierd.broker.partitions.repair_log import RepairLog
 from tierd.config.authorization import AccessSettings
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup import acl_recovery, group_recovery
+from tierd.daemon.startup import acl_recovery, discarded_transactions, group_recovery
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.repair_reports import report_notes, report_repairs
 from tierd.mirror.saved_state import SavedState
@@ -56,6 +56,7 @@ class HostRepair:
             is_clean=is_clean,
             unidentified=tuple(topic.name for topic in self._partitions.topics() if topic.read_only),
             groups=self._groups,
+            awaits_revert=bool(discarded_transactions.read_producers(self._registry)),
             access=self._access.baseline,
         )
 
@@ -84,7 +85,7 @@ class HostRepair:
         if self._groups is not None and (not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_GROUPS)):
             group_recovery.save_baseline(self._registry, self._groups)
         if select_repairs(report.repairs, RepairKind.REVERT_TRANSACTIONAL_OFFSETS):
-            group_recovery.request_revert(self._registry)
+            discarded_transactions.record_producers(self._partitions, report.repairs)
         if not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_ACCESS):
             acl_recovery.save_baseline(self._registry, self._access)
 
@@ -117,7 +118,7 @@ class HostRepair:
     async def restore_groups(self, report: OpenReport, backups: MetadataBackupClient, broker: Broker) -> None:
         if repairs := select_repairs(report.repairs, RepairKind.RESTORE_GROUPS):
             await group_recovery.restore_later_groups(broker, backups, repairs)
-        await group_recovery.revert_if_requested(broker, backups)
+        await discarded_transactions.revert_offsets(broker, backups)
 
     def record_bounds(self) -> None:
         """Call this once the logs have begun. A discarded log may now end below its recorded end."""

@@ -12,7 +12,7 @@ from tierd.base.text import list_some
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import INHERITED, Registry
-from tierd.broker.transactions.ports import STATE_TOPIC
+from tierd.config.topic_names import TRANSACTIONS_TOPIC
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
@@ -46,7 +46,7 @@ class LostDirectories:
             names = list_some(sorted(str(partition.name) for partition in lost))
             note = f"the directory of {names} was missing: its last records may be lost, and their offsets reused"
             report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
-            if any(partition.name.topic == STATE_TOPIC for partition in lost):
+            if any(partition.name.topic == TRANSACTIONS_TOPIC for partition in lost):
                 self._registry.put(INHERITED, "lost coordinator state")  # nothing else would end its transactions
             unverified = tuple(_describe_end(partition) for partition in lost if not partition.internal)
             if unverified and tierer is not None:

@@ -45,7 +45,7 @@ class RepairKind(Enum):
     """The newest group file is later than the records below `start` in a partition of `__consumer_offsets`. Without a
     partition, that topic is missing."""
     REVERT_TRANSACTIONAL_OFFSETS = auto()
-    """A log is discarded, so the group offsets that transactions have committed return to those in the bucket."""
+    """The groups whose transactions had records in a discarded log return to the offsets in the bucket."""
     RESTORE_ACCESS = auto()
     """The newest access file is later than the registry's ACLs and quotas."""
     REPORT_REUSED_OFFSETS = auto()

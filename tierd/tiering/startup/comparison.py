@@ -10,7 +10,7 @@ from functools import cached_property
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import Head
@@ -89,7 +89,7 @@ class _Comparison:
                 repairs += self._compare_log(part, local, is_added=part in added)
         repairs += self._find_kept_tails()
         repairs += self._compare_groups()
-        repairs += self._find_discarded_transactions()
+        repairs += self._compare_transactional_offsets()
         repairs += self._compare_access()
         return repairs
 
@@ -282,8 +282,9 @@ class _Comparison:
         bucket = self.bucket
         if bucket is None or not bucket.assigned or self.start.is_mirror:
             return
-        takes_successors_offsets = self.start.is_takeover and self._has_groups_of_later_run
-        if not bucket.diverged and not takes_successors_offsets:
+        has_transactions = any(local.topic == TRANSACTIONS_TOPIC for local in self.data.logs.values())
+        replaces_transactional_offsets = has_transactions and self.start.is_takeover and self._has_groups_of_later_run
+        if not bucket.diverged and not replaces_transactional_offsets:
             return
         for part, local in self.data.logs.items():
             if part in bucket.diverged or part.topic_id in self._deleted or part not in self.state.archived:
@@ -336,7 +337,7 @@ class _Comparison:
             if shared is not None:
                 yield Repair(RepairKind.RESTORE_GROUPS, OFFSETS_TOPIC, part.topic_id, part.partition, start=shared)
 
-    def _find_discarded_transactions(self) -> Iterator[Repair]:
+    def _compare_transactional_offsets(self) -> Iterator[Repair]:
         """A group must not keep the offsets of a transaction whose records are discarded, or it would skip input."""
         if self.bucket is not None and self.bucket.diverged and self.data.groups is not None:
             yield Repair(RepairKind.REVERT_TRANSACTIONAL_OFFSETS, OFFSETS_TOPIC)

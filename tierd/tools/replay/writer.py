@@ -13,6 +13,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from tierd.base.clock import Clock
 from tierd.base.text import counted
+from tierd.config.topic_names import TRANSACTIONS_TOPIC
 from tierd.kafka_client.admin import DENIED
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.connection_settings import find_librdkafka_property
@@ -29,7 +30,6 @@ from tierd.tools.replay.topic_writer import NO_COORDINATOR_HINT, TopicWriter, Wr
 TRANSACTION_TIMEOUT_MS = 60_000
 _COMMIT_INTERVAL_MS = 2_000
 _LIBRDKAFKA_BATCH_BYTES = 1_000_000
-_STATE_TOPIC = "__transaction_state"
 _FACTOR = "transaction.state.log.replication.factor"
 _FIRST_WAIT_S = 1.0
 _CHECK_ID = "tierd-replay-check"
@@ -127,7 +127,7 @@ class Writer:
         """Return the start of a hint if the cluster is known to have too few brokers for its transaction log."""
         factor, brokers = self._cluster.broker_settings().get(_FACTOR, "0"), len(self._cluster.broker_ids)
         with suppress(TargetError):  # the client may not be allowed to describe the topic
-            if factor.isdecimal() and int(factor) > brokers and not self._cluster.find_topics([_STATE_TOPIC]):
+            if factor.isdecimal() and int(factor) > brokers and not self._cluster.find_topics([TRANSACTIONS_TOPIC]):
                 return f"the cluster has {counted(brokers, 'broker')} but {_FACTOR}={factor}; change either, or "
         return None
 

@@ -41,6 +41,8 @@ class ClusterLedger(Ledger):
         """The `Written` of each entry."""
         self.followed = {}
         """The keys are the partitions whose archiving is known to have begun."""
+        self.undated = set()
+        """The topics for which no record is left of when their archiving began."""
         self.has_begun = False
         """Whether every later partition must be archived from offset 0."""
         self.first_starts = {}

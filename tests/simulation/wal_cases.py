@@ -124,6 +124,17 @@ def _replace_owner_after_unlogged_transaction(case, places):
     case.replace(case.b)
 
 
+def _commit_on_replaced_owner(case):
+    case.clients.transact(case.a, "group", [_DURABLE])
+    kernel.sleep(1)
+    case.bucket.unreachable.add("a")
+    case.replace(case.b)
+    case.clients.transact(case.a, "group", [_PLAIN])
+    kernel.sleep(1)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+
+
 def _return_to_reused_offsets(case):
     case.clients.produce(case.b, _PLAIN)
     case.await_cut(case.b)
@@ -148,14 +159,7 @@ def wal_owner_returns_with_the_offset_of_a_discarded_transaction(case):
 
 
 def wal_owner_crashes_between_a_discard_and_the_reset_of_its_groups(case):
-    case.clients.transact(case.a, "group", [_DURABLE])
-    kernel.sleep(1)
-    case.bucket.unreachable.add("a")
-    case.replace(case.b)
-    case.clients.transact(case.a, "group", [_PLAIN])
-    kernel.sleep(1)
-    case.a.crash()
-    case.bucket.unreachable.clear()
+    _commit_on_replaced_owner(case)
     case.clients.produce(case.b, _PLAIN)
     case.await_cut(case.b)
     with patch.object(discarded_transactions, "revert_offsets", lambda *_: case.a.crash()):
@@ -167,14 +171,7 @@ def wal_owner_crashes_between_a_discard_and_the_reset_of_its_groups(case):
 
 def wal_owner_returns_with_a_later_offset_than_its_successor_has_restored(case):
     """The replaced owner commits after its successor's recovery, so the time of the commit favors it."""
-    case.clients.transact(case.a, "group", [_DURABLE])
-    kernel.sleep(1)
-    case.bucket.unreachable.add("a")
-    case.replace(case.b)
-    case.clients.transact(case.a, "group", [_PLAIN])
-    kernel.sleep(1)
-    case.a.crash()
-    case.bucket.unreachable.clear()
+    _commit_on_replaced_owner(case)
     _return_to_reused_offsets(case)
 
 

@@ -239,10 +239,11 @@ def check_out(release, root):
 
 
 def unpack(release, mode, root, capsys=None, checkout=None):
-    """Unpack an installation so that it looks as if it had been written in *root* on this machine.
+    """Unpack an installation so that it looks as if it had been stopped just now, in *root* on this machine.
 
-    tierd treats a copied data directory as a second owner of the bucket, but an upgrade happens in place. The
-    recorded paths, inode and machine id are therefore replaced. Nothing else is changed.
+    tierd treats a copied data directory as a second owner of the bucket, and a long downtime as a clock jump. An
+    upgrade happens in place and at once, so the recorded paths, inode, machine id and last trusted time are replaced.
+    Nothing else is changed.
     """
     with tarfile.open(RELEASES / release / f"{mode}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)
@@ -253,6 +254,8 @@ def unpack(release, mode, root, capsys=None, checkout=None):
             registry.execute("UPDATE meta SET value = replace(value, ?, ?)", (str(WRITTEN_AT / mode), str(root)))
     for path in (*root.glob("progress/verify.json"), *root.glob("progress/*/restore.json")):
         path.write_text(path.read_text().replace(str(WRITTEN_AT / mode), str(root)))
+    for path in root.glob("**/clock.json"):
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"trusted_ms": int(time.time() * 1000)}))
     _move_claims(root / "bucket", root / "data")
     _move_claims(root / "progress" / "imported", root / "progress" / "import-state")
     for properties in root.glob("kafka/server.properties"):

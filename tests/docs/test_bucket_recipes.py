@@ -39,7 +39,7 @@ def read_blocks(page):
 
 
 _, READ, *PUT_BACK = read_blocks("recover/damaged-bucket.md")
-_, COPY, FOR_AZURE, CHECK_COPY, PRUNE, SECOND_MIRROR = read_blocks("bucket/second-copy.md")
+_, COPY, FOR_AZURE, CHECK_COPY, PRUNE, SECOND_MIRROR, _ = read_blocks("bucket/second-copy.md")
 
 
 class Site:

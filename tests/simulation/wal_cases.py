@@ -11,6 +11,8 @@ from simulation.wal import checks, objects, recoveries
 from simulation.wal.clients import INPUT
 from simulation.wal.setup import INTERVAL
 from tierd.base.errors import RemoteUnavailable
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.errors import CoordinatorNotAvailable
 from tierd.daemon.startup import discarded_transactions
 
 _PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
@@ -158,11 +160,21 @@ def wal_owner_returns_with_the_offset_of_a_discarded_transaction(case):
     assert "records in a discarded log: group." in str(case.a.command("status")[1])
 
 
+def wal_owner_returns_and_cannot_load_the_groups_of_a_discarded_transaction(case):
+    _replace_owner_after_unlogged_transaction(case, [_PLAIN])
+    case.clients.produce(case.b, _PLAIN)
+    case.await_cut(case.b)
+    with patch.object(GroupCoordinator, "load", side_effect=CoordinatorNotAvailable("unreadable")):
+        case.take_over(case.a)
+        assert case.a.wait_until_ready()
+    assert "cannot check whether the groups in __consumer_offsets-0" in str(case.a.command("status")[1])
+
+
 def wal_owner_crashes_between_a_discard_and_the_reset_of_its_groups(case):
     _commit_on_replaced_owner(case)
     case.clients.produce(case.b, _PLAIN)
     case.await_cut(case.b)
-    with patch.object(discarded_transactions, "revert_offsets", lambda *_: case.a.crash()):
+    with patch.object(discarded_transactions, "reset_offsets", lambda *_: case.a.crash()):
         case.take_over(case.a)
         assert not case.a.wait_until_ready()
     case.bring_back(case.a)

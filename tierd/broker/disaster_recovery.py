@@ -14,7 +14,7 @@ from typing import NamedTuple
 from tierd.base.ids import PartitionId
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.errors import CoordinatorNotAvailable
-from tierd.broker.groups.offset_restore import BackupMerge, RestoreCounts, TransactionalRevert, restore
+from tierd.broker.groups.offset_restore import BackupMerge, RestoreCounts, TransactionalReset, restore
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
@@ -143,28 +143,28 @@ async def merge_groups(
     return changed
 
 
-class RevertResult(NamedTuple):
+class ResetResult(NamedTuple):
     groups: set[str]
     unreadable: list[int]
     """The partitions of `__consumer_offsets` that could not be checked."""
 
 
-async def revert_transactional_offsets(
+async def reset_transactional_offsets(
     producer_ids: Collection[int],
     groups: Iterable[GroupOffsets],
     coordinator: GroupCoordinator,
     offsets: OffsetsLog,
     partitions: PartitionManager,
-) -> RevertResult:
+) -> ResetResult:
     """Durably reset the groups of these producers to the offsets in *groups*. Raise TierdError or OSError."""
-    result = RevertResult(set(), [])
+    result = ResetResult(set(), [])
     if not (count := offsets.count()):
         return result
     by_index = _split_by_partition(groups, count)
-    revert = TransactionalRevert(coordinator, offsets, partial(_find_end_offset, partitions), producer_ids)
+    reset = TransactionalReset(coordinator, offsets, partial(_find_end_offset, partitions), producer_ids)
     for index in range(count):
         if await _try_load(coordinator, index):
-            result.groups.update(await revert.apply(index, by_index.get(index, ())))
+            result.groups.update(await reset.apply(index, by_index.get(index, ())))
         else:
             result.unreadable.append(index)
     await _flush_offsets_topic(partitions)

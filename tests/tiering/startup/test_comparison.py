@@ -120,13 +120,13 @@ CASES = {
     "an ordinary outage": case(state={"unclaimed": {P: 25}}),
     "offsets were reused": case("REPORT_REUSED_OFFSETS 21 25", state={"unclaimed": {P: 21}}),
     "uploaded offsets were reused": case(
-        *("DISCARD_LOG 12 20", "SKIP_OFFSETS 20 30", "REPORT_REUSED_OFFSETS 12 25", "REVERT_TRANSACTIONAL_OFFSETS"),
+        *("DISCARD_LOG 12 20", "SKIP_OFFSETS 20 30", "REPORT_REUSED_OFFSETS 12 25", "RESET_TRANSACTIONAL_OFFSETS"),
         state={"unclaimed": {P: 12}},
         bucket={"diverged": {P: 12}},
     ),
     "a takeover chooses the bucket's history": case(
         "DISCARD_LOG 12 20",
-        "REVERT_TRANSACTIONAL_OFFSETS",
+        "RESET_TRANSACTIONAL_OFFSETS",
         state={"unclaimed": {P: 12}, **RECORDED},
         bucket={"diverged": {P: 12}, **NO_GROUP_FILE},
         start={"is_takeover": True},

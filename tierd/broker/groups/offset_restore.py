@@ -111,7 +111,7 @@ class BackupMerge:
 
 
 @dataclass(frozen=True, slots=True)
-class TransactionalRevert:
+class TransactionalReset:
     """Resets the groups of producers whose records were discarded to a backup, so that they repeat that input."""
 
     coordinator: GroupCoordinator

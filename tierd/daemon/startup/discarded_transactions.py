@@ -1,4 +1,4 @@
-"""Reverts the group offsets of transactions whose records a startup discards, so that no input is skipped.
+"""Resets the group offsets of transactions whose records a startup discards, so that no input is skipped.
 
 The producers are recorded before their logs are discarded, because a later startup would find no divergence. Their
 groups are reset before clients connect. Functions raise TierdError or OSError.
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from tierd.base.errors import CorruptFile
 from tierd.base.text import list_some, printable
 from tierd.broker.broker import Broker
-from tierd.broker.disaster_recovery import RevertResult, revert_transactional_offsets
+from tierd.broker.disaster_recovery import ResetResult, reset_transactional_offsets
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.config.topic_names import OFFSETS_TOPIC
@@ -45,24 +45,26 @@ def _list_transactional_producers(local_log: Log, start: int) -> set[int]:
         return {producer.producer_id for producer in local_log.producers}
 
 
-async def revert_offsets(broker: Broker, backups: MetadataBackupClient) -> None:
+async def reset_offsets(broker: Broker, backups: MetadataBackupClient) -> None:
     """Reset the groups of the recorded producers. Without the bucket, this fails, and so does the startup."""
     parts, partitions = broker.components, broker.partitions
     if not (producer_ids := read_producers(partitions.registry)):
         return
     file = await backups.newest_groups()
     groups = () if file is None else file.groups
-    result = await revert_transactional_offsets(producer_ids, groups, parts.coordinator, parts.offsets, partitions)
+    result = await reset_transactional_offsets(producer_ids, groups, parts.coordinator, parts.offsets, partitions)
     report_notes(partitions.repair_log, list(_describe(result)), partitions.clock.now_ms())
     partitions.registry.put(_KEY, "")
 
 
-def _describe(result: RevertResult) -> Iterator[str]:
+def _describe(result: ResetResult) -> Iterator[str]:
     if result.groups:
         names = printable(list_some(sorted(result.groups)))
         yield (
             f"transactions of these groups had records in a discarded log: {names}. They resume at the bucket's "
-            "offsets, or by auto.offset.reset where it has none, and may repeat results in other partitions"
+            "offsets, or by auto.offset.reset where it has none, and may repeat results in other partitions. "
+            "Without the write-ahead log, those offsets can already include the input of discarded records; then "
+            "rewind the groups, or they skip that input"
         )
     if result.unreadable:
         names = list_some([f"{OFFSETS_TOPIC}-{index}" for index in result.unreadable])

@@ -56,7 +56,7 @@ class HostRepair:
             is_clean=is_clean,
             unidentified=tuple(topic.name for topic in self._partitions.topics() if topic.read_only),
             groups=self._groups,
-            awaits_revert=bool(discarded_transactions.read_producers(self._registry)),
+            awaits_group_reset=bool(discarded_transactions.read_producers(self._registry)),
             access=self._access.baseline,
         )
 
@@ -84,7 +84,7 @@ class HostRepair:
         is_compared = report.claim.state is ClaimState.HELD
         if self._groups is not None and (not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_GROUPS)):
             group_recovery.save_baseline(self._registry, self._groups)
-        if select_repairs(report.repairs, RepairKind.REVERT_TRANSACTIONAL_OFFSETS):
+        if select_repairs(report.repairs, RepairKind.RESET_TRANSACTIONAL_OFFSETS):
             discarded_transactions.record_producers(self._partitions, report.repairs)
         if not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_ACCESS):
             acl_recovery.save_baseline(self._registry, self._access)
@@ -118,7 +118,7 @@ class HostRepair:
     async def restore_groups(self, report: OpenReport, backups: MetadataBackupClient, broker: Broker) -> None:
         if repairs := select_repairs(report.repairs, RepairKind.RESTORE_GROUPS):
             await group_recovery.restore_later_groups(broker, backups, repairs)
-        await discarded_transactions.revert_offsets(broker, backups)
+        await discarded_transactions.reset_offsets(broker, backups)
 
     def record_bounds(self) -> None:
         """Call this once the logs have begun. A discarded log may now end below its recorded end."""

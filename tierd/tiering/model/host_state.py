@@ -48,6 +48,6 @@ class HostState:
     """The names of the local topics without an id."""
     groups: GroupBaseline | None = None
     """None if the bucket has no backups of this broker's groups."""
-    awaits_revert: bool = False
+    awaits_group_reset: bool = False
     """Whether an interrupted startup has discarded transactions, but not reset their groups."""
     access: AccessBaseline | None = None

@@ -44,7 +44,7 @@ class RepairKind(Enum):
     RESTORE_GROUPS = auto()
     """The newest group file is later than the records below `start` in a partition of `__consumer_offsets`. Without a
     partition, that topic is missing."""
-    REVERT_TRANSACTIONAL_OFFSETS = auto()
+    RESET_TRANSACTIONAL_OFFSETS = auto()
     """The groups whose transactions had records in a discarded log return to the offsets in the bucket."""
     RESTORE_ACCESS = auto()
     """The newest access file is later than the registry's ACLs and quotas."""

@@ -325,9 +325,9 @@ class BucketReconciler:
         return StoredGroupBackup(epoch, {**stored.log_ends, **section.file.log_ends}, log_starts=stored.log_starts)
 
     def _add_wal_groups(self, request: OpenRequest, found: Reconciliation) -> Reconciliation:
-        kinds = (RepairKind.RESTORE_GROUPS, RepairKind.REVERT_TRANSACTIONAL_OFFSETS)
+        kinds = (RepairKind.RESTORE_GROUPS, RepairKind.RESET_TRANSACTIONAL_OFFSETS)
         has_group_repair = any(repair.kind in kinds for repair in found.repairs)
-        restores_groups = request.lost_host or request.host.awaits_revert or has_group_repair
+        restores_groups = request.lost_host or request.host.awaits_group_reset or has_group_repair
         if not restores_groups or found.wal.needs_recovery:  # another reconciliation follows a recovery
             return found
         groups = read_wal_groups(self.bucket, found.wal.tail, found.claims, on_progress=self.timer.reset)

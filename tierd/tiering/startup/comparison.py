@@ -340,7 +340,7 @@ class _Comparison:
     def _compare_transactional_offsets(self) -> Iterator[Repair]:
         """A group must not keep the offsets of a transaction whose records are discarded, or it would skip input."""
         if self.bucket is not None and self.bucket.diverged and self.data.groups is not None:
-            yield Repair(RepairKind.REVERT_TRANSACTIONAL_OFFSETS, OFFSETS_TOPIC)
+            yield Repair(RepairKind.RESET_TRANSACTIONAL_OFFSETS, OFFSETS_TOPIC)
 
     def _compare_access(self) -> Iterator[Repair]:
         baseline = self.state.access

@@ -58,6 +58,7 @@ def test_byte_order_mark_is_skipped():
     assert parse_json(b"\xef\xbb\xbf[1]", "f") == [1]
 
 
+@pytest.mark.slow
 def test_nesting_check_needs_little_memory_for_many_strings_with_brackets():
     raw = b"[]" * 40 + b'"]"]' * 500_000
     tracemalloc.start()

@@ -28,6 +28,7 @@ _RECORDED_ID = 0x177A
 _HEADER = 61
 
 
+@pytest.mark.slow
 def test_responses_over_kafkas_files_match_the_recording(tmp_path: Path) -> None:
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     with running(tmp_path) as broker:

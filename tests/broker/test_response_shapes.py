@@ -112,6 +112,7 @@ def with_our_ids(broker: RunningBroker, raw: bytes) -> bytes:
     return raw
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frame", in_order(), ids=lambda frame: frame.name.removesuffix(".request"))
 def test_response_has_the_same_shape_as_kafkas(broker: RunningBroker, frame: Recorded) -> None:
     raw = with_our_ids(broker, frame.raw)

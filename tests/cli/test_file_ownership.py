@@ -147,6 +147,7 @@ def serve(capsys, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_registry", [False, True])
 @pytest.mark.parametrize(("path", "uid"), [("data", USER + 1), ("data/t-0", 0), ("bucket/t", 0), ("audit.log", 0)])
 def test_serve_stays_root_if_the_owner_cannot_write(serve, add_user, home, has_registry, path, uid):

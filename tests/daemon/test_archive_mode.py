@@ -191,6 +191,7 @@ def test_offline_status_matches_the_running_daemon(tmp_path: Path) -> None:
         assert [row[key] for key in same] == [shown[row["topic"]][key] for key in same]
 
 
+@pytest.mark.slow
 def test_group_offsets_are_stored_locally_and_not_in_the_bucket(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     before = tree(bucket)

@@ -144,6 +144,7 @@ def test_problem_is_reported_as_soon_as_remote_reads_are_rejected(
     assert reports(broker)[0] == []
 
 
+@pytest.mark.slow
 def test_hanging_remote_read_is_rejected_like_a_failing_one(
     broker: RunningBroker, client: Client, tier: FileTier, clock: FakeClock
 ) -> None:

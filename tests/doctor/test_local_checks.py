@@ -226,6 +226,7 @@ def watched(home, monkeypatch):
     return f'mode = "watch"\ndata = "{log_dir}"\nremote.url = "file:{home}/bucket"\nwatch.bootstrap = "127.0.0.1:1"\n'
 
 
+@pytest.mark.slow
 @as_root
 @pytest.mark.parametrize(
     ("directives", "expected"),

@@ -212,6 +212,7 @@ def run(work):
     return asyncio.run(asyncio.wait_for(work, 60))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(24))
 def test_batches_are_written_once_at_the_acknowledged_offsets(seed):
     cluster = Cluster(seed, 0.1 if seed % 2 else 0.03)

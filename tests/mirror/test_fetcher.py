@@ -207,6 +207,7 @@ def test_compaction_is_no_truncation(source, start):
     assert (mirror.row().state, len(mirror.values())) == (FetchState.FETCHING, 7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kept", "written"), [(7, 0), (7, 13), (7, 30), (19, 0), (19, 1), (0, 25)])
 @pytest.mark.parametrize("when", ["running", "down", "recovered"])
 def test_truncation_stops_only_its_partition_until_refetch(source, start, when, kept, written):

@@ -9,6 +9,7 @@ from tierd.status.mirror_progress import FetchState
 ALL = {offset: b"%d" % offset for offset in range(20)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
 @pytest.mark.parametrize(
     ("base", "source_start", "lost"),

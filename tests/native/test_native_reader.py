@@ -195,6 +195,7 @@ def test_record_outside_its_batch_is_reported():
     assert (missing.start, missing.stop, missing.detail) == (0, 2, "0: a record has an offset outside its batch")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sorted({*range(6 * SCALE), 33}))  # 33 has an empty block between missing ranges
 def test_damaged_and_compacted_archives_give_the_same_events(tmp_path, monkeypatch, seed):
     random, log = Random(seed), PartitionBuilder("t")

@@ -129,6 +129,7 @@ async def test_jobs_can_use_their_threads_during_the_last_metadata_writes(watche
     await watched.restart()
 
 
+@pytest.mark.slow
 def test_unresponsive_bucket_does_not_delay_shutdown_beyond_the_stop_timeout(
     store: ClosableStore, assemble_with_dirty_head: Assemble
 ) -> None:

@@ -176,6 +176,7 @@ def earlier_release(monkeypatch):
     return monkeypatch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("segment_bytes", [1, 10_000], ids=["segment", "slice"])
 @pytest.mark.parametrize(("rounds", "reports_retention"), [(1, False), (2, False), (2, True)])
 def test_abort_stays_indexed_after_kafka_has_dropped_the_entry(tmp_path, rounds, reports_retention, segment_bytes):
@@ -383,6 +384,7 @@ def test_replica_has_an_empty_snapshot_after_an_open_transaction(tmp_path):
     assert table.read()[0] == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("retention_ms", "commit"), [(DAY_MS, False), (DAY_MS, True), (0, False)])
 def test_gap_is_filled_before_a_compacted_segment(tmp_path, retention_ms, commit):
     table = Table(tmp_path, retention_ms=retention_ms)

@@ -108,6 +108,7 @@ def verify(bucket):
     return stored_batches(bucket, [segment.row for segment in check.authoritative], check.log_start), failed, check
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["plugin", "own", "watch"])
 @pytest.mark.parametrize("seed", range(8))
 def test_all_readers_see_the_same_records(tmp_path, writer, seed):

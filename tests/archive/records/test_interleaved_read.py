@@ -68,6 +68,7 @@ def collect(events):
     return found, positions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_reads_match_those_of_one_partition_after_another(tmp_path, seed):
     random, parts = Random(seed), []

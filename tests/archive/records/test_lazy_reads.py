@@ -229,6 +229,7 @@ def readers(tmp_path):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_lazy_read_equals_complete_scan(readers, seed):
     bucket = RandomArchive(seed)

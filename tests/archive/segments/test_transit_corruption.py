@@ -107,6 +107,7 @@ READERS = pytest.mark.parametrize("reader", EXPECTED, ids=lambda reader: reader.
 WRITERS = pytest.mark.parametrize("writer", ["aiven", "plain", "encrypted"])
 
 
+@pytest.mark.slow
 @READERS
 @WRITERS
 @pytest.mark.parametrize("masks", [[2], [0, 2]], ids=["first response", "second response"])

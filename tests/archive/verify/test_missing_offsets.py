@@ -104,6 +104,7 @@ POLICIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("policy", POLICIES)
 def test_verdict_depends_on_the_recorded_policy(tmp_path, capsys, shape, policy):

@@ -41,6 +41,7 @@ def test_bucket_written_by_kafka_verifies(tmp_path: Path, variant: str) -> None:
     assert not (tmp_path / "bucket" / ".tierd-meta").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["plain", "txn", "zstd", "enc"])
 def test_flipped_bits_in_kafkas_logs_are_detected(tmp_path: Path, variant: str) -> None:
     verify = _recorded(tmp_path, variant)
@@ -53,6 +54,7 @@ def test_flipped_bits_in_kafkas_logs_are_detected(tmp_path: Path, variant: str) 
     assert verify().verdict is Verdict.OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", partitions("kafka", "final"), ids=lambda path: path.name)
 def test_every_partition_uploaded_by_tierd_verifies(tmp_path: Path, folder: Path) -> None:
     """This covers compacted and transactional topics, all codecs, and advanced log start offsets."""

@@ -117,6 +117,7 @@ def test_remote_timestamp_lookup_times_out_before_the_client(
         assert client.list_offsets("t", T0, version=10, timeout=50).error_code == ErrorCode.REQUEST_TIMED_OUT
 
 
+@pytest.mark.slow
 def test_slow_remote_read_returns_empty_and_is_reused(tiered: RunningBroker) -> None:
     tier = tiered.tier
     assert isinstance(tier, FileTier)

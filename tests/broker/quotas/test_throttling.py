@@ -85,6 +85,7 @@ def ms(time_ms: Any) -> int:
     return round(time_ms.total_seconds() * 1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [3, 8, 9])
 def test_producer_over_quota_is_throttled(broker: RunningBroker, version: int) -> None:
     with Client(broker.address) as client:

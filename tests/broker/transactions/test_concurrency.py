@@ -85,6 +85,7 @@ class Simulation:
         return Producer(*await transactions.end(name, owned, commit=asked < 0.8, version=TV2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(20), LAST_CLIENT_DISCONNECTS])
 def test_log_and_memory_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # Without real delays between retries, the seed alone determines the order of events.

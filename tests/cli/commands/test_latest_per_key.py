@@ -86,6 +86,7 @@ def small_memory(monkeypatch):
     monkeypatch.setattr(offset_file, "_MEMORY_BYTES", 16)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_memory")
 @pytest.mark.parametrize("seed", range(3))
 def test_state_is_the_table_of_the_committed_records_of_each_partition(topic, monkeypatch, seed):

@@ -167,6 +167,7 @@ def test_thawed_segments_are_those_that_the_command_reads(commands, tmp_path, mo
             assert logs_of(store.requested) == logs_of(store.read & store.cold), words
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("five_segments")
 @pytest.mark.parametrize(
     ("command", "bases"),

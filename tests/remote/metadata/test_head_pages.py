@@ -72,6 +72,7 @@ def test_only_the_pages_that_change_are_written_and_read(store: MemoryStore, now
     assert len(set(requested) - {KEY}) == written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_retention", [False, True])
 def test_each_upload_writes_few_entries_and_pages_stay_long(has_retention: bool) -> None:
     store = MemoryStore(FakeClock())

@@ -79,6 +79,7 @@ def test_one_failed_connection_does_not_fail_the_get(scripted, connect, failing)
     assert connect().get("k") == DATA
 
 
+@pytest.mark.slow
 def test_writes_and_throttled_reads_are_not_hedged(scripted, connect):
     def refuse_late(exchange):
         exchange.read_body()

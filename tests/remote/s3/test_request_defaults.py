@@ -139,6 +139,7 @@ def test_requester_pays_header_is_on_every_request(moto_endpoint: str) -> None:
         assert sent.with_("x-amz-request-payer") == ALL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "bucket_key"), [("AES256", False), ("aws:kms", True), ("aws:kms:dsse", False)])
 def test_server_side_encryption_headers_are_sent_on_create(moto_endpoint: str, mode: str, bucket_key: bool) -> None:
     key_id = None if mode == "AES256" else "arn:aws:kms:eu-1:1:key/k"

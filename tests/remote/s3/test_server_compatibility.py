@@ -134,6 +134,7 @@ def is_checksummed_upload(request):
     return "?uploads" in target(request) and "x-amz-checksum-algorithm" in names(request)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", [Provider, CephRgw, CloudflareR2, GoogleCloudStorage, BackblazeB2])
 def test_corruption_in_transit_is_detected_and_conditions_hold(new_store, server, provider):
     store = new_store(allow_unconditional_writes=True)
@@ -186,6 +187,7 @@ def test_delete_objects_has_content_md5_and_no_other_checksum(store, server):
     assert {name for name in names(request) if "md5" in name or "checksum" in name} == {"content-md5"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("header", ["if-none-match", "if-match"])
 @pytest.mark.parametrize(("status", "code"), [(501, "NotImplemented"), (412, "PreconditionFailed")])
 def test_a_rejected_condition_needs_the_opt_in(new_store, server, header, status, code):

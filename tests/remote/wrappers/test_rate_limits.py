@@ -141,6 +141,7 @@ def test_close_interrupts_all_waits() -> None:
     assert len(errors) == 3
 
 
+@pytest.mark.slow
 def test_changing_a_limit_releases_its_waiters() -> None:
     limits = RateLimits(SystemClock(), upload=1, download=1, requests=1)
     limits.request()
@@ -190,6 +191,7 @@ def _assert_transfers_are_limited(store: ObjectStore) -> None:
     store.close()
 
 
+@pytest.mark.slow
 def test_file_store_obeys_rate_limits(tmp_path: Path) -> None:
     remote = RemoteSettings(upload_per_second=_FAST, download_per_second=_FAST)
     _assert_transfers_are_limited(open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock()).store)

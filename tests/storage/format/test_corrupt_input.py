@@ -80,6 +80,7 @@ def test_file_truncated_at_any_position(kind: Format) -> None:
         assert taken in ([], [0])  # an empty clean-shutdown marker is what older Kafkas wrote
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FORMATS, ids=str)
 def test_mutated_files_parse_or_raise_corrupt_file(kind: Format) -> None:
     for raw in mutations(sample(kind), MUTATIONS):
@@ -93,6 +94,7 @@ def test_mutated_snapshot_with_a_valid_crc() -> None:
         assert is_informative(refusal(kind.round_trip, sealed), sealed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", COMPRESSED, ids=lambda codec: codec.name.lower())
 def test_mutations_of_compressed_records(codec: Codec) -> None:
     batch = encode_batch(_RECORDS, codec=codec)

@@ -70,6 +70,7 @@ def check(raw, rng, file):
         list(iter_batches(raw))
 
 
+@pytest.mark.slow
 @every_format
 @pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=pytest.mark.full)])
 def test_parsers_agree_on_mutated_input(tmp_path, magic, codec, count):

@@ -88,6 +88,7 @@ def mutate(random, batch):
     return bytes(raw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "seeds"), [(0, 10_000), (1, 300), (2, 1000), (3, 1000), (4, 300)])
 def test_mutated_batches_agree(codec, seeds):
     outcomes = set()

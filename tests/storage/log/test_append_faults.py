@@ -74,6 +74,7 @@ def test_an_abort_reads_nothing_after_its_marker_is_written(tmp_path: Path) -> N
     assert log.aborted(0, log.log_end) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("code", "full"), [(errno.EIO, False), (errno.EIO, True), (errno.ENOSPC, True)])
 def test_abort_is_recorded_once_whichever_step_fails(tmp_path: Path, code: int, full: bool) -> None:
     failed = 0

@@ -165,6 +165,7 @@ def test_search_after_the_last_append_needs_no_request(tmp_path):
     assert log.gets == []
 
 
+@pytest.mark.slow
 def test_restore_until(tmp_path, stored):
     times, batches = stored
     bucket = bucket_of([(PartitionBuilder("t", batches=batches), [(base, base + SEGMENT_RECORDS) for base in BASES])])

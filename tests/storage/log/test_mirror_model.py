@@ -137,6 +137,7 @@ def check_recovery_from_logs(root, expected):
         directory.close(clean=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20, 36))
 def test_consumers_get_exactly_the_committed_records(tmp_path, seed):
     run = Run(tmp_path / "mirror", seed, expires=seed % 2)
@@ -147,6 +148,7 @@ def test_consumers_get_exactly_the_committed_records(tmp_path, seed):
     check_recovery_from_logs(run.root, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8, in_ci=4))
 def test_archive_verifies_and_restores_the_same_records(tmp_path, seed):
     run, clock = Run(tmp_path / "mirror", seed, expires=seed % 2), FakeClock()

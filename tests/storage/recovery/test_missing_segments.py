@@ -50,6 +50,7 @@ class Written:
         assert read == [offset for offset in range(0, END, 2) if not start <= offset < stop]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [SMALL, TIERED, COMPACTED], ids=["local", "tiered", "compacted"])
 @pytest.mark.parametrize("numbers", [(0,), (0, 1), (2,), (1, 2, 3), (4,)], ids=str)
 @pytest.mark.parametrize("when", ["stopped", "killed", "running"])

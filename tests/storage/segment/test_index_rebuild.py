@@ -160,6 +160,7 @@ def test_corrupt_batch_with_a_wrong_time_index_is_repaired_once(tmp_path: Path) 
     assert len(waiting) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 1, -1])
 @pytest.mark.parametrize("kind", TIMES)
 def test_wrong_time_index_entry_is_rebuilt(kind: str, number: int, tmp_path: Path) -> None:

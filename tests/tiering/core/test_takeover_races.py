@@ -135,6 +135,7 @@ def assert_one_history(owner: TiererHarness, part: PartitionId, end: int) -> Non
     assert report.verdict is not Verdict.FAILURE, report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "races"), [(0, 10), pytest.param(1, 100, marks=[pytest.mark.full, pytest.mark.timeout(600)])]
 )

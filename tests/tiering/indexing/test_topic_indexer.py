@@ -80,6 +80,7 @@ def test_a_run_reads_only_the_pages_with_new_or_replaced_segments(tmp_path, monk
     assert lookup(archive.bucket, tmp_path, b"k30") == ([30], 1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_keys", [4, 22, 30, 1000])
 @pytest.mark.parametrize("replaced", [[38], [20, 38], [0, 18, 24]])
 def test_one_run_completes_the_index_after_segments_were_replaced(tmp_path, monkeypatch, replaced, max_keys):

@@ -436,6 +436,7 @@ def test_end_offsets_are_read_after_the_groups_and_written_when_they_change(flee
     assert [ends.offsets for ends in read_end_offsets(fleet.bucket)] == [{OLD: [None]}, {OLD: [9]}, {OLD: [8]}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("interval_ms", "lag_ms"), [(1_000, 45_000), (60_000, 3_000_000)])
 def test_snapshots_since_the_earliest_recovery_point_are_kept(fleet, interval_ms, lag_ms):
     clock, keys, store = fleet.clocks[1], fleet.bucket.keys, fleet.bucket.store

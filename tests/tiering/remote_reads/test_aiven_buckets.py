@@ -79,6 +79,7 @@ def test_aborted_transactions_match_the_source_indexes(variant: str, tmp_path: P
     run(work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["plain-chunks", "zstd", "enc", "enc-nocomp"])
 def test_timestamp_lookups_match_the_source(variant: str, tmp_path: Path) -> None:
     store, rows = recorded_bucket(variant)

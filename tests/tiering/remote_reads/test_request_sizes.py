@@ -112,6 +112,7 @@ def test_first_seek_reads_a_window_of_a_large_index_and_a_distant_one_reads_all(
     assert [size for kind, size in downloads if kind == "indexes"] == [128, segment.indexes_bytes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("byte", range(8))
 def test_corrupt_index_window_never_changes_the_result(tmp_path: Path, byte: int) -> None:
     log = synthetic(1, 40)

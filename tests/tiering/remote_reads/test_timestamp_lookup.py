@@ -26,6 +26,7 @@ def largest(log: RemoteLog, start: int, stop: int) -> tuple[int, int] | None:
     return max(inside, default=None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("directory", RECORDED, ids=lambda path: path.name)
 def test_first_record_at_a_timestamp_matches_a_full_scan(directory: Path, tmp_path: Path) -> None:
     log = recorded(directory)

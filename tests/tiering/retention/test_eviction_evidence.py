@@ -124,11 +124,13 @@ def require_repair(installation, damaged, delete_local, keys=None):
     assert not installation.verify(keys or ring("old"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delete_local", [evict, evict_by_retention, evict_for_space])
 def test_every_eviction_uploads_a_damaged_manifest_again(installation, delete_local):
     require_repair(installation, installation.damage("data key"), delete_local)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("history", ["earlier release", "lost catalog"])
 def test_damage_is_found_without_a_recorded_manifest(installation, history, damage):
@@ -180,6 +182,7 @@ def test_segments_of_an_earlier_release_are_evicted_without_a_new_upload(install
     installation.run(work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["data key", "key id"])
 def test_manifest_that_the_key_cannot_decrypt_fails_verification_and_is_healed(installation, damage):
     async def heal(harness, view):

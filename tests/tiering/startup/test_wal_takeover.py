@@ -72,6 +72,7 @@ class Site:
         self.store.before = before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("successor", ["new", pytest.param("other", marks=pytest.mark.full)])
 def test_recovery_continues_after_a_crash_at_each_write(tmp_path, successor):
     for writes in count():

@@ -61,6 +61,7 @@ def damage(archive, keys):
             store.delete([key])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(150, in_ci=10))
 def test_archive_before_each_damage_is_kept(seed):
     archive, states = VersionedArchive(seed), {}

@@ -126,6 +126,7 @@ def test_segments_that_shrink_little_are_stored_unchanged(tmp_path: Path, name: 
     run_with_tierer(tmp_path, work, ZSTD)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remote", [REMOTE, ZSTD], ids=["plain", "compressed"])
 @pytest.mark.parametrize("name", ["txn-0", "codec-zstd-0"])
 def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, remote: RemoteSettings) -> None:

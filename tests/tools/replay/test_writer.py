@@ -137,6 +137,7 @@ def test_interleaved_partitions_are_joined_into_spans(target, properties, at_lea
     assert run.stored(name).checkpoints == 1 + at_least_once
 
 
+@pytest.mark.slow
 @both_clients
 def test_old_checkpoints_are_replaced_by_a_summary(target, properties, monkeypatch):
     monkeypatch.setattr(topic_writer, "_MAX_STORED_ENTRIES", 0)
@@ -159,6 +160,7 @@ def test_old_checkpoints_are_replaced_by_a_summary(target, properties, monkeypat
     until("the replaced ones are deleted", lambda: count_stored() == stored.checkpoints - stored.first_checkpoint < 10)
 
 
+@pytest.mark.slow
 def test_lost_connections_duplicate_nothing(secured, target, monkeypatch):
     rng, exchange, dropped = Random(1), BrokerSocket.exchange, Counter()
     handshake = ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE
@@ -199,6 +201,7 @@ def test_requests_in_flight_survive_the_end_of_a_login_session(secured, target):
     run.assert_exact(name, topic)
 
 
+@pytest.mark.slow
 @both_clients
 def test_check_does_not_fence_but_another_run_does(target, properties):
     with Run(target, properties | {"transaction.timeout.ms": "5000"}) as first, Run(target, properties) as second:

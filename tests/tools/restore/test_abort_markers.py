@@ -114,6 +114,7 @@ def test_markers_of_a_gap_are_removed_if_the_next_run_finds_its_segment(tmp_path
     check_folder(restoring.target / "t-0", 8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [True, False])
 def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool) -> None:
     restoring = for_kafka(tmp_path, interleaved(), (0, 3), (5, 9))

@@ -179,6 +179,7 @@ def test_leader_uploads_the_records_that_an_imported_replica_lacked(tmp_path):
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_archived", [False, True], ids=["first start", "archive that skipped them"])
 def test_offsets_in_kafkas_own_tier_are_a_gap_with_a_remedy(tmp_path, is_archived):
     async def run():

@@ -207,6 +207,7 @@ async def test_erasure_by_time_of_a_truncated_log_spares_the_new_records(watched
     assert (read_topics(watched), search(watched)) == ((values(4, 6, 1), [values(0, 4, 1)]), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before_ms", [None, 2_000])
 @pytest.mark.parametrize("is_archived", [True, False])
 @with_watched_replica()

@@ -219,6 +219,7 @@ OBSTACLES: dict[str, tuple[Callable[[Archive], object], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_released", [False, True])
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 def test_nothing_is_changed_without_evidence_and_permission(tmp_path: Path, obstacle: str, is_released: bool) -> None:

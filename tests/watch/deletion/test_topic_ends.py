@@ -120,6 +120,7 @@ async def test_deleted_topic_that_only_the_settings_snapshot_shows_has_an_unknow
     assert await report(watched) == ([], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("peer", ["agrees", "agreed long ago", "disagrees", "has another leader", "is unreachable"])
 @with_watched_replica()

@@ -103,6 +103,7 @@ async def test_archive_of_a_lost_log_is_kept(watched, is_running):
     assert (list_ranges(watched), await verify_deep(watched)) == ([(0, 8)], ("OK", []))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("later_records", "stranded"), [(0, []), (3, [(0, 7)])])
 @with_watched_replica()
 async def test_pins_of_a_lost_log_stay_unless_the_displaced_topic_has_their_records(watched, later_records, stranded):

@@ -49,6 +49,7 @@ async def truncate_archived(watched):
 
 
 # --- elections that retention has passed -----------------------------------------------------------------------------
+@pytest.mark.slow
 @pytest.mark.parametrize(("log_start", "stop"), [(5, 5), (6, 6), (8, 6)])
 @with_watched_replica()
 async def test_records_before_a_hidden_election_are_unverified(watched, log_start, stop):
@@ -213,6 +214,7 @@ async def test_clean_election_after_both_sides_have_expired_leaves_nothing_unver
     assert await restart(watched) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_truncated", [False, True])
 @pytest.mark.parametrize("state", ["archived", "expired", "pinned"])
 @with_watched_replica()

@@ -34,6 +34,7 @@ def list_stranded(node):
     return [(found.start, found.stop) for found in node.tierer.pin_manager.pins.stranded()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_closed", [True, False])
 @pytest.mark.parametrize(("is_replica_gone", "new_records"), [(True, 6), (False, 6), (False, 2)])
 def test_pins_that_the_archive_contradicts_are_stranded(tmp_path, is_closed, is_replica_gone, new_records):
@@ -116,6 +117,7 @@ def test_stranded_pins_are_released_if_another_election_brings_their_records_bac
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_pin_is_released_if_the_topic_and_a_displaced_topic_each_have_a_part(tmp_path):
     async def main():
         leader, former = create_fleet(tmp_path, 2)

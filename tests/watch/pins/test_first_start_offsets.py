@@ -63,6 +63,7 @@ def test_leader_epochs_alone_are_no_evidence_of_a_deletion(tmp_path):
     assert asyncio.run(run()) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_start", [0, 5])
 def test_records_that_were_pinned_before_a_deletion_are_kept_across_a_restart(tmp_path, first_start):
     async def run():

@@ -48,6 +48,7 @@ def fail_at_every_step(broker: Path, tmp_path: Path, work: Callable[[PinStore, R
     raise AssertionError
 
 
+@pytest.mark.slow
 def test_pins_survive_a_power_failure_at_any_step(broker: Path, tmp_path: Path) -> None:
     """Kafka deletes the files as soon as `pin` returns. After an earlier failure, the next run pins the rest."""
 

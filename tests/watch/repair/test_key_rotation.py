@@ -39,6 +39,7 @@ async def rotate(watched):
     return await watched.tierer.rotation.rotate(lambda _: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing_key", [None, ".rsm-manifest", "/0.json"])
 @with_watched_replica()
 async def test_displaced_records_are_readable_without_the_old_key(watched, failing_key):

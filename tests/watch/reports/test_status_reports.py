@@ -260,6 +260,7 @@ def test_outage_is_not_a_retention_failure_without_a_retention_limit(tmp_path: P
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @with_watched_replica()
 async def test_backlog_has_no_estimate_while_uploads_fail(watched: WatchedReplica) -> None:
     watched.store.before = fail_uploads

@@ -108,6 +108,7 @@ class Simulation:
                 self.heartbeat(member_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_partitions_never_have_two_owners_and_all_get_assigned(seed: int) -> None:
     simulation = Simulation(seed)

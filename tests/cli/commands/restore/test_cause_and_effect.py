@@ -60,6 +60,7 @@ class Shop:
         assert document["groups"]["reset_to_log_start"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("skews_ms", [(0, 0), (0, 3_000), (0, -3_000), (3_000, 0), (-3_000, 0), (9**9, -(9**9))])
 def test_clocks_of_the_clients_do_not_matter(capsys, tmp_path, skews_ms, transactional):

@@ -90,6 +90,7 @@ def app(tmp_path):
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "seed"), [(1, 0), (1, 1), (2, 2), (2, 3)])
 def test_offsets_match_the_output_at_any_time(tmp_path, monkeypatch, version, seed):
     monkeypatch.setattr(history_writer, "MAX_FILES_PER_CHECKPOINT", 2)

@@ -1,6 +1,5 @@
 """Scripted runs of mirror mode, for faults that few seeds reach. Unlike a seed, they outlast code changes."""
 
-import json
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -10,7 +9,6 @@ from simulation.kafka.cluster import Transaction
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from simulation.mirror_scenario import Scenario
-from simulation.programs import command
 from simulation.snapshots import Snapshot, remove
 from simulation.source_client import Network
 from simulation.watch_cases import change_routinely
@@ -417,24 +415,17 @@ def _recover_from_an_incomplete_copy(rng, root, *, has_ends):
     if not has_ends:  # as from release 0.2.0
         (key,) = (info.key for info in bucket.store.list("tierd/nodes/"))
         NODE.put(bucket.store, key, replace(NODE.get(bucket.store, key)[0], archived_ends=None))
-    assert _find_cut_ms(bucket) <= missing_since_ms
+    assert readers.find_cut_ms(bucket) <= missing_since_ms
     case.network.is_down = True
     node.needs_recovery = True
     case.start()
     kernel.sleep(70)
-    assert _find_cut_ms(bucket) <= missing_since_ms
+    assert readers.find_cut_ms(bucket) <= missing_since_ms
     case.network.is_down = False
     kernel.sleep(30)
     case.copy(node)
-    assert _find_cut_ms(bucket) > missing_since_ms
+    assert readers.find_cut_ms(bucket) > missing_since_ms
     assert readers.verify(bucket)["verdict"] == "OK"
-
-
-def _find_cut_ms(bucket):
-    target = bucket.root / f"restored-{next(kernel.ids)}" / "data"
-    process = command("reader/restore", "restore", "--consistent", "--remote", bucket.url, "--to", target, "--json")
-    assert process.out, process.err
-    return json.loads(process.out)["consistent"]["time_ms"]
 
 
 def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None):

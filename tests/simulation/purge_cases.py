@@ -1,6 +1,5 @@
 """Scripted runs in which Kafka deletes records of a repartition topic while the daemons are stopped."""
 
-import json
 from functools import partial
 from itertools import product
 
@@ -92,18 +91,11 @@ class Application:
 
     def restore(self, *flags):
         """Return the exit code, and the partition's row."""
-        code, document = self._run_restore(*flags)
+        code, document = readers.run_restore(self.case.bucket, "--topic", _TOPIC, *flags)
         return code, document["partitions"][0]
 
     def find_cut_ms(self, *flags):
-        return self._run_restore("--consistent", *flags)[1]["consistent"]["time_ms"]
-
-    def _run_restore(self, *flags):
-        bucket = self.case.bucket
-        where = "--remote", bucket.url, "--to", bucket.root / f"restored-{next(kernel.ids)}" / "data"
-        process = command("reader/restore", "restore", *where, "--topic", _TOPIC, "--json", *flags)
-        assert process.out, process.err
-        return process.exit_code, json.loads(process.out)
+        return readers.find_cut_ms(self.case.bucket, "--topic", _TOPIC, *flags)
 
     def require_no_alarm(self):
         assert self.list_problems() == [[], []]

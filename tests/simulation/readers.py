@@ -195,6 +195,19 @@ def restore(bucket, topic_of=lambda name, topic_id: name):
     return reading
 
 
+def run_restore(bucket, *flags):
+    """Restore into a new directory. Return the exit code and the report."""
+    target = bucket.root / f"restored-{next(kernel.ids)}" / "data"
+    process = command("reader/restore", "restore", "--remote", bucket.url, "--to", target, "--json", *flags)
+    assert process.out, process.err
+    return process.exit_code, json.loads(process.out)
+
+
+def find_cut_ms(bucket, *flags):
+    """Return the time that a consistent restore chooses."""
+    return run_restore(bucket, "--consistent", *flags)[1]["consistent"]["time_ms"]
+
+
 def read_committed(directory):
     """A broker answers a Fetch from one segment, and lists the aborted transactions that end in it or later."""
     entries = [entry for path in directory.glob("*.txnindex") for entry in decode_aborted(path.read_bytes())]

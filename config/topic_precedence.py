@@ -24,12 +24,12 @@ from tierd.config.topic_definitions import (
     to_fields,
     to_texts,
 )
-from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.config.topic_names import OFFSETS_TOPIC, SCHEMAS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.config.topic_patterns import sort_patterns
 from tierd.config.topic_settings import HOUR_MS, MIB, TopicSettings
 from tierd.config.value_types import LONG_MAX
 
-COMPACTED_INTERNAL_TOPICS = frozenset({"__consumer_offsets", "__transaction_state", "__share_group_state"})
+COMPACTED_INTERNAL_TOPICS = frozenset({OFFSETS_TOPIC, TRANSACTIONS_TOPIC, "__share_group_state"})
 LOCAL_ONLY_TOPICS = COMPACTED_INTERNAL_TOPICS | {"__remote_log_metadata", "__cluster_metadata"}
 
 ADOPTED: Mapping[str, str] = MappingProxyType(

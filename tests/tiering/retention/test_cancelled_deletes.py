@@ -4,7 +4,7 @@ import asyncio
 import shutil
 from contextlib import closing
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -17,6 +17,7 @@ from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.records.not_covered import NotCoveredKind, find_not_covered
 from tierd.archive.records.selection import Selection
 from tierd.archive.verify.findings import Verdict
+from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import HEAD, read_head
@@ -43,8 +44,11 @@ class ExpiredLog:
         self.segments = [row.remote for row in self.host.catalog.segments(self.part)]
         self.objects = {key: self.store.get_with_info(key) for key in self.host.objects()}
         self.records, self.end = self.read()[0], self.segments[-1].next_base
-        await self.limit(retention_bytes=0)
+        await self.expire()
         assert (self.head.log_start, self.head.kept_from) == (self.end, None)
+
+    async def expire(self):
+        await self.limit(retention_bytes=0)
 
     async def limit(self, **limits):
         self.host.local.set(self.part, settings=replace(SETTINGS, **limits))
@@ -92,9 +96,25 @@ class ExpiredLog:
         HEAD.put(self.store, KEYS.head(self.topic.topic, self.part.topic_id, 0), replace(self.head, **fields))
 
 
-def run(root, test, name="codec-none-0"):
+class LogExpiredOnFullDisk(ExpiredLog):
+    """The expiry cannot be recorded until the broker has moved the log start offset, which frees space."""
+
+    async def expire(self):
+        expiries = self.host.catalog.expiries
+        begin = expiries.begin
+
+        def begin_unless_full(*arguments):
+            if self.host.local.views[self.part].log_start == 0:
+                raise DiskFull("no space")
+            begin(*arguments)
+
+        with patch.object(expiries, "begin", begin_unless_full):
+            await super().expire()
+
+
+def run(root, test, name="codec-none-0", log_type=ExpiredLog):
     async def main():
-        log = ExpiredLog()
+        log = log_type()
         try:
             await log.create(root, name)
             await test(log)
@@ -115,6 +135,17 @@ def test_restart_after_the_delay_cancels_the_deletes(tmp_path, loses_state):
         assert await log.host.tierer.retention.preview(DAY_MS) == ()
 
     run(tmp_path, test, "txn-0")
+
+
+def test_limit_that_was_lowered_on_a_full_disk_can_be_taken_back(tmp_path, caplog):
+    async def test(log):
+        await log.limit()
+        await log.pass_time()
+        assert log.host.objects() == set(log.objects)
+        assert log.read() == (log.records, [])
+
+    run(tmp_path, test, log_type=LogExpiredOnFullDisk)
+    assert "cannot record an expiry yet" in caplog.text
 
 
 def test_rebuild_keeps_cancelled_deletes_and_an_unpublished_deletion(tmp_path):

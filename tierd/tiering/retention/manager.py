@@ -52,6 +52,7 @@ What threatens the rule
 A remote copy is deleted or overwritten
     Eviction does not trust the catalog, and lists the objects first. A fault is recorded as a *loss*, which keeps the
     local segment and uploads it again. All live segments are also listed after startup and daily: the *full check*.
+    It reports the objects that were deleted after an eviction's listing.
 The bucket is unreachable
     Neither the claim nor a copy can be verified, so no local segment is evicted or expires, and the disk fills. The
     partition stays due, and the next tick tries again.
@@ -64,14 +65,16 @@ The clock is wrong
     contradicts the host's, and postpones them after a jump. Size limits do not depend on it.
 A limit is lowered by mistake
     If it is raised within the delete delay, the remote segments are *kept*: their deletes are cancelled
-    (`cancelled_deletes.py`; `catalog/kept_segments.py` uses the word for another rule). The log start offset does not
-    move back, and the segments that had not been uploaded are lost.
+    (`cancelled_deletes.py`; `archive/catalog/kept_segments.py` uses the word for another rule). The log start offset
+    does not move back, so only `--include-deleted` reads them. The segments that had not been uploaded are lost.
 A default limit covers a compacted topic of a Kafka cluster
     The limit applies only if Kafka confirms that it deletes from that topic too (`core/source_policies.py`).
-The bucket is full, and rejects the write of the head
-    `full_bucket.py` deletes released segments without it, so that retention can end the condition.
+The bucket is full, and rejects the writes of the head and the claim
+    `full_bucket.py` expires and deletes segments without them, so that retention can end the condition.
 The disk is nearly full
     Confirmed segments are evicted regardless of the local limits. Only `emergency_drop.py` goes further.
+The disk is full, and rejects step 2
+    That step follows step 3, which frees space. A crash between them makes the deletion final, as a warning says.
 
 `storage/retention.py` and `core/retention_policy.py` decide which segments exceed a limit, and `schedule.py` tracks
 which partitions need a visit. ARCHITECTURE.md, "What deletes or hides records", lists the deletions outside this rule.
@@ -80,13 +83,12 @@ which partitions need a visit. ARCHITECTURE.md, "What deletes or hides records",
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import covers
+from tierd.base.offset_ranges import Span, covers
 from tierd.remote.status.failures import Operation, is_permanent
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
@@ -139,6 +141,8 @@ class RetentionManager:
         """The partitions whose local segment sizes have been compared with their remote copies in this run."""
         self._uploaded_again: dict[PartitionId, bool] = {}
         """For each partition that `after_upload` is evicting, whether another upload has finished meanwhile."""
+        self._unrecorded_expiries: dict[PartitionId, set[Span]] = {}
+        """The moves of each log start offset whose cause the catalog lacks, because the disk was full."""
         context.views.subscribe(self._view_changed)
         integrity.on_attention = self._schedule.mark
 
@@ -147,6 +151,7 @@ class RetentionManager:
         if before is not None and after is None:
             self._context.failures.succeeded(Operation.RETENTION, before.id)
             self.canceller.forget(before.id)
+            self._unrecorded_expiries.pop(before.id, None)
 
     # --- status ------------------------------------------------------------------------------------------------------
     def blocking_reason(self) -> str | None:
@@ -389,12 +394,30 @@ class RetentionManager:
             return
         if verify_ownership:
             await require_ownership(context)
-        with suppress(DiskFull):  # retention must still free the disk; without this record, the deletion is final
-            context.catalog.expiries.begin(view.id, view.log_start, target)
+        self._begin_expiry(view, target)
         log_start = await context.local.move_log_start(view.id, target)  # the broker declines an outdated plan
         if log_start != view.log_start:
             log.info("log start moved by retention", extra={"partition": str(view.name), "log_start": log_start})
             self.record_log_start(view.id, log_start)
+
+    def _begin_expiry(self, view: PartitionView, target: int) -> None:
+        """Step 2. On a full disk, it is postponed until step 4, because step 3 may be the only way to free space."""
+        self._unrecorded_expiries.setdefault(view.id, set()).add((view.log_start, target))
+        try:
+            self._record_expiries(view.id)
+        except DiskFull as error:
+            log.warning(
+                "cannot record an expiry yet: %s; if tierd stops before space is freed, a higher retention limit "
+                "will not cancel these deletes",
+                error,
+                extra={"partition": str(view.name), "log_start": target},
+            )
+
+    def _record_expiries(self, part: PartitionId) -> None:
+        """Idempotent. Raises DiskFull."""
+        for log_start, target in sorted(self._unrecorded_expiries.get(part, ())):
+            self._context.catalog.expiries.begin(part, log_start, target)
+        self._unrecorded_expiries.pop(part, None)
 
     def _read_remote_segments(self, view: PartitionView, now_ms: int) -> list[SegmentView]:
         """Return the remote segments that total retention depends on: only the oldest, unless it may have expired."""
@@ -411,6 +434,7 @@ class RetentionManager:
     def record_log_start(self, part: PartitionId, log_start: int) -> None:
         """Record an offset that the broker has persisted, and release the segments below it for deletion."""
         catalog = self._context.catalog
+        self._record_expiries(part)
         self._extend_expiry_unless_requested(part, log_start)
         has_moved = catalog.set_log_start(part, log_start)
         released_count = catalog.release(part, log_start, self._context.now_ms()) if log_start else 0

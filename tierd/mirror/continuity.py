@@ -1,8 +1,8 @@
 """The continuity rule: a mirror appends to a partition only after checking that the source continues the stored log.
 
 A mirror copies the partitions of a Kafka cluster, the *source*, to logs with the same offsets. Such a *stored log* is
-on the local disk and in the bucket. It normally grows by fetching at its end offset. A *gap* is a recorded range of
-offsets that it lacks, for example because they expired in the source before they were fetched.
+on the local disk and in the bucket, which together are the *archive*. It normally grows by fetching at its end offset.
+A *gap* is a recorded range of offsets that it lacks, such as those that expired in the source before they were fetched.
 
 The threat
 ----------
@@ -22,20 +22,21 @@ compaction, a clean election or an outage for a truncation, because stopping nee
 When the check runs
 -------------------
 It runs before the first fetch and after every interruption of fetching: an error, a leader change, a restart. It
-queries only the leader, because a follower may lag. Between checks, each Fetch request names the leader's epoch and
-that of the last fetched batch, so an election causes an error and thereby a new check.
+queries only the leader, because a follower may lag. Between checks, each Fetch request names the leader's epoch and,
+if it is known, that of the last fetched batch. So an election causes an error, and thereby a new check.
 
 The evidence
 ------------
 tierd replaces the leader epoch of each stored batch with its own. The source's epoch is known only for the *tail*: the
-header of the last fetched batch, which is kept in memory and saved across restarts. There are three kinds of evidence.
+header of the last fetched batch. It is saved periodically, so after a crash it may be that of an earlier batch, and
+proves less. There are three kinds of evidence.
 
 1. Batches. A truncation removes a suffix of the log. So if the source still has the last stored batch, nothing before
    it was truncated. This is the usual case, and takes one read. Otherwise a search finds the last common batch.
 2. Leader epochs. If that batch cannot be compared, as after compaction, the leader is asked where the tail's epoch ends
    in its log. If that is below the tail's end, the log was truncated. Otherwise it is intact up to the tail's end.
    This needs a source that supports Fetch v12.
-3. No election. If the leader epoch is that of the last successful check, or of the last matching batch, nothing can
+3. No election. If the leader epoch is that of the last completed check, or of the last matching batch, nothing can
    have been truncated since.
 
 A topic that is deleted and created again repeats its epochs. So if the source has no topic ids, (2) can prove a
@@ -314,7 +315,7 @@ class ContinuityCheck:
         return (verified_to, evidence.log_end)
 
     def _has_had_no_election(self, last_match: BatchHeader | None) -> bool:
-        """Evidence 3: return whether the leader epoch is that of the last successful check, or that of *last_match*."""
+        """Evidence 3: return whether the leader epoch is that of the last completed check, or that of *last_match*."""
         current_epoch = self.partition.metadata.leader_epoch
         is_unchanged_since_check = current_epoch == self.partition.confirmed_epoch
         if last_match is None:  # Then only an id shows that the topic was not created again.

@@ -18,7 +18,7 @@ from kit.golden import golden
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import alter, until
 from kit.harnesses.records import T0_MS
-from kit.harnesses.replay import SourceTopic, Target, contents, random_source, unread
+from kit.harnesses.replay import PROGRESS_TOPIC, SourceTopic, Target, contents, random_source, unread
 from kit.ports import free_ports
 from kit.servers import daemon, secured_daemon
 from tierd.archive.records.interleaved_read import InterleavedRead
@@ -28,7 +28,6 @@ from tierd.storage.format.records import Record
 from tierd.tools.replay.topic_replay import TopicReplay
 
 pytestmark = pytest.mark.e2e
-PROGRESS = "tierd-replay-progress"
 LIBRDKAFKA = ("-X", "compression.type=none")
 both_clients = pytest.mark.parametrize("replay", [(), LIBRDKAFKA], ids=["batches", "librdkafka"], indirect=True)
 _NAMES = (f"copy-{number}" for number in count())
@@ -238,7 +237,7 @@ def test_repeated_run_adds_only_new_records_and_starts_over_in_a_recreated_topic
     assert replay("--limit", "8")["records"] == 8
     assert replay("--append", "--from-offset", "4")["records"] == 2
     assert "may get duplicates" in replay.err
-    checkpoints = {record.key: record.value for record in target.read(PROGRESS)[0]}
+    checkpoints = {record.key: record.value for record in target.read(PROGRESS_TOPIC)[0]}
     assert (
         len(
             {
@@ -466,7 +465,7 @@ def test_progress_behind_a_foreign_open_transaction_is_awaited(replay, source, t
     replay()
     other = transactions.producer(target.address, "another-replay")
     other.begin_transaction()
-    other.produce(PROGRESS, b"{}", b"other/key")
+    other.produce(PROGRESS_TOPIC, b"{}", b"other/key")
     other.flush()
     monkeypatch.setattr("tierd.tools.replay.target_history._FOREIGN_TRANSACTION_WAIT_S", 0)
     assert "hides the progress" in replay.refusal()
@@ -511,7 +510,7 @@ def test_documented_acls_are_sufficient(capsys, source, tmp_path):
             for response in admin.admin.create_acls(rules).values():
                 response.result()
 
-        for topic in ("copy", PROGRESS):
+        for topic in ("copy", PROGRESS_TOPIC):
             allow("TOPIC", topic, "CREATE", "READ", "WRITE", "DESCRIBE_CONFIGS")
             assert "lists the ACLs" in replay(*login, code=1)["error"]
         allow("TRANSACTIONAL_ID", "tierd-replay-", "WRITE", pattern="PREFIXED")

@@ -96,6 +96,27 @@ def test_target_that_is_past_the_cut_is_not_consistent(capsys, tmp_path, target)
     assert (cluster.limits(), cluster.times(0)) == ([], [10_001, 10_002, 20_002])
 
 
+def test_target_that_has_lost_its_last_checkpoint_is_not_consistent(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "lost")
+    cluster.advance()
+    cluster.advance()
+    cluster.limits("--standby")
+    progress_end = target.find_progress_end()
+    cluster.advance()
+    cluster.limits("--standby")
+    target.delete_checkpoints("lost-audit", from_offset=progress_end)
+    assert cluster.limits() == ["the target of lost-audit had records after its last checkpoint"]
+    assert cluster.times(1) == [10_001, 20_001, 20_001]
+
+
+def test_records_that_follow_a_complete_replay_are_no_limit(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "used")
+    cluster.advance()
+    assert cluster.limits() == []
+    target.produce("used-out", b"from an application")
+    assert cluster.limits() == []
+
+
 def test_target_with_the_records_of_another_replay_is_not_consistent(capsys, tmp_path, target):
     cluster = Cluster(capsys, tmp_path, target, "mixed")
     cluster.advance()

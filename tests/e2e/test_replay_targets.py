@@ -4,10 +4,12 @@ import json
 import re
 from functools import partial
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
-from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, TopicPartition
 
+from kit.clients import transactions
 from kit.harnesses.cli import tierd
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.records import T0_MS
@@ -20,7 +22,8 @@ from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, 
 from tierd.remote.metadata.kafka_snapshots import put_snapshot
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
 from tierd.remote.object_keys import KafkaSeries, Series
-from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay import target_history
+from tierd.tools.replay.target_cluster import TargetCluster, TargetError
 from tierd.tools.replay.target_records import ProgressAppender
 
 pytestmark = pytest.mark.e2e
@@ -196,6 +199,31 @@ def test_restart_needs_an_empty_target_and_resumes_when_repeated(replay, source,
     delete_records(target, topic)
     assert replay(*words)["records"] == 12
     assert contents(target.read(topic)) == contents(source.records)
+
+
+def test_records_after_the_last_checkpoint_are_reported(run, replay, source, target, topic):
+    warning = f"records follow the last checkpoint in {topic}"
+    source.fill(3)
+    replay()
+    replay("--limit", "2", "--append")
+    progress_end = target.find_progress_end()
+    source.fill(1)
+    assert warning not in run().err, "the checkpoints of another replay describe its records"
+    target.delete_checkpoints(topic, from_offset=progress_end)
+    assert warning in run("--dry-run").err
+    assert warning in run().err
+
+
+def test_aborted_records_after_the_last_checkpoint_are_not_reported(run, replay, source, target, topic, monkeypatch):
+    source.fill(3)
+    replay()
+    transactions.write(transactions.producer(target.address, "killed"), topic, [b"aborted"], commit=False)
+    result = run()
+    assert (result.code, "last checkpoint" in result.err) == (0, False)
+    denied = TargetError("denied", KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    monkeypatch.setattr(target_history, "find_with_records_from", Mock(side_effect=denied))
+    result = run()
+    assert (result.code, "denied; assuming that the records" in result.err) == (0, True)
 
 
 def test_restart_of_a_new_topic_can_be_repeated(replay, source):

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 from random import Random
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicCollection, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
@@ -26,6 +26,7 @@ from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 
 WAIT_S = 60
+PROGRESS_TOPIC = "tierd-replay-progress"
 
 
 class SourceTopic:
@@ -154,6 +155,20 @@ class Target:
                     assert message.error().code() == KafkaError._PARTITION_EOF, message.error()
                     pending.discard(message.partition())
         return dict(found)
+
+    def produce(self, topic, value, key=None, partition=0):
+        producer = Producer(self.properties)
+        producer.produce(topic, value, key, partition)
+        assert producer.flush(WAIT_S) == 0
+
+    def delete_checkpoints(self, topic, *, from_offset):
+        """Remove the checkpoints of *topic* that an unclean election at this offset of the progress topic would."""
+        for record in self.read(PROGRESS_TOPIC)[0]:
+            if record.offset >= from_offset and record.key.startswith(f"{topic}/".encode()):
+                self.produce(PROGRESS_TOPIC, None, record.key)
+
+    def find_progress_end(self):
+        return self.read(PROGRESS_TOPIC)[0][-1].offset + 1
 
     def committed(self, group, topic):
         """Return the group's offsets by partition."""

@@ -137,7 +137,8 @@ class _Consumer(_Client):
         self._messages = []
         for name in names:
             partition = self._find(name.topic).partitions[name.partition]
-            self._messages += [_Message(name, record) for record in partition.read_committed(partition.last_stable)]
+            records = partition.read_committed(partition.last_stable)
+            self._messages += [_Message(name, record) for record in records if record.offset >= name.offset]
             end = Record(partition.last_stable, 0, None, None)
             self._messages.append(_Message(name, end, KafkaError(KafkaError._PARTITION_EOF)))
 

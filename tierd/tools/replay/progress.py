@@ -48,14 +48,19 @@ The target is deleted and created again
     replay starts again. In a cluster without topic ids, they are stale if all end offsets of the target are 0.
 The target has lost its end, a checkpoint is unreadable, or the checkpoint numbers have a hole
     The run refuses to write, because it cannot know what the target has.
+An unclean election removes the newest checkpoints, or lets another producer replace the target's end
+    Committed records then follow the last span. Other producers also cause that without an election, so the run
+    continues with a warning. If it sends records, its `--consistent` cut is not guaranteed.
 The filters change
-    That is another replay. It refuses a target that has records, unless `--append` accepts the risk of duplicates.
+    That is another replay, and the rule holds for each one separately. It refuses a target that has records when it
+    begins, unless `--append` accepts the risk of duplicates. Two replays that differ only in their times also
+    fence each other.
 Records cannot be read from the archive
     Their partition stops before them, unless `--skip-missing` is set or the archive records them as lost for good (an
     *accepted gap*). If it continues, the checkpoint lists them, and every later run reports them again.
 
-`--at-least-once` gives up the first guarantee. It uses no transactions and fences nothing. A checkpoint is still
-written only after its records are acknowledged, so records can be duplicated but not lost.
+`--at-least-once` allows duplicates. It uses no transactions and fences nothing. A checkpoint is still written only
+after its records are acknowledged, so none is lost.
 
 The progress topic
 ------------------
@@ -242,6 +247,8 @@ class TargetHistory:
     """Set if this run restarts. It must be stored before anything else."""
     start_offsets: Mapping[int, int] = field(default_factory=dict)
     """The target's log start offsets."""
+    has_unknown_records: bool = False
+    """Whether this run resumes, although committed records follow the spans of all replays."""
 
     @property
     def is_restarted(self) -> bool:

@@ -7,6 +7,7 @@ which of them apply.
     Case                                                     Why it matters                                Result
     the target ends below a replayed span                    resuming would leave records out              refusal
     the target starts above a replayed span                  those records are not sent again              warning
+    committed records follow the last span                   their checkpoints may be lost                 warning
     the target has records, but none from this replay        it may already have the selected ones         refusal
     a relative time, such as `--since 1h`, is repeated       it is a new replay that overlaps the old one  refusal
     another replay of the source may have the same records   the target may get duplicates                 warning
@@ -22,7 +23,7 @@ from typing import NamedTuple
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import format_iso
 from tierd.base.errors import StartRefused
-from tierd.base.text import counted, printable
+from tierd.base.text import counted, list_some, printable
 from tierd.config.times import describe_as_of
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.progress import Progress, ReplayKey, Span, TargetHistory
@@ -50,7 +51,7 @@ class _CommandShape(NamedTuple):
 
 
 def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping[int, int]) -> None:
-    """Raise StartRefused if the target has lost records that *progress* counts."""
+    """Raise StartRefused if the target ends below the records that *progress* counts."""
     for span in reversed(progress.spans):
         end = end_offsets.get(span.partition, 0)
         if end < span.target_stop:
@@ -58,6 +59,23 @@ def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping
                 f"{key.target}-{span.partition} ends at offset {end}, but this replay has written up to "
                 f"{span.target_stop}: the topic was truncated or replaced; delete it, or {RENAME_TARGET}"
             )
+
+
+def find_unknown_starts(history: TargetHistory, end_offsets: Mapping[int, int]) -> dict[int, int]:
+    """Return the offset after the last span, for each partition in which more than a commit marker follows it."""
+    starts = dict(history.start_offsets)
+    for progress in history.replays.values():
+        for span in progress.spans:
+            starts[span.partition] = max(starts.get(span.partition, 0), span.target_stop)
+    return {partition: start for partition, start in starts.items() if end_offsets.get(partition, 0) > start + 1}
+
+
+def describe_unknown_records(targets: Iterable[str]) -> str:
+    return (
+        f"records follow the last checkpoint in {list_some(sorted(targets))}. That is normal after --at-least-once or "
+        "with other producers. After an unclean leader election in the target cluster, records may be repeated or "
+        "missing; then replay into a new topic"
+    )
 
 
 def deletion_warnings(key: ReplayKey, progress: Progress, start_offsets: Mapping[int, int]) -> Iterator[str]:

@@ -27,9 +27,9 @@ from tierd.base.errors import StartRefused
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay import rerun_checks
 from tierd.tools.replay.progress import ProgressRecord, ReplayKey, TargetHistory, encode_restart, parse_history
-from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_cluster import TargetCluster, TargetError
 from tierd.tools.replay.target_policy import TargetTopic, check_progress_topic
-from tierd.tools.replay.target_records import find_nonempty, read_progress
+from tierd.tools.replay.target_records import find_nonempty, find_with_records_from, read_progress
 from tierd.tools.replay.writer import TRANSACTION_TIMEOUT_MS
 
 _FOREIGN_TRANSACTION_WAIT_S = TRANSACTION_TIMEOUT_MS / 1000 + 30
@@ -85,6 +85,7 @@ class HistoryLoader:
         """
         states = self._read_states(targets)
         resumable = {key: self._find_resumable(key, state) for key, state in states.items()}
+        self._inspect_ends([(states[key], history) for key, history in resumable.items() if history is not None])
         needs_empty_target = self.restart or not self.append
         if needs_empty_target:
             beginning = [state for key, state in states.items() if resumable[key] is None]
@@ -153,6 +154,26 @@ class HistoryLoader:
         if self.restart:
             return history if rerun_checks.is_restart_resumable(key, history) else None
         return history if key in history.replays else None
+
+    def _inspect_ends(self, resumed: list[tuple[_TargetState, TargetHistory]]) -> None:
+        """Set `has_unknown_records`, and warn of them. Normally only markers follow the spans, and nothing is read."""
+        topics: dict[str, TargetTopic] = {}
+        starts: dict[tuple[str, int], int] = {}
+        for state, history in resumed:
+            for partition, start in rerun_checks.find_unknown_starts(history, state.ends).items():
+                topics[state.topic.name] = state.topic
+                starts[state.topic.name, partition] = start
+        if not topics:
+            return
+        try:
+            with_records = find_with_records_from(self.cluster, list(topics.values()), starts)
+        except TargetError as error:  # nothing else in a resumed run needs the permission to read the target
+            self.warn(f"{error}; assuming that the records after the last checkpoint are committed")
+            with_records = set(topics)
+        for state, history in resumed:
+            history.has_unknown_records = state.topic.name in with_records
+        if with_records:
+            self.warn(rerun_checks.describe_unknown_records(with_records))
 
     def _inspect_contents(self, states: list[_TargetState]) -> None:
         """Set `contents` for the targets that are not empty."""

@@ -49,6 +49,13 @@ def find_nonempty(
     return found
 
 
+def find_with_records_from(
+    cluster: TargetCluster, topics: Sequence[TargetTopic], starts: Mapping[tuple[str, int], int]
+) -> set[str]:
+    """Return the names of the topics that have a committed record at or after one of the offsets *starts*."""
+    return {message.topic() or "" for message in _read_committed(cluster, topics, starts, first_only=True)}
+
+
 def read_records(cluster: TargetCluster, topic: TargetTopic) -> list[tuple[int, bytes | None, bytes | None]]:
     """Return the offset, key and value of each committed record of a small topic."""
     return [(message.offset() or 0, message.key(), message.value()) for message in _read_committed(cluster, [topic])]
@@ -68,17 +75,26 @@ def read_progress(
 
 
 def _read_committed(
-    cluster: TargetCluster, topics: Sequence[TargetTopic], *, first_only: bool = False
+    cluster: TargetCluster,
+    topics: Sequence[TargetTopic],
+    starts: Mapping[tuple[str, int], int] | None = None,
+    *,
+    first_only: bool = False,
 ) -> Iterator[Message]:
-    """Yield the committed records at least up to the current last stable offsets, or the first of each partition."""
+    """Yield the committed records at least up to the current last stable offsets, or the first of each partition.
+
+    *starts* selects the partitions and their first offsets. By default, all are read from the beginning.
+    """
     stable = cluster.stable_offsets(topics)
     stops = {(name, number): stop for name in stable for number, stop in stable[name].items() if stop}
+    starts = dict.fromkeys(stops, OFFSET_BEGINNING) if starts is None else starts
+    stops = {name: stop for name, stop in stops.items() if name in starts and starts[name] < stop}
     if not stops:
         return
     action = f"read {describe_names('topic', stable)}"
     with closing(cluster.new_client(Consumer, {}, _CONSUMER)) as consumer:
         cluster.call(action, lambda: consumer.list_topics(topics[0].name, cluster.timeout_s))
-        consumer.assign([TopicPartition(*name, OFFSET_BEGINNING) for name in stops])
+        consumer.assign([TopicPartition(*name, starts[name]) for name in stops])
         positions, deadline_ms = None, cluster.deadline_ms(cluster.timeout_s)
         while stops:
             if (message := consumer.poll(POLL_S)) is not None:

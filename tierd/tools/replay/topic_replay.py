@@ -372,6 +372,9 @@ class TopicReplay:
         self.result.not_covered = self.reader.not_covered()
         self.result.unverified = self.reader.unverified()
         self.result.undecodable = self._decoder.finish() if self._decoder else 0
+        may_have_repeated = self.history.has_unknown_records and self.result.records > 0
+        if may_have_repeated and self._context.cut is not None:
+            self._context.cut.with_unknown_records.add(self.source.name)
         self.is_read = True
 
     def end(self) -> None:

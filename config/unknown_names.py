@@ -16,6 +16,8 @@ UNKNOWN = "unknown setting"
 _MAX_NAME_CHARS = 200
 _KNOWN = frozenset({*FIELDS, *BY_NAME})
 _TABLES = frozenset(path[: dot.start()] for path in FIELDS for dot in re.finditer(r"\.", path)) - {"log"}
+_USUAL_TABLES = ("listener", "http", "mirror", "watch", "remote", "remote.s3", "remote.azure")
+"""Those for which the sample file and `tierd init` write a header."""
 _S3_PREFIX = re.compile(r"(remote\.)?(s3\.)?(aws\.)?(s3\.)?")
 _S3_SYNONYMS = {
     **{path.removeprefix("remote.s3."): path for path in FIELDS if path.startswith("remote.s3.")},
@@ -51,7 +53,7 @@ def describe_unknown(name: str, value: object) -> str:
 def describe_unknown_topic_setting(name: str, value: object) -> str:
     """Return the reason for refusing *name* in `[defaults]` or `[topics."NAME"]`."""
     if name in FIELDS:
-        return "is not a topic setting: put it before the first [table] of the file, or in its own table"
+        return f"is not a topic setting: {_describe_place(name)}"
     return _describe(name, value, in_topic_table=True)
 
 
@@ -74,8 +76,17 @@ def _describe(name: str, value: object, *, in_topic_table: bool) -> str:
         return f"is Kafka's broker-level name; in tierd, set {describe_equivalent(dotted, value)}{place}"
     unit = ' It takes a unit, such as "7d".' if _TIME_UNIT.search(dotted) and target.endswith(".ms") else ""
     if dotted.endswith(f".{target}") and not in_topic_table and dotted.removesuffix(f".{target}") in _TABLES:
-        unit = " In TOML, a key belongs to the last [table] above it."
+        unit = f" In TOML, a key belongs to the last [table] above it: {_describe_place(target)}."
     return f"{UNKNOWN}; did you mean {target}{place}?{unit}"
+
+
+def _describe_place(name: str) -> str:
+    """TOML rejects a dotted key at the top of a file that also has a header for its table."""
+    at_top = "put it before the first [table] of the file"
+    table = max((table for table in _USUAL_TABLES if name.startswith(f"{table}.")), key=len, default=None)
+    if table is None:
+        return at_top
+    return f"write {name.removeprefix(f'{table}.')} under [{table}], or without that table, {at_top}"
 
 
 def _to_dotted(name: str) -> str:

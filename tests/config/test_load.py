@@ -247,3 +247,10 @@ def test_invalid_or_overlapping_file_bucket_is_rejected(tmp_path: Path, url: str
     with pytest.raises(SettingsError) as caught:
         load(CommandLineOptions(data=(Path("data"),), remote=url), base=tmp_path)
     assert caught.value.problems[0].path == "remote.url"
+
+
+@pytest.mark.parametrize("table", ["remote", "defaults"])
+def test_full_name_in_a_table_is_refused_with_the_form_that_works(tmp_path, table):
+    with pytest.raises(SettingsError, match=r"write wal\.interval\.ms under \[remote\]"):
+        from_file(tmp_path, FILE.replace(f"[{table}]", f'[{table}]\nremote.wal.interval.ms = "5s"'))
+    from_file(tmp_path, FILE.replace("[remote]", '[remote]\nwal.interval.ms = "5s"'))

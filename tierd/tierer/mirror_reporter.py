@@ -136,7 +136,8 @@ def _explain_wait(item: PartitionProgress) -> Waiting | None:
     if item.lag_offsets:
         return Waiting(WaitReason.BEHIND, f"the mirror is {item.lag_offsets:,} offsets behind the source")
     if (item.source_high_watermark or 0) > item.position:
-        return Waiting(WaitReason.OPEN_TRANSACTION, f"it begins at offset {item.position} in the source")
+        detail = f"at the last report, it was open from offset {item.position} in the source"
+        return Waiting(WaitReason.OPEN_TRANSACTION, detail)
     return None
 
 

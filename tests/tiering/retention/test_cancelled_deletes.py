@@ -45,10 +45,10 @@ class ExpiredLog:
         self.objects = {key: self.store.get_with_info(key) for key in self.host.objects()}
         self.records, self.end = self.read()[0], self.segments[-1].next_base
         await self.expire()
-        assert (self.head.log_start, self.head.kept_from) == (self.end, None)
 
     async def expire(self):
         await self.limit(retention_bytes=0)
+        assert (self.head.log_start, self.head.kept_from) == (self.end, None)
 
     async def limit(self, **limits):
         self.host.local.set(self.part, settings=replace(SETTINGS, **limits))
@@ -112,6 +112,16 @@ class LogExpiredOnFullDisk(ExpiredLog):
             await super().expire()
 
 
+class LogRestartedAfterFullDisk(ExpiredLog):
+    """Only the catalog's disk is full. Space is freed just before the shutdown."""
+
+    async def expire(self):
+        with patch.object(self.host.catalog.expiries, "begin", side_effect=DiskFull("no space")):
+            await self.limit(retention_bytes=0)
+        assert self.host.local.views[self.part].log_start == self.end
+        await self.restart_without_limit(loses_state=False)
+
+
 def run(root, test, name="codec-none-0", log_type=ExpiredLog):
     async def main():
         log = log_type()
@@ -137,14 +147,15 @@ def test_restart_after_the_delay_cancels_the_deletes(tmp_path, loses_state):
     run(tmp_path, test, "txn-0")
 
 
-def test_limit_that_was_lowered_on_a_full_disk_can_be_taken_back(tmp_path, caplog):
+@pytest.mark.parametrize("log_type", [LogExpiredOnFullDisk, LogRestartedAfterFullDisk])
+def test_limit_that_was_lowered_on_a_full_disk_can_be_taken_back(tmp_path, caplog, log_type):
     async def test(log):
         await log.limit()
         await log.pass_time()
         assert log.host.objects() == set(log.objects)
         assert log.read() == (log.records, [])
 
-    run(tmp_path, test, log_type=LogExpiredOnFullDisk)
+    run(tmp_path, test, log_type=log_type)
     assert "cannot record an expiry yet" in caplog.text
 
 

@@ -262,6 +262,7 @@ class BaseTierer:
         """
         if self.context.stopping:
             return
+        self.retention.flush_on_shutdown()
         await self.publisher.flush_on_shutdown()
         self.context.stopping = True
         self._jobs.stop()

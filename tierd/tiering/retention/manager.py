@@ -74,7 +74,8 @@ The bucket is full, and rejects the writes of the head and the claim
 The disk is nearly full
     Confirmed segments are evicted regardless of the local limits. Only `emergency_drop.py` goes further.
 The disk is full, and rejects step 2
-    That step follows step 3, which frees space. A crash between them makes the deletion final, as a warning says.
+    That step is repeated after step 3, which may free space, and at shutdown. If the tierer ends before it succeeds,
+    the deletion is final, as a warning says.
 
 `storage/retention.py` and `core/retention_policy.py` decide which segments exceed a limit, and `schedule.py` tracks
 which partitions need a visit. ARCHITECTURE.md, "What deletes or hides records", lists the deletions outside this rule.
@@ -402,16 +403,27 @@ class RetentionManager:
 
     def _begin_expiry(self, view: PartitionView, target: int) -> None:
         """Step 2. On a full disk, it is postponed until step 4, because step 3 may be the only way to free space."""
+        has_warned = view.id in self._unrecorded_expiries
         self._unrecorded_expiries.setdefault(view.id, set()).add((view.log_start, target))
         try:
             self._record_expiries(view.id)
         except DiskFull as error:
+            if has_warned:
+                return
             log.warning(
                 "cannot record an expiry yet: %s; if tierd stops before space is freed, a higher retention limit "
                 "will not cancel these deletes",
                 error,
                 extra={"partition": str(view.name), "log_start": target},
             )
+
+    def flush_on_shutdown(self) -> None:
+        """Record the postponed expiries, because space may have been freed just now."""
+        try:
+            for part in list(self._unrecorded_expiries):
+                self._record_expiries(part)
+        except (TierdError, OSError) as error:
+            log.error("cannot record an expiry, so a higher retention limit may not cancel its deletes: %s", error)
 
     def _record_expiries(self, part: PartitionId) -> None:
         """Idempotent. Raises DiskFull."""

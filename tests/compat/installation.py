@@ -66,6 +66,7 @@ EXPORT_WHERE = "export keyed --format jsonl --where value.key=='a' --to ROOT/pro
 EXPORT_STATE = "export keyed --format jsonl --latest-per-key --to ROOT/progress/state REMOTE"
 REPLAY_WHERE = "replay keyed --to-topic where --where value.key=='a' BOOTSTRAP REMOTE"
 REPLAY_STATE = "replay keyed --to-topic state --latest-per-key BOOTSTRAP REMOTE"
+REPLAY_SHARED = "replay keyed --to-topic shared BOOTSTRAP REMOTE"
 DECODING_OPTIONS = ("--decode", "--connect-types", "--key-schema ROOT/key.avsc", "--value-schema ROOT/value.avsc")
 _DECODING = " ".join(DECODING_OPTIONS)
 EXPORT_DECODED = f"export avro --format jsonl {_DECODING} --to ROOT/progress/decoded REMOTE"

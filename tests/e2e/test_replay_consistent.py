@@ -105,7 +105,8 @@ def test_target_that_has_lost_its_last_checkpoint_is_not_consistent(capsys, tmp_
     cluster.advance()
     cluster.limits("--standby")
     target.delete_checkpoints("lost-audit", from_offset=progress_end)
-    assert cluster.limits() == ["the target of lost-audit had records after its last checkpoint"]
+    for words in (["--dry-run"], [], []):  # the last run finds only what the checkpoints say
+        assert cluster.limits(*words) == ["a run has continued lost-audit after records without a checkpoint"]
     assert cluster.times(1) == [10_001, 20_001, 20_001]
 
 

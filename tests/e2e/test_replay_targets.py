@@ -202,7 +202,7 @@ def test_restart_needs_an_empty_target_and_resumes_when_repeated(replay, source,
 
 
 def test_records_after_the_last_checkpoint_are_reported(run, replay, source, target, topic):
-    warning = f"records follow the last checkpoint in {topic}"
+    warning = f"no checkpoint describes some records of {topic}"
     source.fill(3)
     replay()
     replay("--limit", "2", "--append")
@@ -212,6 +212,15 @@ def test_records_after_the_last_checkpoint_are_reported(run, replay, source, tar
     target.delete_checkpoints(topic, from_offset=progress_end)
     assert warning in run("--dry-run").err
     assert warning in run().err
+    assert warning in run().err, "the duplicates are still there"
+
+
+def test_single_record_in_a_partition_without_spans_is_reported(run, replay, source, target, topic):
+    target.create(topic, partitions=2)
+    source.fill(1)
+    replay()
+    target.produce(topic, b"other", partition=1)
+    assert "no checkpoint describes" in run().err
 
 
 def test_aborted_records_after_the_last_checkpoint_are_not_reported(run, replay, source, target, topic, monkeypatch):
@@ -219,7 +228,7 @@ def test_aborted_records_after_the_last_checkpoint_are_not_reported(run, replay,
     replay()
     transactions.write(transactions.producer(target.address, "killed"), topic, [b"aborted"], commit=False)
     result = run()
-    assert (result.code, "last checkpoint" in result.err) == (0, False)
+    assert (result.code, "no checkpoint describes" in result.err) == (0, False)
     denied = TargetError("denied", KafkaError.TOPIC_AUTHORIZATION_FAILED)
     monkeypatch.setattr(target_history, "find_with_records_from", Mock(side_effect=denied))
     result = run()

@@ -6,9 +6,18 @@ import json
 import confluent_kafka
 import fastavro
 
-from compat.installation import EXPORT_DECODED, EXPORT_STATE, EXPORT_WHERE, REPLAY_DECODED, REPLAY_STATE, REPLAY_WHERE
+from compat.installation import (
+    EXPORT_DECODED,
+    EXPORT_STATE,
+    EXPORT_WHERE,
+    REPLAY_DECODED,
+    REPLAY_SHARED,
+    REPLAY_STATE,
+    REPLAY_WHERE,
+)
 from compat.writers.configuration import OWN, install
 from compat.writers.workload import Workload
+from kit.clients import transactions
 
 _FIELDS = [{"name": "round", "type": "int"}, {"name": "key", "type": "string"}]
 _SCHEMAS = {"key": {"type": "string"}, "value": {"type": "record", "name": "Value", "fields": _FIELDS}}
@@ -40,7 +49,7 @@ def _archive_round(installation, address, number):
 
 
 def write_selections(name, checkout):
-    """The commands have seen two of three rounds."""
+    """The commands have seen two of three rounds. Only the replay that shares its target has continued."""
     installation = install(name, checkout, OWN)
     for field, schema in _SCHEMAS.items():
         (installation.root / f"{field}.avsc").write_text(json.dumps(schema))
@@ -50,5 +59,8 @@ def write_selections(name, checkout):
         rounds = [_archive_round(installation, daemon.address, number) for number in range(2)]
         for command in (EXPORT_WHERE, REPLAY_WHERE, REPLAY_STATE, EXPORT_STATE, EXPORT_DECODED, REPLAY_DECODED):
             installation.run_checked(command, daemon.address)
+        installation.run_checked(REPLAY_SHARED, daemon.address)
+        transactions.write(transactions.producer(daemon.address, "other"), "shared", [b"other"], commit=True)
         rounds.append(_archive_round(installation, daemon.address, 2))
+        installation.run_checked(REPLAY_SHARED, daemon.address)
     return {"rounds": [records for records, _ in rounds], "avro_rounds": [avro for _, avro in rounds]}

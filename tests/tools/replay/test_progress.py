@@ -136,6 +136,16 @@ def test_search_options_and_the_bounds_of_a_state_survive_a_summary():
     assert rerun_checks.format_selection(key.selection).endswith("--where value.a --latest-per-key --decode`")
 
 
+def test_mark_of_unknown_records_survives_later_checkpoints_and_a_summary():
+    steps = [STEP, replace(STEP, after_unknown=True), STEP]
+    old = [encode_checkpoint(KEY, "id", number, step) for number, step in enumerate(steps)]
+    assert old[1][1].endswith(b'"after_unknown":true}')
+    parts = summarize_progress(parse_history(old, "copy", "id", is_unwritten=False).replays[KEY], {}, 0, 10)
+    numbers = range(3, 3 + len(parts))
+    new = [encode_checkpoint(KEY, "id", number, part, numbers) for number, part in zip(numbers, parts, strict=True)]
+    assert parse_history(new, "copy", "id", is_unwritten=False).replays[KEY].after_unknown
+
+
 def test_other_records_are_outside_the_key_prefix_of_checkpoints():
     keys = [encode_own_offsets(KEY, "id", "a/b", {})[0], encode_restart("copy", "id", {})[0]]
     assert [key.partition(b"/")[0] for key in keys] == [b"offsets:copy", b"restart:copy"]

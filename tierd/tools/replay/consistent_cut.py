@@ -112,7 +112,7 @@ class ReplayCut:
         self.appended: set[str] = set()
         """The topics whose target also has the records of a replay with filters. The caller adds them."""
         self.with_unknown_records: set[str] = set()
-        """The topics that this run has continued after records that no checkpoint counts. The caller adds them."""
+        """The topics that a run has continued after records that no checkpoint counts. The caller adds them."""
 
     @property
     def groups_ms(self) -> int:
@@ -221,7 +221,7 @@ class ReplayCut:
             ("the replay of {} is incomplete", incomplete),
             ("an earlier run has replayed records after the cut in {}", self._past),
             ("an interrupted run with --at-least-once may have sent other records of {}", self._resumed),
-            ("the target of {} had records after its last checkpoint", self.with_unknown_records - self._resumed),
+            ("a run has continued {} after records without a checkpoint", self.with_unknown_records - self._resumed),
             ("the target also has what a replay with filters has selected of {}", self.appended),
             ("--standby stopped early in {}; make the last run without it", self._held_back),
         )

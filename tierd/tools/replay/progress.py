@@ -50,7 +50,8 @@ The target has lost its end, a checkpoint is unreadable, or the checkpoint numbe
     The run refuses to write, because it cannot know what the target has.
 An unclean election removes the newest checkpoints, or lets another producer replace the target's end
     Committed records then follow the last span. Other producers also cause that without an election, so the run
-    continues with a warning. If it sends records, its `--consistent` cut is not guaranteed.
+    continues with a warning. If it sends records, its checkpoints say so. All later runs then warn too, and no
+    `--consistent` cut of this replay is guaranteed.
 The filters change
     That is another replay, and the rule holds for each one separately. It refuses a target that has records when it
     begins, unless `--append` accepts the risk of duplicates. Two replays that differ only in their times also
@@ -192,6 +193,8 @@ class Progress:
     bounds: StateBounds | None = None
     """With `--latest-per-key`, the offsets at which the first run took the state, so that later runs take the same.
     The first checkpoint and the first one of each summary have it."""
+    after_unknown: bool = False
+    """Whether records were sent after committed ones that no checkpoint describes, which they may repeat."""
 
     @property
     def records(self) -> int:
@@ -218,6 +221,7 @@ class Progress:
         self.stored_entries += later.count_entries()
         self.unevaluated += later.unevaluated
         self.bounds = self.bounds or later.bounds
+        self.after_unknown |= later.after_unknown
 
     def replace_with(self, summary: Iterable["Progress"]) -> None:
         """Continue with the checkpoints of a *summary* that has been stored."""
@@ -304,6 +308,8 @@ def encode_checkpoint(
         document["unevaluated"] = step.unevaluated
     if step.bounds is not None:
         document["bounds"] = asdict(step.bounds)
+    if step.after_unknown:
+        document["after_unknown"] = True
     if step.left_out:
         document |= {"version": _EXTENDED_VERSION, "left_out": sorted(step.left_out)}
     if summary is not None:
@@ -482,6 +488,7 @@ def _parse_step(document: dict[str, Any]) -> Progress:
         left_out={(int(partition), int(first), int(producer_id)) for partition, first, producer_id in left_out},
         unevaluated=int(document.get("unevaluated", 0)),
         bounds=_parse_bounds(document["bounds"]) if "bounds" in document else None,
+        after_unknown=bool(document.get("after_unknown")),
     )
 
 

@@ -62,19 +62,19 @@ def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping
 
 
 def find_unknown_starts(history: TargetHistory, end_offsets: Mapping[int, int]) -> dict[int, int]:
-    """Return the offset after the last span, for each partition in which more than a commit marker follows it."""
+    """Return the offset after the last span and its commit marker, for each partition that ends later."""
     starts = dict(history.start_offsets)
     for progress in history.replays.values():
         for span in progress.spans:
-            starts[span.partition] = max(starts.get(span.partition, 0), span.target_stop)
-    return {partition: start for partition, start in starts.items() if end_offsets.get(partition, 0) > start + 1}
+            starts[span.partition] = max(starts.get(span.partition, 0), span.target_stop + 1)
+    return {partition: start for partition, start in starts.items() if end_offsets.get(partition, 0) > start}
 
 
 def describe_unknown_records(targets: Iterable[str]) -> str:
     return (
-        f"records follow the last checkpoint in {list_some(sorted(targets))}. That is normal after --at-least-once or "
-        "with other producers. After an unclean leader election in the target cluster, records may be repeated or "
-        "missing; then replay into a new topic"
+        "the target may have duplicates or lack records, because no checkpoint describes some records of "
+        f"{list_some(sorted(targets))}. Unless another producer or a run with --at-least-once wrote them, the target "
+        "cluster has lost data, as in an unclean leader election; then replay into a new topic"
     )
 
 

@@ -73,6 +73,7 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
         left_out=progress.left_out.copy(),
         unevaluated=progress.unevaluated,
         bounds=progress.bounds,
+        after_unknown=progress.after_unknown,
     )
     return [
         totals,

@@ -85,7 +85,8 @@ class HistoryLoader:
         """
         states = self._read_states(targets)
         resumable = {key: self._find_resumable(key, state) for key, state in states.items()}
-        self._inspect_ends([(states[key], history) for key, history in resumable.items() if history is not None])
+        resumed = {key: history for key, history in resumable.items() if history is not None}
+        self._report_unknown_records(states, resumed)
         needs_empty_target = self.restart or not self.append
         if needs_empty_target:
             beginning = [state for key, state in states.items() if resumable[key] is None]
@@ -155,25 +156,29 @@ class HistoryLoader:
             return history if rerun_checks.is_restart_resumable(key, history) else None
         return history if key in history.replays else None
 
-    def _inspect_ends(self, resumed: list[tuple[_TargetState, TargetHistory]]) -> None:
-        """Set `has_unknown_records`, and warn of them. Normally only markers follow the spans, and nothing is read."""
-        topics: dict[str, TargetTopic] = {}
+    def _report_unknown_records(
+        self, states: Mapping[ReplayKey, _TargetState], resumed: Mapping[ReplayKey, TargetHistory]
+    ) -> None:
+        """Set `has_unknown_records`. Warn of these records, and of those after which an earlier run has continued."""
         starts: dict[tuple[str, int], int] = {}
-        for state, history in resumed:
-            for partition, start in rerun_checks.find_unknown_starts(history, state.ends).items():
-                topics[state.topic.name] = state.topic
-                starts[state.topic.name, partition] = start
-        if not topics:
-            return
+        for key, history in resumed.items():
+            for partition, start in rerun_checks.find_unknown_starts(history, states[key].ends).items():
+                starts[key.target, partition] = start
+        found = self._find_with_records_from([states[key].topic for key in resumed], starts)
+        for key, history in resumed.items():
+            history.has_unknown_records = key.target in found
+        found_earlier = {key.target for key, history in resumed.items() if history.replays[key].after_unknown}
+        if found or found_earlier:
+            self.warn(rerun_checks.describe_unknown_records(found | found_earlier))
+
+    def _find_with_records_from(self, topics: list[TargetTopic], starts: Mapping[tuple[str, int], int]) -> set[str]:
+        if not starts:  # the usual case
+            return set()
         try:
-            with_records = find_with_records_from(self.cluster, list(topics.values()), starts)
-        except TargetError as error:  # nothing else in a resumed run needs the permission to read the target
+            return find_with_records_from(self.cluster, topics, starts)
+        except TargetError as error:  # resuming must not need the permission to read the target
             self.warn(f"{error}; assuming that the records after the last checkpoint are committed")
-            with_records = set(topics)
-        for state, history in resumed:
-            history.has_unknown_records = state.topic.name in with_records
-        if with_records:
-            self.warn(rerun_checks.describe_unknown_records(with_records))
+            return {name for name, _ in starts}
 
     def _inspect_contents(self, states: list[_TargetState]) -> None:
         """Set `contents` for the targets that are not empty."""

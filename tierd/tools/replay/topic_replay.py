@@ -295,6 +295,7 @@ class TopicReplay:
                 self._cuts,
                 left_out=self._left_out,
                 bounds=self.reader.bounds,
+                after_unknown=self.history.has_unknown_records,
             )
             # Store the starts even if no record follows. Otherwise, a later run without --groups would send the purged
             # records.
@@ -372,8 +373,9 @@ class TopicReplay:
         self.result.not_covered = self.reader.not_covered()
         self.result.unverified = self.reader.unverified()
         self.result.undecodable = self._decoder.finish() if self._decoder else 0
-        may_have_repeated = self.history.has_unknown_records and self.result.records > 0
-        if may_have_repeated and self._context.cut is not None:
+        sends_after_unknown = self.history.has_unknown_records and self.result.records > 0
+        may_have_duplicates = sends_after_unknown or self._progress.after_unknown
+        if may_have_duplicates and self._context.cut is not None:
             self._context.cut.with_unknown_records.add(self.source.name)
         self.is_read = True
 

@@ -131,6 +131,7 @@ class TopicWriter:
         self._stale_keys: Sequence[bytes] = ()
         self._cuts: Cuts = {}
         self._left_out: Collection[tuple[int, int, int]] = ()
+        self._after_unknown = False
         self._max_stored_entries = 0
         self._recent_spans = 0
         """How many of the newest spans a summary leaves as they are."""
@@ -160,10 +161,12 @@ class TopicWriter:
         *,
         left_out: Collection[tuple[int, int, int]] = (),
         bounds: StateBounds | None = None,
+        after_unknown: bool = False,
     ) -> None:
         """Allow writes, and delete the checkpoints *stale_keys*. Each commit is added to *progress*, on another thread.
 
         A checkpoint lists the transactions of *left_out* that begin below its positions. The first one has *bounds*.
+        Those with records have *after_unknown*.
         """
         self._target = target
         self._progress = progress
@@ -171,6 +174,7 @@ class TopicWriter:
         self._stale_keys = stale_keys
         self._cuts = cuts
         self._left_out = left_out
+        self._after_unknown = after_unknown
         self._step.bounds = None if progress.bounds else bounds
         self._joiner = SpanJoiner(self._step.spans, cuts)
         partition_entries = max(_MAX_STORED_ENTRIES // self._context.partitions.total(), _MIN_PARTITION_ENTRIES)
@@ -319,6 +323,7 @@ class TopicWriter:
         span_index = self._joiner.add(span)
         self._step.positions[span.partition] = span.source_stop
         self._step.altered.update(altered)
+        self._step.after_unknown = self._after_unknown
         on_ack = partial(self._on_ack, span_index, memory_bytes)
         self._producer.send(self._target.name, span.partition, payload, on_ack)
 

@@ -10,6 +10,7 @@ from compat.installation import (
     EXPORT_STATE,
     EXPORT_WHERE,
     REPLAY_DECODED,
+    REPLAY_SHARED,
     REPLAY_STATE,
     REPLAY_WHERE,
     read_checkpoints,
@@ -42,6 +43,8 @@ def test_replays(installation, selected):
     with installation.serve() as daemon:
         assert {"bounds", "unevaluated"} <= {key for checkpoint in read_checkpoints(daemon) for key in checkpoint}
         assert installation.run_checked(REPLAY_WHERE, daemon.address)["unevaluated"] == 3
+        notes = installation.run_checked(REPLAY_SHARED, daemon.address)["notes"]
+        assert "no checkpoint describes some records of shared" in str(notes)
         installation.run_checked(REPLAY_STATE, daemon.address)
         for topic, values in selected.items():
             assert sorted(value.decode() for value in transactions.values(daemon.address, topic)) == values

@@ -43,7 +43,8 @@ class Bucket:
     as_of_ms: int | None = None
     """The past time at which the store shows the bucket, or None for the present."""
     lost_in_wal: Mapping[PartitionId, Sequence[Span]] = field(default_factory=dict, compare=False)
-    """If the store shows the write-ahead log as segments, the offsets whose WAL objects are missing or corrupt."""
+    """If the store shows the write-ahead log as segments, the offsets that can be gaps only in its heads: those of
+    missing or corrupt WAL objects, and those between the segments that follow a stored head."""
 
     def independent_time_ms(self) -> int | None:
         """Return the server's time, or None if it has not responded yet or the store uses this host's clock."""

@@ -61,4 +61,27 @@ def mirror_wal_has_a_marker_in_a_gap(rng, root):
     _require_recorded_loss(case, 1, 2)
 
 
+def mirror_wal_is_copied_with_a_head_from_before_a_gap(rng, root):
+    """Nothing in the copy explains the missing offsets, so a consistent cut must precede them."""
+    case = Case(rng, root, settings=_SETTINGS)
+    case.produce("ab")
+    case.copy(case.mirror)
+    kernel.sleep(70)
+    earlier = case.bucket.snapshot()
+    case.network.is_down = True
+    kernel.sleep(2)
+    case.produce("cde")
+    case.cluster.delete_records(case.partition, 4)
+    case.network.is_down = False
+    kernel.sleep(20)
+    case.mirror.command("copy", "--roll", "--wait")
+    kernel.sleep(70)
+    copy = case.bucket.snapshot()
+    for info in earlier.store.list("tierd/partitions/"):
+        copy.store._objects[info.key] = earlier.store._objects[info.key]
+    code, report = readers.run_restore(copy, "--consistent", "--topic", "t")
+    absent = [(item["start"], item["stop"]) for item in report["consistent"]["absent"]]
+    assert (code, absent, report["partitions"][0]["log_end"]) == (0, [(2, 4)], 2), report["consistent"]
+
+
 CASES = {name: function for name, function in list(globals().items()) if name.startswith("mirror_wal_")}

@@ -19,7 +19,7 @@ from tierd.archive.listing.folders import PartitionKey, list_partitions
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, uncovered
+from tierd.base.offset_ranges import Span, subtract, uncovered
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.heads import HEAD, Gap, Head, load_head
@@ -49,6 +49,8 @@ class StoredLog:
     """The losses that the head records."""
     holes: Sequence[Span] = ()
     """Recent offsets below `end` that no intact segment has."""
+    unexplained: Sequence[Span] = ()
+    """The holes that follow the head's end and are not among its gaps, as in a copy with an outdated head."""
 
 
 def read_stored_logs(
@@ -111,13 +113,16 @@ def _read_log(bucket: Bucket, claims: Sequence[OwnerClaim], key: PartitionKey) -
     selection = select_segments(rows, replace(OverlapCriteria.of(head, runs, faults), has_owner=True))
     end = selection.copied_to or 0
     spans = [(row.remote.base, row.remote.next_base) for row in selection.readable]
+    gaps = () if head is None else head.gaps
+    holes_after_head = uncovered(spans, 0 if head is None else head.end_offset, end)
     return StoredLog(
         end=end,
         log_start=0 if head is None else max(head.log_start, head.erased_end),
         segments=selection.readable,
-        gaps=() if head is None else head.gaps,
+        gaps=gaps,
         lost=() if head is None else head.lost,
         holes=uncovered(spans, listed_from, end),
+        unexplained=subtract(holes_after_head, [(gap.start, gap.stop) for gap in gaps]),
     )
 
 

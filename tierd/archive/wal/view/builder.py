@@ -16,7 +16,7 @@ from tierd.archive.wal.view.report import WalPartition, WalReport
 from tierd.archive.wal.view.snapshot import BucketSnapshot, TopicFilter, confirm_absence, is_current, take_snapshot
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, merge_spans
 from tierd.base.text import counted, printable
 from tierd.config.topic_settings import MIB
 from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
@@ -103,7 +103,7 @@ def _build_overlay(
                 return file.topic_id not in snapshot.topics and wants(file.topic, file.topic_id)
         return False
 
-    lost = {part: partition.lost for part, partition in fixed.items() if partition.lost}
+    lost = {part: merge_spans([*item.lost, *item.plan.stored.unexplained]) for part, item in fixed.items()}
     return replace(bucket, store=OverlayStore(bucket.store, objects, is_later), lost_in_wal=lost)
 
 

@@ -163,8 +163,8 @@ def _list_absent_spans(partition: PartitionRestorePlan, expected_end: int, lost_
     """Return the offsets without a segment that no head explains, ascending.
 
     A log start offset is recorded before the segment there is uploaded, so a partition without a head starts at 0.
-    The offsets that are *lost_in_wal* belong to missing objects of the write-ahead log. They are gaps only in the head
-    that its conversion has produced, and another copy may have them.
+    The offsets that are *lost_in_wal* are gaps only in the head that the conversion of the write-ahead log has
+    produced. Another copy may have them, or a head that explains them.
     """
     start = 0 if partition.head_gaps is None else partition.source_start
     present = ((prefix.base, prefix.stop) for prefix in partition.prefixes)

@@ -9,7 +9,7 @@ from kit.fakes.clock import FakeClock
 from tierd.archive.versions.intact_time import IntactTimeSearch
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import HEAD, Gap, Head
 from tierd.remote.metadata.purge_record import PURGE_RECORD, Damage, PurgeRecord
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, Series
@@ -171,6 +171,31 @@ def test_rollback_that_undoes_no_damage_is_damage(partition):
     before = partition.wait()
     partition.put(HEAD_KEY, old_head)
     assert partition.search().time_ms == before
+
+
+@pytest.mark.parametrize("page_returns", ["never", "before the head", "after the head"])
+def test_head_is_put_back_only_with_its_pages(partition, page_returns):
+    page_key = KEYS.page("t", TOPIC_ID, 0, 0, 9, TOPIC_ID)
+    entries = partition.head.entries
+    partition.put(page_key, b"page")
+    partition.write_head(entries=entries[1:], pages=(Page(start=0, stop=10, entries=1, page_id=TOPIC_ID, sha256=""),))
+    old_head = partition.store.get(HEAD_KEY)
+    partition.wait()
+    partition.put(partition.keys[20][0])
+    partition.wait()
+    partition.put(partition.keys[20][0], b"records")
+    partition.write_head(entries=entries, pages=())
+    partition.store.delete([page_key])
+    if page_returns == "before the head":
+        partition.put(page_key, b"page")
+    before_copy = partition.wait()
+    partition.put(HEAD_KEY, old_head)
+    partition.wait()
+    if page_returns == "after the head":
+        partition.put(page_key, b"page")
+    before_delete = partition.wait()
+    partition.store.delete([page_key, *partition.keys[10]])
+    assert partition.search().time_ms == (before_copy if page_returns == "never" else before_delete)
 
 
 def test_repeated_garbage_is_not_a_repair(partition):

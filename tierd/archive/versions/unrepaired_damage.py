@@ -5,14 +5,15 @@ from collections import defaultdict
 from contextlib import suppress
 from functools import cache, lru_cache
 
-from tierd.archive.versions.changes import UNREADABLE, Change, History, has_same_content, list_history
+from tierd.archive.versions.changes import UNREADABLE, Change, History, has_same_content, list_history, read_document
 from tierd.archive.versions.head_history import HeadHistory, MissingEvidence
 from tierd.archive.versions.wal_evidence import WalEvidence
 from tierd.config.topic_settings import MIB
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.heads import HEAD, Head
 from tierd.remote.object_keys import (
     CommitFileKey,
+    HeadKey,
     KafkaSnapshotKey,
     Keys,
     NumberedKey,
@@ -47,6 +48,7 @@ class DamageTimeline:
             lambda key: HeadHistory(reader, keys, list_history(reader, key))
         )
         self._is_copy = cache(self._compare)
+        self._load_page_histories = cache(self._list_page_histories)
         self._wal = WalEvidence(reader, keys)
 
     @property
@@ -111,7 +113,8 @@ class DamageTimeline:
             is_repeated = old.etag == new.etag  # also true of two delete markers
             if not (new.version_id in foreign or is_repeated or (old.marker and is_immutable)):
                 break
-            if not is_immutable and new.version_id in foreign and self._is_put_back(new, history, foreign):
+            is_put_back = not is_immutable and new.version_id in foreign and self._is_put_back(new, history, foreign)
+            if is_put_back and not self._lacks_page(new, time_ms):
                 break
             run.append(Change(old, new))
         while run and run[-1].new.version_id not in foreign:
@@ -131,6 +134,29 @@ class DamageTimeline:
         sources = [old for old in own if old.modified_ms < loss_ms and old.size == new.size]
         has_same_etag = any(old.etag == new.etag for old in sources)
         return has_same_etag or any(self._is_copy(old, new) for old in sources[-_COMPARED_VERSIONS:])
+
+    def _lacks_page(self, version: ObjectVersion, time_ms: int) -> bool:
+        """Return whether *version* is a head with a page that was already deleted, and was not put back by *time_ms*.
+
+        Such a head is unreadable. The page's deletion does not show this damage, because tierd deletes unused pages.
+        """
+        for history in self._load_page_histories(version):
+            earlier = [page for page in history if page.modified_ms <= version.modified_ms]
+            later = (page for page in history[len(earlier) :] if page.modified_ms <= time_ms)
+            if earlier and earlier[-1].marker and all(page.marker for page in later):
+                return True
+        return False
+
+    def _list_page_histories(self, version: ObjectVersion) -> list[History]:
+        is_head = isinstance(self._keys.parse(version.key), HeadKey)
+        head = read_document(self._reader, HEAD, version) if is_head else None
+        if head is None:
+            return []
+        keys = (
+            self._keys.page(head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id)
+            for page in head.pages
+        )
+        return [list_history(self._reader, key) for key in keys]
 
     def _find_unrepaired(self, run: list[Change]) -> Change | None:
         """Return the change that follows the last copy of the original version, unless that copy ends the *run*."""

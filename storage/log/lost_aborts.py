@@ -33,7 +33,7 @@ def restore_lost_aborts(target: Log, copied_to: int, snapshot: bytes) -> None:
     entries = parse_snapshot(snapshot, "snapshot in the bucket")
     unindexed = _list_unindexed(target, copied_to)
     try:
-        target._snapshots.write(copied_to, ProducerStateManager.from_entries(entries, context.clock.now_ms()))
+        target._snapshots.write_durably(copied_to, ProducerStateManager.from_entries(entries, context.clock.now_ms()))
         for segment, stop in unindexed:
             target._txn_inventory.note_rewrite(segment.base)
             abort_undecided(context.disk, target.directory, segment.base, stop, target._gaps.add_undecided)

@@ -72,7 +72,7 @@ def replay_from_seed(
         if next_base is not None and next_base <= at:
             continue  # it has been uploaded together with its snapshot
         if segment.base >= at:
-            snapshots.write(segment.base, producers)
+            snapshots.write_durably(segment.base, producers)
             kept.add(segment.base)
         recovery.replay(segment, at)
     snapshots.sweep(kept)

@@ -424,7 +424,7 @@ class _Loader:
             if segment.base >= start or (next_base is not None and next_base <= offset):
                 continue
             if segment.base > offset and segment.base not in snapshots:
-                snapshots.write(segment.base, producers)
+                snapshots.write_durably(segment.base, producers)
             self._meter.expect(1, segment.size_bytes)
             recovery.replay(segment, offset)
         return recovery, snapshot is not None
@@ -444,7 +444,7 @@ class _Loader:
             if segment.base > segments.first.base:
                 if ends and ends[-1] < segment.base:
                     self._resume_after_hole(recovery, segments, snapshots, segment.base)
-                snapshots.write(segment.base, recovery.producers)
+                self._save_snapshot(snapshots, segment.base, recovery.producers, is_first=i == first)
             ends.append(recovery.recover(segment, next_base, self._settings.index_interval_bytes))
             if next_base is not None and self._can_be_fetched_again((ends[-1], next_base)):
                 self._set_aside_after(segment, segments, snapshots)
@@ -468,6 +468,15 @@ class _Loader:
             if gap is not None:
                 self._gaps.add(gap)
         return ends[-1]
+
+    def _save_snapshot(
+        self, snapshots: ProducerSnapshots, base: int, producers: ProducerStateManager, *, is_first: bool
+    ) -> None:
+        """Save the state before a recovered segment. The first one's was loaded from its snapshot, if that exists."""
+        if not self._checkpoints.clean and base >= self._checkpoints.recovery_point:
+            snapshots.write(base, producers)  # the next flush covers it
+        elif not is_first or base not in snapshots:
+            snapshots.write_durably(base, producers)
 
     def _can_be_fetched_again(self, hole: Gap) -> bool:
         return hole[0] < hole[1] and is_mirrored(self._directory) and not self._gaps.load().is_lost(hole)

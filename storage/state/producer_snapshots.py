@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from pathlib import Path
 
-from tierd.base.disk import Disk
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.storage.format.file_names import snapshot_file
@@ -59,6 +59,12 @@ class ProducerSnapshots:
     def write(self, offset: int, producers: ProducerStateManager) -> None:
         """Write a snapshot without fsync. A torn one fails its CRC, and the segment's flush makes it durable."""
         self._disk.write_new(self.path(offset), encode_snapshot(producers.entries()))
+        self._offsets.add(offset)
+        self.has_written = True
+
+    def write_durably(self, offset: int, producers: ProducerStateManager) -> None:
+        """Write a snapshot that may be below the flushed offset. No flush covers it, and eviction relies on it."""
+        write_atomically(self._disk, self.path(offset), encode_snapshot(producers.entries()))
         self._offsets.add(offset)
         self.has_written = True
 

@@ -40,9 +40,24 @@ class AsOfChecker:
         result = Result(printed_words)
         names_deleted_topic = words[-1] in self._ledger.deleted_topics  # the reference decides whether it existed
         if result.is_refused and not names_deleted_topic:
-            raise Violation(f"16: the printed command fails: {result}")
+            self._require_erasure_as_cause(result, words, time_ms)
         self._compare_with_reference(result, words, time_ms)
         self._require_archived(result, self.find_intact_ms(), time_ms)
+
+    def _require_erasure_as_cause(self, result, words, time_ms):
+        """A restore must report the offset commits that an erasure has destroyed with their WAL objects.
+
+        It must succeed with those objects, and return the same failures and records as a copy that lacks only them.
+        """
+        failure = f"16: the printed command fails: {result}"
+        if not result.wal_failures or read_bucket(self._bucket.snapshot_at(time_ms, lambda _: False), *words).exit_code:
+            raise Violation(failure)
+        reference = read_bucket(self._bucket.snapshot_at(time_ms, self._is_erased_wal_object), *words)
+        if result.wal_failures != reference.wal_failures or result.records.items() - reference.records.items():
+            raise Violation(failure)
+        for place in sorted(reference.records.keys() - result.records.keys()):
+            self._check_omission(result, self._ledger.entries[reference.records[place]], place, time_ms)
+        kernel.count("--as-of: erased WAL object")
 
     def _compare_with_reference(self, result, words, time_ms):
         self._check_records(result)

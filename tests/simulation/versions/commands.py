@@ -25,6 +25,8 @@ class Result:
         self.missing = Reports()
         self.group_offsets = {}
         """By topic and partition."""
+        self.wal_failures = []
+        """What a restore has reported as lost with WAL objects, other than ranges of offsets."""
         process = command(f"reader/{words[0]}", *words, usage_errors=True)
         self.exit_code = process.exit_code
         self._messages = process.err
@@ -55,7 +57,9 @@ class Result:
 
     def _parse_restore(self, output):
         target = Path(self.words[self.words.index("--to") + 1])
-        for row in json.loads(output or "{}").get("partitions", ()):
+        report = json.loads(output or "{}")
+        self.wal_failures = (report.get("wal") or {}).get("failures", [])
+        for row in report.get("partitions", ()):
             topic, partition = row["topic"], row["partition"]
             for lost in row["lost"]:
                 self.missing.add(topic, partition, lost["start"], lost["stop"], lost["reason"])

@@ -331,19 +331,27 @@ class Scenario(Hosts):
         if objects.damage_some(self.rng, copy):
             self.ledger.check(self._choose_recovery(copy), is_damaged=True)
 
+    def note_lost_commits(self, commits, damaged_keys):
+        """The owner has recovered from damaged objects. It reports no gap if segments have all their records."""
+        if checks.reports_lost_commits(self.owner):
+            self.ledger.lost_commits |= {(group, offset) for key, group, offset in commits if key in damaged_keys}
+
     def finish(self):
         """The clients and the faults must have stopped."""
         node, ledger = self.owner, self.ledger
         self.other.crash()
-        is_damaged = self.rng.random() < 0.3 and bool(objects.damage_some(self.rng, self.bucket))
+        commits = objects.read_commits(self.bucket)
+        damaged = objects.damage_some(self.rng, self.bucket) if self.rng.random() < 0.3 else []
         if is_lost := self.rng.random() < 0.6:
             self.lose_host(node)
         self._await_claim()
+        if damaged and is_lost:
+            self.note_lost_commits(commits, damaged)
         kernel.sleep(TRANSACTION_TIMEOUT_S + 2)
         ledger.gaps.add_gaps(gaps := checks.accept_gaps(node))
         for place in sorted({(row["topic"], row["partition"]) for row in gaps}):
             self.clients.produce(node, place)  # a consumer in a gap at the end of a log waits for the next record
-        check = partial(ledger.check, is_damaged=is_damaged and is_lost)
+        check = partial(ledger.check, is_damaged=bool(damaged) and is_lost)
         check(partial(recoveries.consume, node, list(ledger.transactions), INPUT))
         checks.require_cleanup(node)
         check(partial(recoveries.restore, self.bucket.snapshot()))

@@ -117,6 +117,27 @@ def wal_ends_with_a_corrupt_object(case):
     case.check_restore(is_damaged=True)
 
 
+def wal_loses_the_offset_of_a_transaction_that_is_in_a_segment(case):
+    """No record is lost, so the only report is a warning. The commits in the other objects are recovered."""
+    case.a.settings["remote.groups.interval.ms"] = 60_000
+    case.replace(case.a)
+    groups = "earlier", "lost", "later"
+    for group in groups:
+        case.clients.transact(case.a, group, [_OTHER if group == "lost" else _PLAIN])
+        case.await_cut(case.a)
+    case.a.crash()
+    commits = objects.read_commits(case.bucket)
+    damaged = [key for key, group, _ in commits if group == "lost"]
+    case.bucket.store.delete(damaged)
+    case.replace(case.b)
+    case.note_lost_commits(commits, damaged)
+    recovery = recoveries.consume(case.b, groups, INPUT)
+    case.ledger.check(lambda: recovery)
+    assert not recovery.missing
+    assert [group for group in groups if recovery.groups[group] != 1] == ["lost"]
+    assert case.ledger.lost_commits == {("lost", 1)}
+
+
 def _replace_owner_after_unlogged_transaction(case, places):
     case.bucket.unreachable.add("a")
     case.clients.transact(case.a, "group", places)

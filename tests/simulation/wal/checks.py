@@ -74,6 +74,11 @@ def require_cleanup(node):
     raise Violation(f"23: {node.name} is idle, but keeps {left}. It reports {node.command('status')[1]['problems']}")
 
 
+def reports_lost_commits(node):
+    warnings = node.command("status")[1]["warnings"] or ()
+    return any("write-ahead log may have had changes of __consumer_offsets" in warning for warning in warnings)
+
+
 def accept_gaps(node):
     """Return the rows of `gaps list`."""
     rows = node.command("gaps", "list")[1]

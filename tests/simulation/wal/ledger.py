@@ -22,6 +22,8 @@ class WalLedger(Ledger):
         """The topic for which `tierd erase` is running."""
         self.gaps = Reports()
         """Those that the operator has accepted. They excuse a promised record only after damage to the bucket."""
+        self.lost_commits = set()
+        """The groups and offsets in damaged objects, once a daemon has reported that it may lack commits."""
 
     def promise(self, entries, reason):
         for entry in entries:
@@ -85,7 +87,8 @@ class WalLedger(Ledger):
         for entry in transaction.entries:
             if self._is_lacking(recovery, entry) and not _is_reported(recovery, entry):
                 raise Violation(f"{has}, but not {entry} of the same transaction. It reports {recovery.missing}")
-        if offset < number and not (recovery.missing or recovery.failures):
+        is_commit_lost = any(name == group and lost >= number for name, lost in self.lost_commits)
+        if offset < number and not (recovery.missing or recovery.failures or is_commit_lost):
             raise Violation(f"{has}, whose transaction commits offset {number} of {group}, but that has {offset}")
 
 

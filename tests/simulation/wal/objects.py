@@ -50,8 +50,7 @@ def read_records(bucket, keys):
 @cache
 def decode(raw):
     stream = BytesIO(raw)
-    _, header_bytes, _ = struct.unpack("<4sII", stream.read(12))
-    sections = {row["name"]: stream.read(row["size"]) for row in json.loads(stream.read(header_bytes))["sections"]}
+    sections = _read_sections(stream)
     data = BytesIO(b"".join(_read_chunks(stream)))
     records = []
     for raw_id, partition, _, _, size_bytes, _ in struct.iter_unpack("<16sIqqqq", decompress_log(sections["ranges"])):
@@ -59,6 +58,21 @@ def decode(raw):
         batches = (batch for batch in decode_batches(data.read(size_bytes)) if not batch.is_control)
         records += (Logged(topic_id, partition, one.offset, one.value) for batch in batches for one in batch.records)
     return [record for record in records if record.value is not None]
+
+
+def read_commits(bucket):
+    """Return the key, the group and the offset of each commit in the needed objects."""
+    commits = []
+    for key in list_needed_keys(bucket):
+        section = _read_sections(BytesIO(bucket.store.get(key))).get("groups", b"")
+        for line in map(json.loads, decompress_log(section).splitlines()[1:-1]):
+            commits += ((key, line["group"], offset) for _, _, _, offset, *_ in line["offsets"])
+    return commits
+
+
+def _read_sections(stream):
+    _, header_bytes, _ = struct.unpack("<4sII", stream.read(12))
+    return {row["name"]: stream.read(row["size"]) for row in json.loads(stream.read(header_bytes))["sections"]}
 
 
 def _read_chunks(stream):

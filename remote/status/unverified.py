@@ -21,6 +21,7 @@ class UnverifiedReason(StrEnum):
     TRUNCATED = "truncated"
     UNRECOGNIZED_LOG = "unrecognized log"
     LOST_DIRECTORY = "lost directory"
+    REUSED = "reused"
     ARCHIVING_STOPPED = "archiving stopped"
     WAL_END = "wal end"
     WAL_REUSED = "wal reused"
@@ -58,6 +59,10 @@ _DESCRIPTIONS: dict[str, str] = {
     UnverifiedReason.LOST_DIRECTORY: (
         "the partition's directory was missing at a start and its end was unknown, so records from there on may have "
         "been lost, and their offsets assigned again"
+    ),
+    UnverifiedReason.REUSED: (
+        "an outdated host started without the bucket and assigned them again, so the archive lacks other records that "
+        "were acknowledged with these offsets"
     ),
     UnverifiedReason.ARCHIVING_STOPPED: (
         "the topic was no longer selected when Kafka deleted it, so they are not archived, although some may have been "

@@ -57,6 +57,7 @@ class Checker:
         erased = {entry.value for entry in ledger.entries.values() if entry.is_erased and is_current}
         written = ledger.list_written()
         reading = self._identify(read())
+        ledger.refresh()
         for place, value in reading.records.items():
             entry = ledger.entries.get(value)
             if entry is None or place[:2] != (entry.topic, entry.partition) or entry.offset not in (None, place[2]):
@@ -304,4 +305,5 @@ class _Frozen:
         self.entries, self.identify, self.is_removable = ledger.entries, ledger.identify, ledger.is_removable
         written = ledger.list_written()
         self.list_written, self.may_be_discarded = lambda: written, ledger.may_be_discarded
+        self.refresh = ledger.refresh
         self.expected = lambda *, committed: expected[committed]

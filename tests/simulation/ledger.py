@@ -71,6 +71,12 @@ class Ledger:
         """The DeleteRecords requests in own mode: the offset, and the start of the daemon. They spare later owners."""
         self.takeovers = []
         """The start time and the node of each takeover."""
+        self.observers = []
+        """Functions that update the entries from the disks of the hosts."""
+
+    def refresh(self):
+        for observe in self.observers:
+            observe()
 
     def add(self, entry):
         assert entry.value not in self.entries
@@ -128,6 +134,7 @@ class Ledger:
 
     def list_written(self):
         """Return the acknowledged records that a complete read must either return or account for."""
+        self.refresh()
         return [entry for entry in self.entries.values() if entry.acknowledged_ms is not None]
 
     def may_be_discarded(self, entry):

@@ -190,12 +190,14 @@ class Scenario(MishapEvents, own_scenario.Scenario):
                 self._deleted.append(lambda topic, partition, offset, name=name: topic == name)
 
     # --- after the faults --------------------------------------------------------------------------------------------
-    def _add_lost_directories(self, reports):
-        """Such a notice reports the offsets from its start on that were assigned before it, and no later ones."""
+    def _add_notices(self, reports):
+        """That of a lost directory reports the offsets from its start on that were assigned before it."""
         keys = (key for key in self.bucket.keys(".json") if key.startswith("tierd/notices/"))
         for notice in (json.loads(self.bucket.store.get(key)) for key in keys):
-            if notice["unverified"]["reason"] == "lost directory":
-                place = notice["topic"], notice["partition"]
+            place = notice["topic"], notice["partition"]
+            if notice["unverified"]["reason"] == "reused":
+                reports.add(*place, notice["start"], notice["stop"], "reused")
+            elif notice["unverified"]["reason"] == "lost directory":
                 acknowledged = (entry for entry in self.ledger.of(*place) if entry.acknowledged_ms is not None)
                 earlier = [entry.offset for entry in acknowledged if entry.acknowledged_ms <= notice["noticed_ms"]]
                 reports.add(*place, notice["start"], max(earlier, default=-1) + 1, "lost directory")
@@ -205,7 +207,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         reports.add_verification(node.command("verify", "--deep")[1])
         reports.add_gaps(node.command("gaps", "list")[1])
         reports.add_status(node.command("status")[1])
-        self._add_lost_directories(reports)
+        self._add_notices(reports)
         reading = readers.cat(self.bucket, self.ledger.topics, "--isolation", "read_uncommitted")
         self.checker.check_losses_reported(reading, reports)
         for place in reading.records:

@@ -28,6 +28,7 @@ class Owner(Node):
         self.was_rolled_back = False
         """Such a host may take writes before it reaches the bucket. It then quarantines them, and must report that."""
         self._held = None
+        ledger.observers.append(self._note_quarantine)
 
     def start(self, *flags):
         """Only a takeover may discard records. After an ordinary restart, those that have gone count as evicted."""
@@ -65,12 +66,15 @@ class Owner(Node):
 
     def note_evictions(self):
         if self._held:
-            for value in self._list_quarantined() if self.was_rolled_back else ():
-                if value in self._held and self._held[value].archived_by is None:
-                    self._held.pop(value).damaged_by = "its quarantine"
+            self._note_quarantine()
             on_disk = self._read_disk()
             evicted = [entry for value, entry in self._held.items() if value not in on_disk]
             self.ledger.report_archived(evicted, f"an eviction on {self.name}")
+
+    def _note_quarantine(self):
+        for value in self._list_quarantined() if self._held and self.was_rolled_back else ():
+            if value in self._held and self._held[value].archived_by is None:
+                self._held.pop(value).damaged_by = "its quarantine"
 
     def _list_quarantined(self):
         logs = sorted((self.state / "set-aside").rglob("*.log"))

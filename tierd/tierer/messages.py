@@ -581,6 +581,11 @@ class RecordUnverified(Request[None]):
 
 
 @dataclass(frozen=True)
+class StoreFindings(Request[None]):
+    """A request to write to the bucket what the startup has found. See `OwnStartup.store_findings`."""
+
+
+@dataclass(frozen=True)
 class GetUnverified(Request[tuple[UnverifiedRange, ...]]):
     """A request for all unverified ranges, including the acknowledged ones."""
 

@@ -77,6 +77,7 @@ class OwnModeHandlers:
             m.WriteBackup.handled_by(lambda request, _: tierer.backups.write(request.series, request.raw)),
             m.WriteCoverage.handled_by(lambda request, _: tierer.backups.write_coverage(request.report)),
             m.RecordUnverified.handled_by(lambda request, _: tierer.context.unverified.record_all(request.ranges)),
+            m.StoreFindings.handled_by(lambda request, _: tierer.store_findings()),
             m.FlushMetadata.handled_by(self._flush_metadata),
             m.ReadBackup.handled_by(lambda request, _: tierer.backups.read(request.series)),
             m.ChooseResumePoint.handled_by(lambda request, _: tierer.backups.choose_resume_point(request.logs)),

@@ -61,6 +61,7 @@ from tierd.storage.segment.load_progress import LoadCancelled, OnProgress, no_pr
 from tierd.tierer.archive_session import ArchiveSession
 from tierd.tierer.client import Session, TiererClient
 from tierd.tierer.command_line import select_command
+from tierd.tierer.messages import StoreFindings
 from tierd.tierer.own_session import OwnSession
 from tierd.tierer.watch_session import WatchSession
 from tierd.tiering.model.mirror_options import mirror_options
@@ -297,6 +298,7 @@ async def assemble_own_mode(
         if recovering is not None:
             await recovering.create_topics(partitions, report, tierer)
         lost_directories.add(part for part, _ in list_added_logs(report.repairs))
+        lost_directories.add_never_begun(partitions, report.repairs)
         await disaster_recovery.create_missing_topics(partitions, report.repairs, tierer)
         if promotion is not None:
             await promotion.configure_topics(partitions, tierer)
@@ -312,6 +314,7 @@ async def assemble_own_mode(
             corrections=list_corrections(report.repairs),
         )
         await lost_directories.report(partitions, storage.log_bounds, tierer, report.fences)
+        await tierer.call_while_responsive(StoreFindings())
         broker = _build_broker(storage, partitions, tierer)
         callbacks.roll = broker.housekeeping.roll
         await repair.restore_groups(report, MetadataBackupClient(tierer), broker)

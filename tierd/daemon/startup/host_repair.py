@@ -198,7 +198,9 @@ async def maintain_records(broker: Broker, bounds: LogBoundsRecord) -> None:
 
 async def save_final_bounds(partitions: PartitionManager, bounds: LogBoundsRecord) -> None:
     """Call this after the broker and the tierer have stopped."""
-    await asyncio.to_thread(_try_save, partial(bounds.save_final, bounds.capture(partitions), partitions.epoch))
+    offline = [part for part, _ in partitions.offline_partitions]
+    save = partial(bounds.save_final, bounds.capture(partitions), offline, partitions.epoch)
+    await asyncio.to_thread(_try_save, save)
 
 
 def _try_save(save: Callable[[], None]) -> None:

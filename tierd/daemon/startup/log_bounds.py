@@ -1,7 +1,7 @@
 """The registry's record of each log's start and end offset. It shows if a data directory has lost records since."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
@@ -24,6 +24,8 @@ from tierd.tiering.model.repairs import Repair, RepairKind
 _KEY = "log_bounds"
 _CLOSED_EPOCH = "log_bounds.closed_epoch"
 """The epoch of the last run that recorded its final bounds."""
+_UNKNOWN_ENDS = "log_bounds.unknown_ends"
+"""The partitions that were offline at the end of that run, and may end after their recorded bounds."""
 _EMPTY = LogBounds()
 
 
@@ -33,6 +35,7 @@ class LogBoundsRecord:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self.bounds: Mapping[PartitionId, LogBounds] = _parse(registry.get(_KEY) or "{}")
+        self._offline_with_known_end: set[PartitionId] = set()
 
     def correct_log_starts(self, disk: Disk, directories: Sequence[LogDirectory]) -> list[Repair]:
         """Undo each increase of a log start offset since the clean shutdown that wrote this record.
@@ -110,13 +113,21 @@ class LogBoundsRecord:
             self._registry.put(_KEY, _encode(bounds))
             self.bounds = bounds
 
-    def is_final_before(self, epoch: int) -> bool:
-        """Return whether the run before the one with this *epoch* has saved its final bounds."""
-        return self._registry.get(_CLOSED_EPOCH) == str(epoch - 1)
+    def select_known_ends(self, parts: Iterable[PartitionId], epoch: int) -> set[PartitionId]:
+        """Return those of *parts* whose final bounds the run before the one with this *epoch* has saved."""
+        if self._registry.get(_CLOSED_EPOCH) != str(epoch - 1):
+            return set()
+        return set(parts).difference(_parse(self._registry.get(_UNKNOWN_ENDS) or "{}"))
 
-    def save_final(self, bounds: Mapping[PartitionId, LogBounds], epoch: int) -> None:
+    def begin_run(self, offline: Iterable[PartitionId], epoch: int) -> None:
+        """Note the partitions that are *offline* for the whole run, because their final bounds stay final."""
+        self._offline_with_known_end = self.select_known_ends(offline, epoch)
+
+    def save_final(self, bounds: Mapping[PartitionId, LogBounds], offline: Iterable[PartitionId], epoch: int) -> None:
         """Save the bounds after the last change of the run with this *epoch*."""
         self.save(bounds)
+        unknown = sorted(set(offline) - self._offline_with_known_end)
+        self._registry.put(_UNKNOWN_ENDS, _encode({part: bounds.get(part, _EMPTY) for part in unknown}))
         self._registry.put(_CLOSED_EPOCH, str(epoch))
 
 

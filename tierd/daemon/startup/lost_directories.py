@@ -18,6 +18,7 @@ from tierd.daemon.startup.repair_reports import report_notes
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
 _KEY = "lost_directories"
 
@@ -37,12 +38,24 @@ class LostDirectories:
         if not self._is_expected:
             self._save({*self._parts, *parts})
 
+    def add_never_begun(self, partitions: PartitionManager, repairs: Iterable[Repair]) -> None:
+        """Add the logs that are behind the bucket and have no leader epoch. Call this before the logs begin.
+
+        An interrupted startup has created them, which a registry that was rolled back since then does not know.
+        """
+        behind = (partitions.by_id(repair.part) for repair in select_repairs(repairs, RepairKind.ADVANCE_LOG))
+        self.add(partition.id for partition in behind if partition is not None and partition.log.leader_epoch < 0)
+
     async def report(
         self, partitions: PartitionManager, bounds: LogBoundsRecord, tierer: TiererClient | None, fences: int = 0
     ) -> None:
         """Call this once the logs have begun, and before clients connect. See `OpenReport.fences`."""
-        lost = [found for found in map(partitions.by_id, sorted(self._parts)) if found]
-        if lost and not bounds.is_final_before(partitions.epoch - fences):
+        first_epoch = partitions.epoch - fences
+        offline = {part for part, _ in partitions.offline_partitions}
+        bounds.begin_run(offline, first_epoch)
+        unknown_ends = self._parts - bounds.select_known_ends(self._parts, first_epoch)
+        lost = [found for found in map(partitions.by_id, sorted(unknown_ends)) if found]
+        if lost:
             names = list_some(sorted(str(partition.name) for partition in lost))
             note = f"the directory of {names} was missing: its last records may be lost, and their offsets reused"
             report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
@@ -51,7 +64,7 @@ class LostDirectories:
             unverified = tuple(_describe_end(partition) for partition in lost if not partition.internal)
             if unverified and tierer is not None:
                 await tierer.call_while_responsive(m.RecordUnverified(unverified))
-        self._save(set())
+        self._save(unknown_ends & offline)
 
     def _save(self, parts: set[PartitionId]) -> None:
         if parts != self._parts:

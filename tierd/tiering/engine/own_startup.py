@@ -18,7 +18,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.wal.tail import WalTail
 from tierd.base.clock import format_utc
 from tierd.base.disk import Disk
-from tierd.base.errors import ArchiveNotFound, CorruptFile
+from tierd.base.errors import ArchiveNotFound, CorruptFile, DiskFull
 from tierd.base.ids import Uuid
 from tierd.config.state_files import WAL_STAGING
 from tierd.remote.backends import describe_backend
@@ -45,6 +45,12 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
 
 log = logging.getLogger(__name__)
+
+_UNVERIFIED_REASONS = {
+    RepairKind.REPORT_KEPT_TAIL: UnverifiedReason.KEPT_TAIL,
+    RepairKind.REPORT_REUSED_OFFSETS: UnverifiedReason.REUSED,
+}
+_PUBLISH_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +83,7 @@ class OwnStartup:
     spawn: Callable[[Coroutine[Any, Any, None]], None]
     on_late_repairs: Callable[[tuple[Repair, ...]], None]
     _acquirer: ClaimAcquirer | None = None
+    _has_repaired_topic_files: bool = False
 
     async def open(self, request: OpenRequest) -> OpenReport:
         """Raises StartRefused. If the bucket is unreachable, returns with the claim pending."""
@@ -95,9 +102,31 @@ class OwnStartup:
 
         if result.reconciliation is not None:
             await self._repair_manifests(result.reconciliation)  # before any offsets are reported as lost
-            await self._record_kept_tails(result.repairs)
+            await self._record_unverified(result.repairs)
             await self._report_wal(result.reconciliation.wal.tail)
         return self._build_report(request, result, from_catalog)
+
+    async def store_findings(self) -> None:
+        """Write the unverified ranges, repaired topic files and tombstones of which only the state directory knows.
+
+        It waits at most for the startup timeout. The periodic job writes whatever remains.
+        """
+        context = self.context
+        has_tombstones = any(topic.deleted_ms is not None for topic in context.catalog.topics(dirty=True))
+        has_findings = bool(context.unverified.pending) or self._has_repaired_topic_files or has_tombstones
+        if not has_findings or not context.held:
+            return
+        finished = asyncio.Event()
+        self.spawn(self._publish(finished))  # the timeout must not cancel a write, which holds its object's lock
+        with suppress(TimeoutError):
+            await asyncio.wait_for(finished.wait(), context.options.startup_timeout_ms / 1000)
+
+    async def _publish(self, finished: asyncio.Event) -> None:
+        with suppress(DiskFull, *BUCKET_ERRORS):
+            for _ in range(_PUBLISH_ATTEMPTS):
+                if await self.publisher.catch_up():
+                    break
+        finished.set()
 
     async def close(self) -> None:
         """Stop the attempts of a pending claim."""
@@ -175,6 +204,7 @@ class OwnStartup:
 
     def _on_late_claim_result(self, result: ClaimResult) -> None:
         self._apply_claim_result(result)
+        self.spawn(self.store_findings())
         if result.repairs:
             self.on_late_repairs(result.repairs)
 
@@ -245,6 +275,7 @@ class OwnStartup:
         for repair in select_repairs(found.repairs, RepairKind.REWRITE_TOPIC_FILE):
             assert repair.topic_id is not None
             self.context.catalog.mark_topic_dirty(repair.topic_id)
+            self._has_repaired_topic_files = True
         for repair in select_repairs(found.repairs, RepairKind.TAKE_SETTINGS):
             assert repair.state is not None
             self._take_settings(repair.state)
@@ -292,10 +323,11 @@ class OwnStartup:
                 current, _ = stored
                 self._report_newer_topic(from_catalog.registered[topic_id], current)
 
-    async def _record_kept_tails(self, repairs: tuple[Repair, ...]) -> None:
+    async def _record_unverified(self, repairs: tuple[Repair, ...]) -> None:
         await self.context.unverified.record_all(
-            UnverifiedOffsets(str(kept.topic), kept.part, kept.start, kept.stop, UnverifiedReason.KEPT_TAIL)
-            for kept in select_repairs(repairs, RepairKind.REPORT_KEPT_TAIL)
+            UnverifiedOffsets(str(repair.topic), repair.part, repair.start, repair.stop, reason)
+            for kind, reason in _UNVERIFIED_REASONS.items()
+            for repair in select_repairs(repairs, kind)
         )
 
     async def _report_wal(self, tail: WalTail) -> None:

@@ -136,6 +136,10 @@ class OwnTierer(BaseTierer):
         )
         return await self._startup.open(request)
 
+    async def store_findings(self) -> None:
+        assert self._startup is not None
+        await self._startup.store_findings()
+
     async def _on_stopping(self) -> None:
         if self._startup is not None:
             await self._startup.close()

@@ -1,0 +1,142 @@
+"""Scripted runs of own mode in which a second mishap could hide the first."""
+
+from pathlib import Path
+
+from simulation import readers
+from simulation.kernel import kernel
+from simulation.own_scenario import Scenario
+from simulation.snapshots import Snapshot, remove
+
+_PLACE = "t", 0
+
+
+class Case(Scenario):
+    """One host with two disks and no random faults. Periodic writes of metadata come too late for every case."""
+
+    def __init__(self, rng, root):
+        super().__init__(rng, root, hosts="a")
+        (self.node,) = self.nodes
+        self.node.further_data_dirs.append(self.node.data.with_name("data2"))
+        self.node.settings["remote.head.interval.ms"] = 600_000
+        self.start()
+        assert self.node.command("topics", "create", "t")[0] == 0
+        self.ledger.topics["t"] = 1
+        assert self.node.copy()[0] == 0
+        self.snapshot = Snapshot(self.node.data.parent)
+        self.produce(self.node, _PLACE)
+        assert self.node.copy()[0] == 0
+        self.archived_end = len(self.ledger.entries)
+        (self.directory,) = self.node.data.parent.glob("data*/t-0")
+
+    def start(self):
+        self.node.start()
+        assert self.node.wait_until_ready(), self.node.daemon.err
+
+    def write_and_crash(self):
+        self.produce(self.node, _PLACE)
+        self.node.crash()
+
+    def interrupt_startup(self):
+        self.before(self.node, "list", "owner/", lambda: kernel.call_later(1e-4, self.node.crash))
+        self.node.start()
+        assert not self.node.wait_until_ready()
+        assert self.directory.exists()
+
+    def run_without_the_disk(self):
+        disk = self.directory.parent
+        unmounted = disk.rename(disk.with_name("unmounted"))
+        disk.mkdir()
+        self.start()
+        self.node.stop()
+        remove(disk)
+        unmounted.rename(disk)
+
+    def roll_back_state(self):
+        self.node.crash()
+        self.snapshot.restore(Path(self.node.state.name))
+
+    def list_unverified(self):
+        """Start the daemon, and return the ranges of which a reader of the archive learns."""
+        self.start()
+        self.node.copy()
+        return [(found.start, found.stop, found.kind) for found in readers.read(self.bucket, ["t"]).unverified]
+
+    def require_unknown_end(self):
+        found = self.list_unverified()
+        assert found == [(self.archived_end, self.archived_end + 1, "lost directory")], found
+
+
+def lost_directory_is_offline_at_the_next_start(case):
+    case.write_and_crash()
+    remove(case.directory)
+    case.interrupt_startup()
+    case.run_without_the_disk()
+    case.require_unknown_end()
+
+
+def directory_is_lost_after_a_crash_and_a_run_without_it(case):
+    case.write_and_crash()
+    case.run_without_the_disk()
+    remove(case.directory)
+    case.require_unknown_end()
+
+
+def directory_is_lost_after_a_shutdown_and_a_run_without_it(case):
+    case.node.stop()
+    case.run_without_the_disk()
+    remove(case.directory)
+    assert case.list_unverified() == []
+
+
+def state_is_rolled_back_before_a_lost_directory_is_reported(case):
+    case.write_and_crash()
+    remove(case.directory)
+    case.interrupt_startup()
+    case.roll_back_state()
+    case.require_unknown_end()
+
+
+def state_is_rolled_back_after_a_lost_directory_is_reported(case):
+    case.write_and_crash()
+    remove(case.directory)
+    case.start()
+    case.roll_back_state()
+    case.require_unknown_end()
+
+
+def state_is_rolled_back_after_a_tombstone_is_repaired(case):
+    node, store = case.node, case.bucket.store
+    (key,) = (info.key for info in store.list("tierd/topics/"))
+    before_deletion = store.get(key)
+    assert node.command("topics", "delete", "t", "--yes")[0] == 0
+    node.stop()
+    store.keep(key, before_deletion, store.head(key).metadata)
+    case.start()
+    case.roll_back_state()
+    case.start()
+    assert node.observe()["partitions"] == []
+
+
+def rolled_back_host_takes_writes_without_the_bucket(case):
+    node = case.node
+    node.crash()
+    node.forget_held()
+    node.was_rolled_back = True
+    case.snapshot.restore()
+    case.bucket.unreachable.add(node.name)
+    case.start()
+    for _ in range(4):
+        case.produce(node, _PLACE)
+    case.bucket.unreachable.clear()
+    kernel.sleep(30)
+    node.command("copy", "--wait", "--timeout", "30s")
+    case.checker.check_snapshot()
+    case.roll_back_state()
+    assert (0, case.archived_end, "reused") in case.list_unverified()
+
+
+CASES = {
+    function.__name__: lambda rng, root, function=function: function(Case(rng, root))
+    for function in list(globals().values())
+    if getattr(function, "__module__", None) == __name__ and function.__name__[0].islower()
+}

@@ -106,4 +106,4 @@ def _query(bucket: Bucket, source: IndexObject, log: PartitionLog, key: bytes, r
 
 def _may_have_lost_records(item: IndexedRange, log: PartitionLog) -> bool:
     """Return whether compaction may not explain the holes of a range. It is then read, so that they are reported."""
-    return item.stop > log.compacted_below or any(start < item.stop and item.start < stop for start, stop in log.lost)
+    return item.stop > log.compacted_below

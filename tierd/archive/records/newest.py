@@ -15,11 +15,12 @@ from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import Event, RecordBlock
 from tierd.archive.records.packed_records import take
 from tierd.archive.records.pieces import BEFORE_ALL_MS, Piece, PieceReader
-from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, plan_partition
+from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, plan_partition
 from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.transactions import TransactionOutcomes
 from tierd.base.errors import UsageError
+from tierd.base.offset_ranges import uncovered
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 
@@ -132,10 +133,19 @@ class NewestRecords:
         for plan, start, stop, found in zip(self._plans, self._starts, self._stops, self._found, strict=True):
             recent = ReadPlan(plan.log, selection, start, stop)
             reads = [replace(read, start=max(read.start, start)) for read, rank in found if rank >= cutoff]
-            # The search passes over ranges without objects, whose records may have been lost before their upload.
-            gaps = [step for step in recent.steps if isinstance(step, GapStep) or not step.row.remote.size_bytes]
+            spans = [(read.start, read.stop) for read in reads]
+            gaps = [
+                replace(step, start=first, stop=end)
+                for step in filter(_may_report_loss, recent.steps)
+                for first, end in uncovered(spans, step.start, step.stop)
+            ]
             plans.append(replace(plan, fixed_steps=sorted([*reads, *gaps], key=attrgetter("start"))))
         return plans
+
+
+def _may_report_loss(step: Step) -> bool:
+    """The search passes over such steps, because no timestamp shows how new their lost records were."""
+    return isinstance(step, GapStep) or step.is_lost or not step.row.remote.size_bytes
 
 
 def _find_stop(

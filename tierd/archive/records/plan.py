@@ -4,7 +4,7 @@ A plan does not store its steps. Each iteration computes them, and loads the par
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, groupby, islice, starmap, tee
 
@@ -16,7 +16,7 @@ from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.selection import Selection
 from tierd.archive.segments.append_time import END_OF_TIME_MS, latest_plausible_ms
 from tierd.base.errors import TierdError
-from tierd.base.offset_ranges import merge_spans, uncovered
+from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.storage.log.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, plan_checks
@@ -39,6 +39,8 @@ class SegmentRead:
     """Keeps the neighbouring segments loaded, because they have the outcomes of its transactions."""
     progress_bytes: int | None = None
     """For a piece of a read, its share of that read's size."""
+    is_lost: bool = False
+    """Whether it is read in spite of a filter, because the head records its offsets as lost."""
 
     @property
     def size_bytes(self) -> int:
@@ -124,24 +126,41 @@ def _raise_if_error(result: Step | TierdError) -> Step:
     return result
 
 
+def _windows(
+    log: PartitionLog, selection: Selection, start: int, stop: int
+) -> Iterator[tuple[Span, SegmentWindow, bool]]:
+    """Yield ascending parts of [start, stop), each with its window, and whether it is a lost range.
+
+    A segment may span a lost range, or have markers there. Its timestamps and keys say nothing about the lost records,
+    so such a range is planned apart from the offsets that a filter may skip.
+    """
+    may_skip = selection.since_ms is not None or selection.until_ms is not None or bool(log.excluded)
+    lost = merge_spans(intersect(log.lost, start, stop)) if may_skip else []
+    for lost_start, lost_stop in (*lost, (stop, stop)):
+        for span, window in log.segments.windows(start, lost_start, partial(_affects_plan, selection), log.is_excluded):
+            yield span, window, False
+        for span, window in log.segments.windows(lost_start, lost_stop, partial(_may_have_lost_match, selection)):
+            yield span, window, True
+        start = lost_stop
+
+
 def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[Step]:
-    horizon_ms, is_unlikely, wanted = selection.horizon_ms, False, partial(_affects_plan, selection)
-    for (first, last), window in log.segments.windows(start, stop, wanted, log.is_excluded):
+    horizon_ms, is_unlikely = selection.horizon_ms, False
+    for (first, last), window, is_lost in _windows(log, selection, start, stop):
         hiding, offset = _hiding_timestamps(window.rows, selection.since_ms), first
         for row in window.rows:
             segment = row.remote
             if offset < min(segment.base, last):
-                is_too_old = selection.since_ms is not None and latest_possible_ms(segment) < selection.since_ms
+                is_too_old = not _may_have_lost_match(selection, segment)
                 yield from _gaps(window, selection, offset, min(segment.base, last), is_too_old=is_too_old)
                 offset = segment.base
             end = min(segment.next_base, last)
             if offset >= end:
                 continue
             is_outdated = log.latest is not None and not log.latest.has_any(offset, end)
-            if not is_outdated and _may_match(segment, selection, is_hiding=segment.base in hiding):
-                seek_ms = None if segment.base in hiding else selection.since_ms
-                for begin, until, byte_range in log.excluded.remaining(segment, offset, end, seek_ms):
-                    yield SegmentRead(row, begin, until, seek_ms, is_unlikely, byte_range, window)
+            if not is_outdated:
+                read = SegmentRead(row, offset, end, is_unlikely=is_unlikely, window=window, is_lost=is_lost)
+                yield from _narrow(read, log, selection, is_hiding=segment.base in hiding)
             offset = end
             if horizon_ms is not None and horizon_ms <= latest_plausible_ms(segment.append_ms):
                 # Equal bounds may belong to a segment that has only transaction markers.
@@ -151,6 +170,18 @@ def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> It
                 is_unlikely |= (segment.largest_timestamp_ms or -1) >= horizon_ms
         if offset < last:
             yield from _gaps(window, selection, offset, last, is_too_old=False)
+
+
+def _narrow(read: SegmentRead, log: PartitionLog, selection: Selection, *, is_hiding: bool) -> Iterator[SegmentRead]:
+    """Yield the parts of *read* that the time range and the key index do not rule out."""
+    segment = read.row.remote
+    if read.is_lost:
+        if _may_have_lost_match(selection, segment):
+            yield read
+    elif _may_match(segment, selection, is_hiding=is_hiding):
+        seek_ms = None if is_hiding else selection.since_ms
+        for start, stop, byte_range in log.excluded.remaining(segment, read.start, read.stop, seek_ms):
+            yield replace(read, start=start, stop=stop, seek_ms=seek_ms, byte_range=byte_range)
 
 
 def _join_gaps(steps: Iterable[Step]) -> Iterator[Step]:
@@ -167,6 +198,11 @@ def _affects_plan(selection: Selection, bounds: TimeBounds) -> bool:
     horizon_ms, largest_ms = selection.horizon_ms, bounds.largest_timestamp_ms or -1
     may_end = horizon_ms is not None and largest_ms >= horizon_ms and largest_ms > bounds.smallest_timestamp_ms
     return may_end or may_match(bounds, selection)
+
+
+def _may_have_lost_match(selection: Selection, segment: RemoteSegment | TimeBounds) -> bool:
+    """Return whether records that were lost in or before the segment may be in the time range."""
+    return selection.since_ms is None or latest_possible_ms(segment) >= selection.since_ms
 
 
 def _gaps(window: SegmentWindow, selection: Selection, start: int, stop: int, *, is_too_old: bool) -> Iterator[GapStep]:

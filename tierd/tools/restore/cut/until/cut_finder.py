@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from itertools import compress, islice
 
 from tierd.archive.records.not_covered import NotCovered, describe_early_cut
-from tierd.archive.segments.append_time import latest_plausible_ms
+from tierd.archive.segments.append_time import END_OF_TIME_MS, latest_plausible_ms
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
@@ -240,19 +240,22 @@ class UntilCutFinder:
     def _needed_after_cut(self, state: _PartitionState) -> list[int]:
         """Return the next segments after the cut that may end a transaction which another partition keeps.
 
-        It returns as many as were already read, so that the number of rounds is logarithmic.
+        It returns as many as were already read, so that the number of rounds is logarithmic. After a marker that is
+        clearly later than the target, only segments with earlier times count: the clock may have been ahead.
         """
         if state.cut >= state.plan.log_end:
             return []
+        horizon_ms = END_OF_TIME_MS if state.bound.until_ms is None else state.bound.until_ms + SPREAD_MS
         unread, read = list[int](), 0
+        is_past_horizon = False
         for at in range(state.cut_index, len(state.prefixes)):
             if (scan := state.scans.get(at)) is None:
-                unread.append(at)
+                if not is_past_horizon or _has_time_before(state.prefixes[at], horizon_ms):
+                    unread.append(at)
                 continue
             read += 1
-            last_ms = max((txn.marker_ms for txn in scan.transactions.ended), default=-1)
-            if state.bound.until_ms is not None and last_ms >= state.bound.until_ms + SPREAD_MS:
-                break
+            if scan.transactions.ended:
+                is_past_horizon = scan.transactions.ended[-1].marker_ms >= horizon_ms
         with self.bucket.transfers.group(max_running=self.threads) as group:
             checks = group.imap(lambda at: self._has_transactions(state, at), unread)
             return list(islice(compress(unread, checks), max(1, read)))
@@ -315,6 +318,12 @@ def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
         return prefix.stop > bound.offset
     largest_ms, latest_ms = prefix.segment.largest_timestamp_ms, latest_plausible_ms(prefix.segment.append_ms)
     return bound.until_ms is not None and largest_ms is not None and min(largest_ms, latest_ms) >= bound.until_ms
+
+
+def _has_time_before(prefix: SegmentPrefix, time_ms: int) -> bool:
+    """Only tierd records the smallest timestamp of a segment."""
+    bounds_ms = prefix.segment.smallest_timestamp_ms, prefix.segment.largest_timestamp_ms
+    return any(bound_ms is not None and 0 < bound_ms < time_ms for bound_ms in bounds_ms)
 
 
 def _find_early_cut(state: _PartitionState) -> NotCovered | None:

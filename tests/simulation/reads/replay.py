@@ -76,6 +76,12 @@ class Replay:
             self._flags.append("--groups")
         self._run()
 
+    def check_rerun(self):
+        """Complete one run, and another on the next archive."""
+        self._run()
+        self._follow(self._advance())
+        self._run()
+
     def _follow(self, archive):
         """An operator must delete the target of a topic that was replaced. The replay keeps the old archive instead."""
         if self._selection.latest_per_key and archive is not self._archive:

@@ -74,14 +74,29 @@ class StateOutput:
 
     def _require_state(self, partition, records, report):
         """Unless the report has a missing range, a run that could not read the state has had no effect."""
-        end = self._end_offsets.get(partition, 0)
-        intact = [topic for topic in self._states if not _has_missing(topic.read().report, partition, end)]
-        topics = intact if intact and not _has_missing(report, partition) else self._states
+        intact = [topic for topic in self._states if self._is_state_readable(topic, partition)]
+        has_missing = any(missing.partition == partition for missing in report.missing)
+        topics = intact if intact and not has_missing else self._states
         states = [set(self._states[topic].get(partition, ())) for topic in topics]
         if lacking := set.intersection(*states) - records:
             self._fail(f"lacks {min(lacking)}, and reports {report}", partition)
         if outdated := records - set.union(*states):
             self._fail(f"has the outdated {min(outdated)}, and reports {report}", partition)
+
+    def _is_state_readable(self, topic, partition):
+        """Missing records outside the selection do not affect the state."""
+        selection, report = self._selection, topic.read().report
+        start = selection.from_offset or 0
+        stop = min(
+            self._end_offsets.get(partition, 0), math.inf if selection.to_offset is None else selection.to_offset
+        )
+        if not any(one.partition == partition and start < one.stop and one.start < stop for one in report.missing):
+            return True
+        if selection.since is None and selection.until is None:
+            return False
+        written = (one for one in topic.archive.written if (one.topic, one.partition) == (topic.ledger_name, partition))
+        lost = (entry for entry in written if entry.offset < stop and report.is_missing(partition, entry.offset))
+        return not any(selection.depends_on(partition, entry) for entry in lost)
 
     def _require_fixed_end_noted(self, topic, report):
         for partition, records in self._selection.apply(topic).items():
@@ -102,7 +117,3 @@ def _find_end_offsets(topic):
         if stop != math.inf:
             ends[partition] = max(ends.get(partition, 0), stop)
     return ends
-
-
-def _has_missing(report, partition, end=math.inf):
-    return any(missing.partition == partition and missing.start < end for missing in report.missing)

@@ -138,6 +138,18 @@ class LogSeed:
     """The headers of each producer's last batches, oldest first, if they were read."""
 
 
+@dataclass(frozen=True, slots=True)
+class ComparedSegment:
+    """What the bucket lacks of the local segment at `base`, which had `size_bytes` at the comparison."""
+
+    base: int
+    size_bytes: int
+    lacking_bytes: tuple[int, int] | None = None
+    """The file positions [start, stop) that contain all such batches. None if the bucket lacks nothing."""
+    lacking_offset: int = 0
+    """The offset of the first one."""
+
+
 @dataclass(slots=True)
 class LogSlice:
     """Complete batches in one or more files, ready to send. Call `release` exactly once after sending."""

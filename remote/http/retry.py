@@ -8,7 +8,16 @@ from typing import TypeVar
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
-from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable, SourceChanged, Throttled
+from tierd.remote.errors import (
+    AccessRefused,
+    BucketMissing,
+    NotFound,
+    PreconditionFailed,
+    RemoteUnavailable,
+    RequestRefused,
+    SourceChanged,
+    Throttled,
+)
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.availability import report_queued
 
@@ -24,6 +33,9 @@ class RetryPolicy:
     """How often and how long a failed request is retried.
 
     Delays double from *first_ms* to *longest_ms*, and are quadrupled when throttled. Jitter removes up to half.
+
+    A bucket is *busy* for *limit_ms* after it has served a request that it had throttled. Its throttling is then no
+    outage, so a throttled request is retried beyond *tries*, every *longest_ms*.
     """
 
     tries: int = 5
@@ -58,6 +70,7 @@ class Retrier:
         self._policy = policy
         self._clock = clock
         self._closing = closing or threading.Event()
+        self._busy_until_ms = clock.monotonic_ms()
 
     def run(self, request: Callable[[int], T]) -> T:
         """Return the result of *request*, which is called with the number of failed attempts so far.
@@ -67,12 +80,16 @@ class Retrier:
         """
         start_ms: int | None = None
         failures, was_sent = 0, False
+        was_throttled = False
         while True:
             try:
                 with self._limiter.request(self._on_wait):
                     if start_ms is None:
                         start_ms = self._clock.monotonic_ms()
-                    return request(failures)
+                    result = request(failures)
+            except (NotFound, PreconditionFailed, RequestRefused):
+                self._record_response(was_throttled=was_throttled)
+                raise
             except SourceChanged:
                 raise
             except RemoteUnavailable as error:
@@ -83,10 +100,33 @@ class Retrier:
                 else:
                     was_sent = True
                 failures += 1
-                pause_ms = self._policy.pause_ms(failures, throttled=isinstance(error, Throttled))
-                late = start_ms is None or self._clock.monotonic_ms() + pause_ms - start_ms > self._policy.limit_ms
-                if failures >= self._policy.tries or late or self._wait(pause_ms):
+                was_throttled = isinstance(error, Throttled)
+                if start_ms is None or not self._wait_for_retry(failures, start_ms, was_throttled=was_throttled):
                     raise
+            else:
+                self._record_response(was_throttled=was_throttled)
+                return result
+
+    def _record_response(self, *, was_throttled: bool) -> None:
+        now_ms = self._limiter.responded_ms = self._clock.monotonic_ms()
+        if was_throttled:
+            self._busy_until_ms = now_ms + self._policy.limit_ms
+
+    def _wait_for_retry(self, failures: int, start_ms: int, *, was_throttled: bool) -> bool:
+        """Return False if the request must not be sent again."""
+        policy = self._policy
+        now_ms = self._clock.monotonic_ms()
+        is_busy = was_throttled and now_ms < self._busy_until_ms
+        if is_busy:
+            self._limiter.responded_ms = now_ms
+        if failures < policy.tries:
+            pause_ms = policy.pause_ms(failures, throttled=was_throttled)
+        elif is_busy:
+            pause_ms = policy.longest_ms
+        else:
+            return False
+        is_late = now_ms + pause_ms - start_ms > policy.limit_ms
+        return not is_late and not self._wait(pause_ms)
 
     def _on_wait(self) -> None:
         report_queued()

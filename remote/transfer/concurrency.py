@@ -48,6 +48,8 @@ class ConcurrencyLimiter:
         self._waiting: dict[Priority, deque[threading.Event]] = {priority: deque() for priority in Priority}
         self._logged_ms: int | None = None
         self.in_flight = 0
+        self.responded_ms: int | None = None
+        """The monotonic time of the last response that showed a working bucket. The `Retrier` sets it."""
 
     @property
     def limit(self) -> int:

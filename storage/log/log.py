@@ -52,7 +52,15 @@ from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import AcceptedGap, Gap, GapTracker
 from tierd.storage.state.producer_state import aborted_entry, apply_batch
 from tierd.storage.state.segment_inventory import write_inventory
-from tierd.storage.view import EMPTY_SLICE, AbortedTxn, LogSlice, PartitionView, SegmentView, TimestampOffset
+from tierd.storage.view import (
+    EMPTY_SLICE,
+    AbortedTxn,
+    ComparedSegment,
+    LogSlice,
+    PartitionView,
+    SegmentView,
+    TimestampOffset,
+)
 
 log = logging.getLogger(__name__)
 
@@ -546,20 +554,27 @@ class Log:
         return True
 
     def begin(
-        self, epoch: int, first_append: int, seed: SeedFiles | None = None, *, over: bool = False, assigned_end: int = 0
+        self,
+        epoch: int,
+        first_append: int,
+        seed: SeedFiles | None = None,
+        *,
+        over: bool = False,
+        assigned_end: int = 0,
+        compared: Sequence[ComparedSegment] = (),
     ) -> None:
         """Durably enter leader epoch *epoch*. This is required before the first append.
 
         *first_append* is the remote end offset. If the local log ends below it, or has diverged from the bucket
-        (*over*), its segments are quarantined and it restarts empty there with the state in *seed*. Offsets that were
-        assigned but are neither local nor remote become a gap, including those below *assigned_end*. Raises
-        EpochRefused, DiskFull, OSError.
+        (*over*), it restarts empty there with the state in *seed*. Its batches are quarantined, unless *compared* shows
+        that the bucket has them. Offsets that were assigned but are neither local nor remote become a gap, including
+        those below *assigned_end*. Raises EpochRefused, DiskFull, OSError.
         """
         first_append = max(first_append, self.log_start)
         if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
             self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
-            self._reset_to(first_append, seed, over=over)
+            self._reset_to(first_append, seed, over=over, compared=compared)
         if assigned_end > self.log_end and not is_internal(self.name.topic):
             self._gaps.reserve(assigned_end)
         if self._is_inventory_stale:
@@ -611,7 +626,9 @@ class Log:
         self.log_start, self.start_known = offset, True
         self._reset_to(offset, None, over=False)
 
-    def _reset_to(self, offset: int, seed: SeedFiles | None, *, over: bool) -> None:
+    def _reset_to(
+        self, offset: int, seed: SeedFiles | None, *, over: bool, compared: Sequence[ComparedSegment] = ()
+    ) -> None:
         starts_after_end = offset == self.log_start > self.log_end  # Kafka deletes all segments then
         log.log(
             logging.WARNING if self.log_end else logging.INFO,  # an empty log loses nothing
@@ -623,12 +640,14 @@ class Log:
         self._checkpoint_log_start()
         self.end_mirroring()  # the stored outcomes do not cover the seed's transactions
         if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
-            quarantine_segments(self._context, self.name, self._segments, self._snapshots, newest_first=True)
+            quarantine_segments(
+                self._context, self.name, self._segments, self._snapshots, newest_first=True, compared=compared
+            )
             self.high_watermark = self.last_stable = self.log_start
         if seed is not None:
             self._producers = load_seed(seed, self._epoch_cache, self._context.clock.now_ms())
         reset_to_empty_segment(
-            self._context, self.name, self._segments, self._snapshots, self._producers, offset, self._settings
+            self._context, self.name, self._segments, self._snapshots, self._producers, offset, self._settings, compared
         )
         self.log_end = self.loaded_end = self.local_start = offset
         self._flush_state.restart(offset)

@@ -1,6 +1,7 @@
 """Resets a local log to the end of its uploaded segments, or restores its producer state and leader epochs from them,
 before its first append (ENGINE.md, "Recovery")."""
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
 
@@ -13,6 +14,7 @@ from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.roll import new_segment
 from tierd.storage.recovery.segment_recovery import SegmentRecovery
 from tierd.storage.segment.log_reader import iter_batch_positions
+from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.storage.state.log_context import LogContext
@@ -20,9 +22,9 @@ from tierd.storage.state.producer_snapshots import ProducerSnapshots
 from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.state.quarantine import Quarantine
 from tierd.storage.state.segment_inventory import write_inventory
-from tierd.storage.view import LogSeed
+from tierd.storage.view import ComparedSegment, LogSeed
 
-_CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
+_CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.SNAPSHOT})
 
 
 class SeedFiles(Protocol):
@@ -95,23 +97,43 @@ def quarantine_segments(
     snapshots: ProducerSnapshots,
     *,
     newest_first: bool = False,
+    compared: Iterable[ComparedSegment] = (),
 ) -> None:
-    """Move all segment files to quarantine, working from one end so that a crash leaves no hole. Idempotent. An empty
-    `.log` and its indexes are deleted instead."""
+    """Remove all segment files, working from one end so that a crash leaves no hole. Idempotent.
+
+    Of the *compared* segments, only what the bucket lacks is quarantined. The others move there whole, unless empty.
+    """
+    comparisons = {(item.base, item.size_bytes): item for item in compared}
     write_inventory(context.disk, segments.active.directory, ())
     for segment in reversed(list(segments)) if newest_first else segments:
         context.indexes.forget(segment)
         segment.handle.drop()
-        log_path = segment.handle.path
-        blank = not segment.size_bytes and log_path.exists() and not context.set_aside.holds(log_path)
+        comparison = comparisons.get((segment.base, segment.size_bytes))
+        deletable = _keep_lacking_batches(context.set_aside, name, segment, comparison)
         for path in segment.files():
             if not path.exists():
                 continue
-            if blank and path.suffix in _CREATED_WITH_SEGMENT:
+            if path.suffix in deletable:
                 context.disk.unlink(path)
             else:
                 context.set_aside.move(name, path)
             snapshots.forget(segment.base)
+
+
+def _keep_lacking_batches(
+    quarantine: Quarantine, name: TopicPartition, segment: Segment, comparison: ComparedSegment | None
+) -> frozenset[Suffix]:
+    """If the bucket lacks a part of *segment*, copy that. Return which of its files can then be deleted."""
+    path = segment.handle.path
+    if not path.exists():
+        return frozenset()
+    if not segment.size_bytes:
+        return frozenset() if quarantine.holds(path) else _CREATED_WITH_SEGMENT
+    if comparison is None or comparison.lacking_bytes == (0, segment.size_bytes):
+        return frozenset()
+    if comparison.lacking_bytes is not None:
+        quarantine.copy(name, path, *comparison.lacking_bytes, log_file(comparison.lacking_offset))
+    return frozenset(Suffix)
 
 
 def reset_to_empty_segment(
@@ -122,9 +144,10 @@ def reset_to_empty_segment(
     producers: ProducerStateManager,
     offset: int,
     settings: TopicSettings,
+    compared: Iterable[ComparedSegment] = (),
 ) -> None:
-    """Quarantine all segments and durably create one empty segment at *offset*."""
-    quarantine_segments(context, name, segments, snapshots)
+    """Remove all segments with `quarantine_segments`, and durably create one empty segment at *offset*."""
+    quarantine_segments(context, name, segments, snapshots, compared=compared)
     snapshots.sweep(set())
     fresh = new_segment(segments.active, offset, context.fds, context.disk, settings)
     snapshots.write(offset, producers)

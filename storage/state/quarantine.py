@@ -4,9 +4,11 @@ truncates nothing that it has not copied here first."""
 import errno
 import os
 import threading
+from contextlib import closing, suppress
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.file_names import partition_directory
 from tierd.storage.fs.posix_disk import make_directory
@@ -41,6 +43,11 @@ class Quarantine:
                 return None
             return self._copy(tp, f"{name or path.name}.{position}-{size_bytes}", source.fileno(), position, size_bytes)
 
+    def copy(self, tp: TopicPartition, path: Path, start: int, stop: int, name: str) -> Path:
+        """Durably copy bytes [start, stop) of *path* to *name*, with a number appended if the name is taken."""
+        with path.open("rb") as source:
+            return self._copy(tp, name, source.fileno(), start, stop)
+
     def holds(self, path: Path) -> bool:
         """Return whether *path* contains any non-zero byte. Raises OSError."""
         with path.open("rb") as source:
@@ -55,8 +62,7 @@ class Quarantine:
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
-            with path.open("rb") as source:
-                self._copy(tp, path.name, source.fileno(), 0, path.stat().st_size)
+            target = self.copy(tp, path, 0, path.stat().st_size, path.name)
             self._disk.unlink(path)
         else:
             self._disk.fsync_dir(folder)
@@ -81,17 +87,23 @@ class Quarantine:
         return TxnIndexInventory(folder / f"{topic_id}.json", self._disk)
 
     def _copy(self, tp: TopicPartition, name: str, fd: int, position: int, stop: int) -> Path:
+        """A failure leaves no file. After a crash, the next attempt overwrites the temporary one."""
         folder = self._folder(tp)
         target = _unused_path(folder, name)
-        file = self._disk.open(target, create=True)
+        temporary = folder / f"{name}.tmp"
         try:
-            written = 0
-            while chunk := os.pread(fd, min(_CHUNK_BYTES, stop - position - written), position + written):
-                file.pwrite(chunk, written)
-                written += len(chunk)
-            file.fsync()
-        finally:
-            file.close()
+            self._disk.write_new(temporary, b"")
+            with closing(self._disk.open(temporary)) as file:
+                written = 0
+                while chunk := os.pread(fd, min(_CHUNK_BYTES, stop - position - written), position + written):
+                    file.pwrite(chunk, written)
+                    written += len(chunk)
+                file.fsync()
+            self._disk.replace(temporary, target)
+        except (DiskFull, OSError):
+            with suppress(OSError):
+                self._disk.unlink(temporary)
+            raise
         self._disk.fsync_dir(folder)
         self._count()
         return target

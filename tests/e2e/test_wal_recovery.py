@@ -11,12 +11,14 @@ from broker.client import batch
 from compat.installation import check_out
 from e2e.disks import connect, read_all, sets
 from kit.clients import transactions
+from kit.fault_injection.s3_fault_plan import Fault, FaultPlan
+from kit.fault_injection.s3_proxy import s3_fault_proxy
 from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.kafka_metadata import commit
-from kit.servers.daemon import Daemon, run_tierd
+from kit.servers.daemon import START_S, Daemon, run_tierd
 from tierd.archive.segments import recent_batches
 from tierd.archive.segments.producer_state import load_seed
 from tierd.archive.wal.group_offsets import read_wal_groups
@@ -45,11 +47,11 @@ class Site:
         self.bucket, self.url, self._env = remote.bucket, remote.url, remote.env
         self._options += sets(remote_s3_region="us-east-1", remote_s3_endpoint=link.endpoint)
 
-    def start(self, host, *extra, env=None):
+    def start(self, host, *extra, env=None, timeout_s=START_S):
         (self.root / host).mkdir(exist_ok=True)
         daemon = Daemon(self.root / host / "data", self.url, None, [*self._options, *extra], env or self._env)
         self._stack.callback(daemon.kill)
-        return daemon.start()
+        return daemon.start(timeout_s=timeout_s)
 
     def start_owner(self):
         daemon = self.start("old", *WAL)
@@ -351,3 +353,46 @@ def test_loss_of_the_first_object_is_still_reported_after_a_second_recovery(site
     assert losses(new) == [(0, 10), (20, 30)]
     new.run_command("gaps", "accept", "t-0", "--why", "test")
     assert offsets(new) == [*range(10, 20), *range(30, 40)]
+
+
+@pytest.mark.parametrize("has_diverged", [False, True])
+def test_failback_quarantines_only_what_the_bucket_lacks(site, has_diverged):
+    old = site.start_owner()
+    site.write(old)
+    daemon_ops.copy(old, roll=True)
+    site.write(old)
+    active = old.data / "t-0" / f"{10:020}.log"
+    logged_bytes = active.stat().st_size
+    if has_diverged:
+        old.run_command("pause")
+        with connect(old) as client:
+            assert client.produce("t", batch(5)).base_offset == 20
+    old.kill()
+    lacking = {f"{20:020}.log": active.read_bytes()[logged_bytes:]} if has_diverged else {}
+    new = site.start("new", *RECOVER, *WAL)
+    site.write(new)
+    assert new.stop() == 0
+
+    old = site.start("old", "--take-over", *WAL)
+    assert {path.name: path.read_bytes() for path in daemon_ops.state_dir_of(old).glob("set-aside/t-0/0*")} == lacking
+    assert offsets(old) == list(range(30))
+
+
+@pytest.mark.full
+@pytest.mark.s3
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("delay_s", "throttled_share"), [(2, 0), (0, 0.5)])
+def test_recovery_continues_while_the_bucket_responds(site, weed_server, delay_s, throttled_share):
+    with s3_fault_proxy(weed_server.endpoint) as proxy:
+        site.use_s3(weed_server, proxy)
+        old = site.start_owner()
+        site.write(old)
+        site.commit(old, "group", 5)
+        old.kill()
+        proxy.plan = FaultPlan(1, throttled_share, weights={Fault.SLOW_DOWN: 1})
+        proxy.delay_s = delay_s
+        new = site.start("new", *RECOVER, *WAL, timeout_s=500)
+        proxy.plan.stop()
+        proxy.delay_s = 0
+        assert offsets(new) == list(range(10))
+        assert transactions.committed_offset(new.address, "t", "group") == 5

@@ -48,7 +48,7 @@ from tierd.remote.status.views import (
 from tierd.remote.wrappers.latency import Latencies
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
 from tierd.storage.retention import RetainedSegment, RetentionRule
-from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, SegmentView, TimestampOffset
+from tierd.storage.view import AbortedTxn, ComparedSegment, FollowedPartition, LogSeed, SegmentView, TimestampOffset
 from tierd.tierer import messages as m
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
@@ -222,6 +222,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.RecordDeletion(PART, 5), None),
         (m.PublishHead(PART), None),
         (m.HoldUploads(PART), None),
+        (m.CompareSegments(view), (ComparedSegment(0, 9), ComparedSegment(5, 9, (3, 9), 6))),
         (m.VerifyRange(PART, 5, 7), True),
         (m.WriteBackup(Series.ACCESS, b"\0\xff"), None),
         (

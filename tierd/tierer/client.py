@@ -20,7 +20,7 @@ from tierd.ipc.rpc import Reply, Request, StreamingRequest
 from tierd.ipc.spawn import SpawnedChild
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.status.document import TIERER_WAIT_S
-from tierd.storage.view import FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
+from tierd.storage.view import ComparedSegment, FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
 from tierd.tierer import messages as m
 from tierd.tierer.command_line import COMMAND
 from tierd.tierer.counters import TiererCounters
@@ -289,6 +289,9 @@ class TiererClient:
 
     async def seed(self, part: PartitionId) -> LogSeed:
         return await self.call(m.GetProducerState(part))
+
+    async def compare_segments(self, view: PartitionView) -> tuple[ComparedSegment, ...]:
+        return await self.call(m.CompareSegments(view))
 
     async def record_deletion(self, part: PartitionId, offset: int) -> None:
         await self.call(m.RecordDeletion(part, offset))

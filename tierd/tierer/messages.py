@@ -26,7 +26,7 @@ from tierd.remote.wrappers.latency import Latencies
 from tierd.status.deleted_records import DeletedRecords
 from tierd.status.outage import Outage
 from tierd.status.recovery_point import RecoveryStatus
-from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, PartitionView, TimestampOffset
+from tierd.storage.view import AbortedTxn, ComparedSegment, FollowedPartition, LogSeed, PartitionView, TimestampOffset
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
@@ -424,6 +424,13 @@ class GetProducerState(Request[LogSeed]):
     """A request for the producer snapshot and the leader epochs at the end of the remote log."""
 
     part: PartitionId
+
+
+@dataclass(frozen=True)
+class CompareSegments(Request[tuple[ComparedSegment, ...]]):
+    """A request for what the bucket lacks of each local segment of a log that is about to be reset."""
+
+    view: PartitionView
 
 
 @dataclass(frozen=True)

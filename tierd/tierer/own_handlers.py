@@ -70,6 +70,7 @@ class OwnModeHandlers:
             m.GetUploadTotals.handled_by(self._read_upload_totals),
             m.Evict.handled_by(self._evict),
             m.GetProducerState.handled_by(lambda request, _: tierer.seed(request.part)),
+            m.CompareSegments.handled_by(lambda request, _: tierer.compare_segments(request.view)),
             m.RecordDeletion.handled_by(lambda request, _: tierer.record_deletion(request.part, request.offset)),
             m.PublishHead.handled_by(lambda request, _: tierer.publish_head(request.part)),
             m.HoldUploads.handled_by(lambda request, _: tierer.scheduler.wait_until_idle(request.part)),

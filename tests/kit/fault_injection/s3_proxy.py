@@ -43,6 +43,8 @@ class S3FaultProxy:
         self.refused_keys = 0
         self.date_offset = timedelta()
         """An offset that is added to the `Date` header of responses."""
+        self.delay_s = 0.0
+        """The time for which each request is held."""
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self._threads: list[threading.Thread] = []
@@ -119,6 +121,7 @@ class S3FaultProxy:
         if found is None or found[1] != self._key:
             self.refused_keys += 1
             return _send_error(client, request, 403, "InvalidAccessKeyId")
+        self._closing.wait(self.delay_s)
         fault = self.plan.draw(describe_request(request))
         if fault is Fault.RESET:
             return _reset(client)

@@ -64,6 +64,17 @@ def test_attempts_are_bounded(clock: FakeClock, waits: Waits) -> None:
     assert len(waits.pauses_ms) == 2
 
 
+def test_throttling_is_retried_longer_while_the_bucket_serves_such_requests(clock: FakeClock, waits: Waits) -> None:
+    retrier = Retrier(RetryPolicy(), clock, waits)
+    retrier.run(failing(Throttled("x"), 1))
+    assert retrier.run(failing(Throttled("x"), 12)) == 12
+    with pytest.raises(Throttled):
+        retrier.run(failing(Throttled("x"), 99))
+    clock.advance(RetryPolicy().limit_ms)
+    with pytest.raises(Throttled):
+        retrier.run(failing(Throttled("x"), 5))
+
+
 def test_total_retry_time_is_bounded(clock: FakeClock, waits: Waits) -> None:
     with pytest.raises(RemoteUnavailable):
         Retrier(RetryPolicy(tries=100, limit_ms=10_000), clock, waits).run(failing(RemoteUnavailable("x"), 99))

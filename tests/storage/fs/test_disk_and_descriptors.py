@@ -8,6 +8,7 @@ import pytest
 
 from kit.builders.logs import TP
 from kit.fakes.clock import FakeClock
+from kit.fakes.failing_disk import FailingDisk
 from tierd.base.disk import write_atomically
 from tierd.base.errors import DiskFull
 from tierd.storage.fs.disk_reserve import DiskReserve
@@ -140,15 +141,13 @@ def test_quarantined_files_get_unique_names(tmp_path: Path) -> None:
     assert aside.count == 3
 
 
-def test_quarantine_works_across_file_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quarantine_works_across_file_systems(tmp_path: Path) -> None:
     path = tmp_path / "0.log"
     path.write_bytes(b"data")
 
-    def replace(*_: object) -> None:
-        raise OSError(errno.EXDEV, "another file system")
-
-    monkeypatch.setattr(os, "replace", replace)
-    moved = Quarantine(tmp_path / "aside", DISK).move(TP, path)
+    disk = FailingDisk()
+    disk.fail(errno.EXDEV, "replace", below=path)
+    moved = Quarantine(tmp_path / "aside", disk).move(TP, path)
     assert moved.read_bytes() == b"data"
     assert not path.exists()
 

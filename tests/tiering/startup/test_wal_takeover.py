@@ -10,12 +10,16 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
+from tierd.archive.wal import conversion
 from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.config.state_files import WAL_STAGING
+from tierd.config.topic_settings import MIB
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store_factory import Bucket
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.model.repairs import RepairKind, select_repairs
 
 
@@ -127,6 +131,37 @@ def test_failed_upload_is_retried_and_a_backlog_becomes_a_gap(tmp_path):
     site.before_put(".indexes", fail)
     skipped = select_repairs(site.recover().repairs, RepairKind.SKIP_OFFSETS)
     assert [(repair.start, repair.stop) for repair in skipped] == [(6, 8)]
+
+
+def test_recovery_continues_while_its_attempts_make_progress(tmp_path, monkeypatch):
+    def fail_every_other_commit(operation, key):
+        if operation == "put" and key.endswith(".rsm-manifest") and next(commits) % 2:
+            raise RemoteUnavailable("no response")
+
+    monkeypatch.setattr(conversion, "SEGMENT_BYTES", 1)
+    site, commits = Site(tmp_path), count()
+    for _ in range(5):
+        site.write()
+    site.store.before = fail_every_other_commit
+    assert site.recover().remotes[site.log.part].copied_to == 16
+
+
+def test_wal_may_be_larger_than_the_free_space(tmp_path, monkeypatch):
+    def measure(operation, key):
+        with suppress(FileNotFoundError):
+            staged_bytes.append(sum(path.stat().st_size for path in (tmp_path / "new" / WAL_STAGING).glob("*/*")))
+
+    monkeypatch.setattr(PosixDisk, "free_bytes", lambda disk, path: 8 * MIB)
+    site, staged_bytes = Site(tmp_path), []
+    logs = site.wal.create_topic("large", 4)
+    for _ in range(20):
+        for log in logs:
+            log.append(bytes(MIB // 4))
+        site.wal.write_object()
+    site.store.before = measure
+    remotes = site.recover().remotes
+    assert [remotes[log.part].size_bytes for log in logs] == [len(log.read()) for log in logs]
+    assert 0 < max(staged_bytes) < 8 * MIB
 
 
 def test_missing_segment_is_taken_from_the_wal(tmp_path):

@@ -43,13 +43,14 @@ def convert_wal(
     *,
     on_segment: Callable[[ConvertedSegment], None] = lambda segment: None,
     on_progress: Callable[[int, int], None] = lambda done_bytes, total_bytes: None,
-    keeps_files: bool = True,
+    max_spooled_bytes: int | None = None,
     segment_bytes: int | None = None,
 ) -> WalConversion:
     """Write the segments of *plan* below *directory*, which the caller removes.
 
-    The callbacks run in this thread, and may block or raise. Each partition's segments arrive in offset order. Without
-    *keeps_files*, the caller deletes their files soon after, so that less space is needed.
+    The callbacks run in this thread, and may block or raise. Each partition's segments arrive in offset order.
+    A caller that deletes their files soon after can pass *max_spooled_bytes*: when the incomplete segments together
+    exceed it, the largest ones end early. Otherwise *directory* needs space for all segments.
 
     Raise WalChanged, DiskFull or OSError. RemoteUnavailable (including KeyMissing), RequestRefused (including
     ObjectArchived), NewerFormat and UnknownFormat are raised too, because they prove no loss.
@@ -57,15 +58,15 @@ def convert_wal(
     segment_bytes = segment_bytes or SEGMENT_BYTES
     wanted = RangeFilter(plan, (item for item in plan.partitions.values() if item.added or item.holes))
     disk.mkdir(directory)
-    max_partition_bytes = None if keeps_files else 2 * segment_bytes
-    _check_free_space(bucket, wanted, directory, disk, max_partition_bytes)
+    if max_spooled_bytes is None:
+        _check_free_space(bucket, wanted, directory, disk)
     builders = {}
     spools = {}
     for key, item in wanted.partitions.items():
         folder = directory / f"{item.part.topic_id.raw.hex()}-{item.part.partition}"
         builders[key] = SegmentBuilder(bucket, disk, item, on_segment)
         spools[key] = PartitionSpool(item, folder, disk, segment_bytes, builders[key].add)
-    download = _Download(wanted, spools, on_progress)
+    download = _Download(wanted, spools, on_progress, max_spooled_bytes)
     damage = [*download.run(bucket, plan), *map(str, plan.tail.errors)]
     partitions = {part: ConvertedPartition(plan=item) for part, item in plan.partitions.items()}
     with closing(_load_histories(bucket, builders)) as loaded:
@@ -93,8 +94,14 @@ class _Download:
     """Fills the spools."""
 
     def __init__(
-        self, wanted: RangeFilter, spools: dict[bytes, PartitionSpool], on_progress: Callable[[int, int], None]
+        self,
+        wanted: RangeFilter,
+        spools: dict[bytes, PartitionSpool],
+        on_progress: Callable[[int, int], None],
+        max_spooled_bytes: int | None,
     ) -> None:
+        self._max_spooled_bytes = max_spooled_bytes
+        self._buffer_bytes = min(_BUFFER_BYTES, max_spooled_bytes or _BUFFER_BYTES)
         self._wanted = wanted
         self._spools = spools
         self._on_progress = on_progress
@@ -140,30 +147,36 @@ class _Download:
 
     def _count_chunk(self, chunk: Chunk) -> Chunk:
         self._unflushed_bytes += len(chunk) if isinstance(chunk, memoryview) else 0
-        if self._unflushed_bytes > _BUFFER_BYTES:
+        if self._unflushed_bytes > self._buffer_bytes:
             self._unflushed_bytes = 0
+            if self._max_spooled_bytes is not None:
+                self._release_largest(self._max_spooled_bytes)
             for spool in self._spools.values():
                 spool.flush()
             self.report_progress()
         return chunk
 
+    def _release_largest(self, max_bytes: int) -> None:
+        spools = sorted(self._spools.values(), key=lambda spool: spool.releasable_bytes)
+        spooled_bytes = sum(spool.releasable_bytes for spool in spools)
+        while spooled_bytes > max_bytes:
+            largest = spools.pop()
+            spooled_bytes -= largest.releasable_bytes
+            largest.release()
 
-def _check_free_space(
-    bucket: Bucket, wanted: RangeFilter, directory: Path, disk: Disk, max_partition_bytes: int | None
-) -> None:
+
+def _check_free_space(bucket: Bucket, wanted: RangeFilter, directory: Path, disk: Disk) -> None:
     """Raise DiskFull. The preambles are read only if the sizes of the objects leave a doubt."""
     objects = wanted.select_objects()
     free_bytes = disk.free_bytes(directory)
     overhead_bytes = _PARTITION_OVERHEAD_BYTES * len(wanted.partitions)
     if overhead_bytes + _HIGH_COMPRESSION_RATIO * sum(info.size for info in objects.values()) <= free_bytes:
         return
-    sizes = dict.fromkeys(wanted.partitions, 0)
+    needed_bytes = overhead_bytes
     count_bytes = partial(count_front_bytes, expects_data=False)
     with closing(read_objects(bucket, objects, lambda _: False, count_bytes)) as preambles:
         for found, _ in preambles:
-            for key, size_bytes in wanted.iterate_needed(found):
-                sizes[key] += size_bytes
-    needed_bytes = overhead_bytes + sum(min(size, max_partition_bytes or size) for size in sizes.values())
+            needed_bytes += sum(size_bytes for _, size_bytes in wanted.iterate_needed(found))
     if needed_bytes > free_bytes:
         raise DiskFull(
             f"{directory}: converting the write-ahead log needs {needed_bytes // MIB + 1} MiB, but only "

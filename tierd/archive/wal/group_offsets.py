@@ -8,7 +8,7 @@ lost, some offsets may be out of date. They are still returned, but marked as in
 Blocking. Functions raise RemoteUnavailable and NewerFormat.
 """
 
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -68,9 +68,7 @@ def find_newest_section(
     return None
 
 
-def read_wal_groups(
-    bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], on_progress: Callable[[], None] = lambda: None
-) -> WalGroups | None:
+def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim]) -> WalGroups | None:
     """Return the offsets at the last readable cut, or None if the newest group file already has them."""
     if tail.last == WAL_START or tail.last.epoch < _find_first_epoch(claims):
         return None
@@ -79,7 +77,7 @@ def read_wal_groups(
     if (found := find_newest_section(bucket, tail, claims, stored)) is None:
         return WalGroups(max(stored.epoch, 0), base, is_complete=False) if lacks_end else None
     epoch, newest = found
-    with closing(_read_sections(bucket, tail, _list_candidates(tail, claims, stored), on_progress)) as sections:
+    with closing(_read_sections(bucket, tail, _list_candidates(tail, claims, stored))) as sections:
         groups, is_complete = _merge(sections, stored, base)
     file = replace(newest.file, groups=groups)
     if stored.epoch == epoch:
@@ -164,13 +162,12 @@ def _read_newest_file(bucket: Bucket) -> tuple[GroupVersion, GroupFile]:
 
 
 def _read_sections(
-    bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition], on_progress: Callable[[], None]
+    bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition]
 ) -> Generator[tuple[int, GroupSection], None, None]:
     """Yield the readable sections with their epochs."""
     with bucket.transfers.group() as group:
         downloads = group.imap(lambda position: _read_section(bucket, tail, position), positions)
         for position, raw in zip(positions, downloads, strict=True):
-            on_progress()
             if (section := _parse(raw, position)) is not None:
                 yield position.epoch, section
 

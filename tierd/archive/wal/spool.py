@@ -93,6 +93,16 @@ class PartitionSpool:
             self._file.append(self._disk, self._buffer)
             self._buffer = bytearray()
 
+    @property
+    def releasable_bytes(self) -> int:
+        """The size of the current file, or 0 if it would have to wait for missing offsets."""
+        return 0 if self._must_wait(self._file) else self._file.size_bytes + len(self._buffer)
+
+    def release(self) -> None:
+        """Complete the current file before it is full."""
+        self._close_file()
+        self._file = SpooledFile(self._file.directory, -1, -1)
+
     def finish(self) -> None:
         self._close_file()
         for file in self._closed:
@@ -140,8 +150,11 @@ class PartitionSpool:
         if self._file.base < self._file.stop:
             self._missing = subtract(self._missing, [(self._file.base, self._file.stop)])
             self._closed = sorted([*self._closed, self._file], key=lambda file: file.base)
-        while self._closed and not intersect(self._missing, 0, max(self._closed[0].base, self._plan.stored.end)):
+        while self._closed and not self._must_wait(self._closed[0]):
             self._on_file(self._closed.pop(0))
+
+    def _must_wait(self, file: SpooledFile) -> bool:
+        return bool(intersect(self._missing, 0, max(file.base, self._plan.stored.end)))
 
 
 def _trim(batches: memoryview, span: Span, wanted: Span, floor: int) -> tuple[int, int, memoryview]:

@@ -12,7 +12,7 @@ from tierd.remote.status.views import Claim, ClaimState, RemotePartition, Remote
 from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.record_validation import RecordChecks, ValidationResult
-from tierd.storage.view import LogSeed, LogSlice, PartitionView, TimestampOffset
+from tierd.storage.view import ComparedSegment, LogSeed, LogSlice, PartitionView, TimestampOffset
 
 
 class Worker(Protocol):
@@ -81,6 +81,9 @@ class RemoteTier(Protocol):
 
     async def seed(self, part: PartitionId) -> LogSeed:
         """Return the producer snapshot and the leader epochs at the remote end offset."""
+
+    async def compare_segments(self, view: PartitionView) -> tuple[ComparedSegment, ...]:
+        """Return what the bucket lacks of each local segment of a log that is about to be reset."""
 
     async def record_deletion(self, part: PartitionId, offset: int) -> None:
         """Durably record that a client has deleted the records below *offset*. This does not need the bucket."""

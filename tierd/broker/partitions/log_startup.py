@@ -2,8 +2,10 @@
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId
@@ -12,9 +14,11 @@ from tierd.broker.partitions.gap_resolver import GapResolver
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.views import RemotePartition
 from tierd.storage.errors import FlushDeferred, StorageFailed
-from tierd.storage.view import LogSeed
+from tierd.storage.view import ComparedSegment, LogSeed
 
 log = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
 
 SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 """Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
@@ -63,7 +67,8 @@ async def begin_partition(
             log.warning("the local log has diverged from the bucket", extra=fields)
         elif not partition.restored:
             log.warning("the local log is behind the bucket", extra=fields)
-        first, seed = copied_to, prefetched or await _fetch_seed(partition, tier, retry=diverged)
+        first = copied_to
+        seed = prefetched or await _query_bucket(partition, partial(tier.seed, partition.id), retry=diverged)
     elif local_log.forgetful and copied_to is not None and tier is not None:
         await restore_producer_state(partition, copied_to, tier)
     if partition.remote is not None:
@@ -75,9 +80,12 @@ async def begin_partition(
     if correction.fetched_end:
         local_log.mark_mirrored()
         partition.fetched_end = correction.fetched_end
-    if diverged or first > local_log.log_end:
+    compared: Sequence[ComparedSegment] = ()
+    if seed is not None and tier is not None and local_log.size_bytes:
+        compared = await _query_bucket(partition, partial(tier.compare_segments, local_log.view()), retry=diverged)
+    elif diverged or first > local_log.log_end:
         local_log.discard_erased(correction.erased_end)
-    local_log.begin(epoch, first, seed, over=diverged, assigned_end=correction.assigned_end)
+    local_log.begin(epoch, first, seed, over=diverged, assigned_end=correction.assigned_end, compared=compared)
     partition.has_diverged = diverged and local_log.first_open is not None
     gaps.start_watching()
     await flush_to_log_end(partition)
@@ -108,17 +116,17 @@ async def prefetch_seeds(parts: Sequence[PartitionId], tier: RemoteTier) -> dict
     return seeds
 
 
-async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) -> LogSeed:
-    """Fetch the producer state and leader epochs. Use *retry* for a divergent log, which must not be served."""
+async def _query_bucket(partition: Partition, query: Callable[[], Awaitable[Result]], *, retry: bool) -> Result:
+    """Run a query that the reset of a log needs. Use *retry* for a divergent log, which must not be served."""
     delays_s = iter(SEED_RETRY_DELAYS_S if retry else ())
     while True:
         try:
-            return await tier.seed(partition.id)
+            return await query()
         except RemoteUnavailable as error:
             if (pause_s := next(delays_s, None)) is None:
                 raise RemoteUnavailable(
-                    f"{partition}: the local log is behind the bucket, and its producer state cannot be read from "
-                    f"there: {error}; start again when the bucket is reachable"
+                    f"{partition}: the local log is behind the bucket, which cannot be read: "
+                    f"{error}; start again when the bucket is reachable"
                 ) from error
             log.warning("retrying the bucket: %s", error, extra={"partition": str(partition), "pause_s": pause_s})
         await asyncio.sleep(pause_s)

@@ -19,8 +19,8 @@ _NOTES = {
     RepairKind.RESTORE_PARTITIONS: "this host was outdated: restored partitions of {} from the bucket",
     RepairKind.ADVANCE_LOG: "the disk was behind the bucket in {}: the uploaded records are read from there",
     RepairKind.DISCARD_LOG: (
-        "the local log of {} may differ from the bucket's: moved it to set-aside/. A group that had read it may skip "
-        "records unless you reset it to the first divergent offset, which this startup has logged"
+        "the local log of {} may differ from the bucket's: moved what the bucket lacks to set-aside/. A group that "
+        "had read it may skip records unless you reset it to the first divergent offset, which this startup has logged"
     ),
     RepairKind.REFETCH_OFFSETS: "the disk had lost records of {}: they are fetched again if the source has them",
     RepairKind.RAISE_LOG_START: "the data directory was outdated: repeated the deletion of records in {}",

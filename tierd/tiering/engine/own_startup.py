@@ -27,6 +27,7 @@ from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.status.views import ClaimState, TopicOrigin
+from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.bucket_probe import report_capabilities
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.engine.local_logs import LocalLogs
@@ -88,14 +89,15 @@ class OwnStartup:
     async def open(self, request: OpenRequest) -> OpenReport:
         """Raises StartRefused. If the bucket is unreachable, returns with the claim pending."""
         self._prepare_state_directory()
-        reconciler = self._create_reconciler()
+        timer = ResponseTimer(self.context.bucket, self.context.clock)
+        reconciler = self._create_reconciler(timer.bucket)
 
         # The catalog is about to get the registry's topics, so it must first contribute its own settings.
         from_catalog = _compare_topics_with_catalog(reconciler, request)
         request = replace(request, topics=from_catalog.current)
         self._record_local_state(request)
 
-        result = await self._acquire_claim(reconciler, request)
+        result = await self._acquire_claim(reconciler, request, timer)
         self.context.claim_status.claim = result.claim  # without a notification, because the report contains the claim
         self._apply_claim_result(result)
         self._report_merged_topics(from_catalog)
@@ -140,18 +142,17 @@ class OwnStartup:
         staging = context.options.state_dir / WAL_STAGING
         shutil.rmtree(staging, ignore_errors=True)  # a crash may have left records there
 
-    def _create_reconciler(self) -> BucketReconciler:
+    def _create_reconciler(self, bucket: Bucket) -> BucketReconciler:
         context = self.context
         return BucketReconciler(
-            context.bucket,
+            bucket,
             context.catalog,
             context.clock,
-            ResponseTimer(context.clock),
             context.options.settle_ms,
             topic_defaults=context.options.topics,
             is_mirror=context.options.mirror is not None,
-            read_group_backup=partial(describe_groups_backup, context.bucket),
-            read_access_backup=partial(describe_access_backup, context.bucket),
+            read_group_backup=partial(describe_groups_backup, bucket),
+            read_access_backup=partial(describe_access_backup, bucket),
         )
 
     def _record_local_state(self, request: OpenRequest) -> None:
@@ -164,11 +165,14 @@ class OwnStartup:
             context.views.put(view)
 
     # --- the claim ----------------------------------------------------------------------------------------------------
-    async def _acquire_claim(self, reconciler: BucketReconciler, request: OpenRequest) -> ClaimResult:
+    async def _acquire_claim(
+        self, reconciler: BucketReconciler, request: OpenRequest, timer: ResponseTimer
+    ) -> ClaimResult:
         context = self.context
         self._acquirer = ClaimAcquirer(
             reconciler,
             request,
+            timer=timer,
             timeout_ms=context.options.startup_timeout_ms,
             retry_ms=context.options.retry_ms,
             fence_wait_ms=context.options.fence_wait_ms,

@@ -14,8 +14,9 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import ObjectArchived
-from tierd.storage.view import LogSeed, PartitionView
+from tierd.storage.view import ComparedSegment, LogSeed, PartitionView
 from tierd.tiering.admin.wal_keys import WalKeyRotation
+from tierd.tiering.core.fan_out import require_ownership
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.engine.local_logs import LocalLogs
 from tierd.tiering.engine.own_backups import OwnBackups
@@ -25,6 +26,7 @@ from tierd.tiering.erase.wal_eraser import WalEraser
 from tierd.tiering.metadata.wal_group_tracker import WalGroupTracker
 from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.model.repairs import Repair
+from tierd.tiering.repair.segment_comparison import compare_segments
 from tierd.tiering.wal.cleaner import WalCleaner
 from tierd.tiering.wal.coverage import CoverageReader
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
@@ -180,6 +182,13 @@ class OwnTierer(BaseTierer):
             return seed
         read = partial(read_recent_batches, self.context.bucket, segments, seed.snapshot)
         return replace(seed, recent_headers=await self.context.blocking(read))
+
+    async def compare_segments(self, view: PartitionView) -> tuple[ComparedSegment, ...]:
+        """Return what the bucket lacks of each local segment. Raises RemoteUnavailable."""
+        confirmed = await self.retention.evictor.check_copies(view, view.local_start, view.log_end)
+        compared = await compare_segments(self.context, view, [row.remote for row in confirmed])
+        await require_ownership(self.context)
+        return compared
 
     def _resolve_durability(self, topic_id: Uuid) -> TopicSettings:
         """Return settings that have the topic's durability, but not its other overrides.

@@ -14,6 +14,8 @@ not examine the offsets below. That end must therefore never pass something that
 
 Lost offsets that no segment follows are left to the startup comparison, which knows that the WAL had assigned them.
 
+The segments are staged in the state directory. With little free space there, they are smaller.
+
 Each commit and each head needs a recent claim check, so a later fence ends the recovery with ClaimLost.
 """
 
@@ -55,6 +57,9 @@ from tierd.tiering.upload.upload_window import UploadWindow
 
 log = logging.getLogger(__name__)
 
+_SHARE_OF_FREE_SPACE = 0.2
+"""The limit of the incomplete segments, which can reach twice their limit, and that of the uploading ones."""
+_MIN_SPOOLED_BYTES = MIB
 _MAX_UPLOADING_BYTES = 256 * MIB
 """The conversion waits while this much is being uploaded, which bounds its files."""
 _RECENT_SEGMENTS = 16
@@ -97,6 +102,7 @@ class WalRecovery:
         """The damaged segments. One is superseded when the WAL replaces it."""
         stored = {part: self._add_recent_segments(part, stored) for part, stored in found.wal.lacking.items()}
         self._plan = build_plan(found.wal.tail, found.claims, stored)
+        self._share_bytes = int(disk.free_bytes(context.options.state_dir) * _SHARE_OF_FREE_SPACE)
         self._uploads: deque[_Upload] = deque()
         """The uploads that have not been waited for, oldest first."""
         self._last_uploads: dict[PartitionId, Future[None]] = {}
@@ -140,7 +146,7 @@ class WalRecovery:
                     self._disk,
                     on_segment=partial(self._start_upload, group),
                     on_progress=self._on_progress,
-                    keeps_files=False,
+                    max_spooled_bytes=max(self._share_bytes, _MIN_SPOOLED_BYTES),
                 )
                 for upload in self._uploads:
                     upload.future.result()
@@ -170,7 +176,7 @@ class WalRecovery:
     def _has_too_many_uploads(self, group: TaskGroup) -> bool:
         if len(self._uploads) > 2 * group.width:
             return True
-        return sum(upload.size_bytes for upload in self._uploads) > _MAX_UPLOADING_BYTES
+        return sum(upload.size_bytes for upload in self._uploads) > min(self._share_bytes, _MAX_UPLOADING_BYTES)
 
     def _upload(self, segment: ConvertedSegment, previous: Future[None] | None) -> None:
         """Upload *segment*, and commit it after the *previous* one of its partition."""

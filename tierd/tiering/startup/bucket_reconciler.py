@@ -9,7 +9,7 @@ import heapq
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -66,7 +66,6 @@ from tierd.tiering.startup.log_divergence import (
 )
 from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
-from tierd.tiering.startup.response_timer import ResponseTimer
 from tierd.tiering.startup.run_record import is_own_fence
 from tierd.tiering.startup.wal_comparison import WalComparison, compare_wal
 from tierd.tiering.startup.witnesses import (
@@ -152,7 +151,6 @@ class BucketReconciler:
     bucket: Bucket
     catalog: Catalog
     clock: Clock
-    timer: ResponseTimer
     settle_ms: int
     on_progress: Callable[[int, int], None] = lambda done, total: None
     """During a full load, receives the number of finished partitions and the total."""
@@ -308,7 +306,6 @@ class BucketReconciler:
         if self.recovered is not None and self._is_wal_recovered(claims):
             return self.recovered.wal.tail
         tail = read_wal_tail(self.bucket, claims)
-        self.timer.reset()
         if request.role is Role.IMPORT and (tail.objects or tail.state):
             raise StartRefused(f"{self.bucket.url} has a write-ahead log; import into another prefix (--remote)")
         return tail
@@ -330,7 +327,7 @@ class BucketReconciler:
         restores_groups = request.lost_host or request.host.awaits_group_reset or has_group_repair
         if not restores_groups or found.wal.needs_recovery:  # another reconciliation follows a recovery
             return found
-        groups = read_wal_groups(self.bucket, found.wal.tail, found.claims, on_progress=self.timer.reset)
+        groups = read_wal_groups(self.bucket, found.wal.tail, found.claims)
         if groups is None:
             return found
         lost = () if groups.is_complete else (Repair(RepairKind.REPORT_GROUP_CHANGES_LOST, OFFSETS_TOPIC),)
@@ -382,7 +379,6 @@ class BucketReconciler:
     def _read_archive(self, request: OpenRequest) -> Archive | None:
         """Return the archive object. Raise WrongBucket unless it is the expected one."""
         found = read_archive(self.bucket.store, self.bucket.keys)
-        self.timer.reset()
         known = self.catalog.get(ARCHIVE_ID)
         try:
             check_archive(found, request.archive_id if known is None else Uuid.parse(known), self.bucket.url)
@@ -455,7 +451,6 @@ class BucketReconciler:
 
     def _read_claims(self) -> list[OwnerClaim]:
         epochs = list_claimed_epochs(self.bucket.store, self.bucket.keys)
-        self.timer.reset()
         return [claim for claim in self._map_parallel(self._read_claim, epochs) if claim is not None]
 
     def _read_claim(self, epoch: int) -> OwnerClaim | None:
@@ -469,7 +464,7 @@ class BucketReconciler:
 
     # --- topics and segments -----------------------------------------------------------------------------------------
     def _list_heads(self) -> HeadListing:
-        return HeadListing.of(self.bucket.keys, self._list(self.bucket.keys.partitions_folder))
+        return HeadListing.of(self.bucket.keys, self.bucket.store.list(self.bucket.keys.partitions_folder))
 
     def _load_partitions(
         self, request: OpenRequest, claims: list[OwnerClaim], listing: HeadListing, *, is_known: bool
@@ -705,28 +700,20 @@ class BucketReconciler:
         """List the *places* in parallel. Each is a folder, and the key after which to start."""
 
         def list_place(place: tuple[str, str | None]) -> list[ListedSegment]:
-            return group_segments(self.bucket.keys, filter(is_wanted, self._list(*place)))
+            return group_segments(self.bucket.keys, filter(is_wanted, self.bucket.store.list(*place)))
 
         by_part: dict[PartitionId, list[ListedSegment]] = {}
         for found in chain.from_iterable(self._map_parallel(list_place, places)):
             by_part.setdefault(found.part, []).append(found)
         return by_part
 
-    def _list(self, folder: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
-        """List *folder*, and reset the timer as its pages arrive."""
-        for info in self.bucket.store.list(folder, start_after=start_after):
-            self.timer.reset()
-            yield info
-        self.timer.reset()
-
     def _map_parallel(
         self, work: Callable[[Item], Result], items: Iterable[Item], on_done: Callable[[int], None] = lambda done: None
     ) -> list[Result]:
-        """Run *work* on all items in parallel. Each result resets the timer and is counted to *on_done*."""
+        """Run *work* on all items in parallel. Each result is counted to *on_done*."""
         results: list[Result] = []
         with self.bucket.transfers.group() as group:
             for result in group.imap(work, items):
-                self.timer.reset()
                 results.append(result)
                 on_done(len(results))
         return results

@@ -17,7 +17,6 @@ from tierd.remote.metadata.heads import StoredHead
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler
-from tierd.tiering.startup.response_timer import ResponseTimer
 
 Key = tuple[PartitionId, Uuid]
 
@@ -58,9 +57,7 @@ def rebuild_catalog(
     Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, DiskFull, StartRefused (newer format).
     """
     with closing(Catalog.open(new)) as catalog:
-        reconciler = BucketReconciler(
-            bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_progress, is_read_only=True
-        )
+        reconciler = BucketReconciler(bucket, catalog, clock, settle_ms=0, on_progress=on_progress, is_read_only=True)
         reconciler.load_all(archive_id, _read_written_heads(old))
         old_catalog, old_state = _open_old(old)
         differences: tuple[Difference, ...] = ()

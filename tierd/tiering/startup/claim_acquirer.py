@@ -71,6 +71,7 @@ from tierd.tiering.startup.claim_policy import (
 from tierd.tiering.startup.claim_retries import ClaimRetries, OnClaimError, pending_detail
 from tierd.tiering.startup.identity_objects import save_claim, was_wal_enabled
 from tierd.tiering.startup.mirror_documents import store_mirror_documents
+from tierd.tiering.startup.response_timer import ResponseTimer
 from tierd.tiering.startup.run_record import (
     Run,
     build_claim,
@@ -91,6 +92,7 @@ Result = TypeVar("Result")
 
 _MAX_CLAIM_WRITES = 6
 _MAX_WAL_FAILURES = 5
+"""A recovery ends after this many consecutive attempts that have uploaded nothing."""
 _TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
 _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
 """Errors after which a pending claim stays pending. After EpochTaken, the next attempt finds the other owner."""
@@ -117,6 +119,7 @@ class ClaimAcquirer:
         reconciler: BucketReconciler,
         request: OpenRequest,
         *,
+        timer: ResponseTimer,
         timeout_ms: int,
         retry_ms: int,
         fence_wait_ms: int,
@@ -132,7 +135,7 @@ class ClaimAcquirer:
         self._catalog = reconciler.catalog
         self._request = request
         self._retries = ClaimRetries(
-            reconciler.timer, timeout_ms=timeout_ms, retry_ms=retry_ms, blocking=blocking, on_error=on_error
+            timer, timeout_ms=timeout_ms, retry_ms=retry_ms, blocking=blocking, on_error=on_error
         )
         self._retry_ms = retry_ms
         self._fence_wait_ms = fence_wait_ms
@@ -178,7 +181,8 @@ class ClaimAcquirer:
 
         write = self._write_fence if is_fence else self._write_claim
         writing = self._spawn(write(run, found))
-        if not await self._retries.wait_for(writing):
+        is_recovery = self._request.continues_from_bucket or bool(self._logs_behind_wal)
+        if not await self._retries.wait_for(writing, limits_retries=not is_recovery):
             writing.cancel()  # its request may still take effect
             self._local_repairs = self._reconciler.compare_locally(self._request)
             # The broker gets only the local repairs with a pending claim, so the first appends must need no others.
@@ -205,6 +209,7 @@ class ClaimAcquirer:
         """
         delays_s = self._retries.iter_delays_s()
         failures = 0
+        uploaded_ends: dict[PartitionId, int] = {}
         while True:
             reconciling = self._start_reconciling()
             if not await self._retries.wait_for(reconciling):
@@ -214,6 +219,11 @@ class ClaimAcquirer:
             can_recover_now = found.wal.needs_recovery and is_own_fence(found.newest, self._request)
             if not can_recover_now:
                 return reconciling
+            ends = {part: stored.end for part, stored in found.wal.lacking.items()}
+            if ends != uploaded_ends:
+                uploaded_ends = ends
+                delays_s = self._retries.iter_delays_s()
+                failures = 0
             try:
                 await self._blocking(partial(self._recover_wal, found))  # its requests have their own timeouts
             except ClaimLost as error:
@@ -226,15 +236,13 @@ class ClaimAcquirer:
                     message = f"cannot recover the write-ahead log of {self._bucket.url}: {cause}"
                     raise RemoteUnavailable(message) from error
                 self._retries.record_failure(error)
-                await asyncio.sleep(next(delays_s))
+                await self._retries.pause(next(delays_s))
             else:
                 self._reconciler.recovered = found
-            self._reconciler.timer.reset()
 
     async def _wait_after_fence(self) -> None:
         """Wait until the fenced owner can no longer reuse an ownership check that passed before the fence."""
         await asyncio.sleep(self._fence_wait_ms / 1000)
-        self._reconciler.timer.reset()
 
     async def _start_without_bucket(self, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
         """Begin a run from the local state alone. Raise RemoteUnavailable for a takeover or recovery."""
@@ -315,7 +323,7 @@ class ClaimAcquirer:
                 self._retries.record_failure(error)
             except StartRefused as refused:
                 return _lost(run, str(refused))
-            await asyncio.sleep(next(delays_s))
+            await self._retries.pause(next(delays_s))
             reconciling = self._start_reconciling()
 
     async def _decide(self, run: Run, found: Reconciliation) -> ClaimResult:
@@ -398,7 +406,6 @@ class ClaimAcquirer:
     async def _retry_write(self, write: Callable[[], None], found: Reconciliation) -> None:
         owned_epoch = find_epoch_still_owned(found, self._catalog, self._request)
         await self._retries.run(write, retried=(*_TRANSIENT, RequestRefused), owned_epoch=owned_epoch)
-        self._reconciler.timer.reset()
 
     def _record_held(self, run: Run, found: Reconciliation) -> ClaimResult:
         """Record in the catalog that the claim is in the bucket."""

@@ -3,7 +3,9 @@
 The retries themselves never end. The startup continues without their result, normally with a pending claim
 (`claim_acquirer.py`), as soon as one of these is true:
 
-- The bucket has not responded for the timeout. Each response resets that time, so a long listing is no failure.
+- The bucket has not responded for the timeout. Any response counts (`response_timer.py`), so a slow or busy bucket
+  is no failure.
+- So many attempts have failed that the delay before the next one has lasted for the timeout.
 - It has returned only errors that need an operator, such as denied access, for the timeout.
 - It is full.
 """
@@ -50,6 +52,7 @@ class ClaimRetries:
         """A later success does not clear it."""
         self._permanent_since_ms: int | None = None
         self._is_waiting_pointless = False
+        self._paused_since_ms: int | None = None
 
     async def run(
         self, work: Callable[[], Result], *, retried: tuple[type[TierdError], ...], owned_epoch: int | None = None
@@ -61,7 +64,15 @@ class ClaimRetries:
                 return await self._blocking(work)  # type: ignore[return-value]
             except retried as error:
                 self.record_failure(error, owned_epoch)
-            await asyncio.sleep(next(delays_s))
+            await self.pause(next(delays_s))
+
+    async def pause(self, delay_s: float) -> None:
+        """Wait before another attempt."""
+        self._paused_since_ms = self._timer.clock.monotonic_ms()
+        try:
+            await asyncio.sleep(delay_s)
+        finally:
+            self._paused_since_ms = None
 
     def iter_delays_s(self) -> Iterator[float]:
         for delay_s in Backoff(self._retry_ms, 30 * self._retry_ms).delays_s():
@@ -82,14 +93,24 @@ class ClaimRetries:
         self._is_waiting_pointless = is_bucket_full or permanent_for_ms > self._timeout_ms
         self._on_error(error, owned_epoch if is_bucket_full else None)
 
-    async def wait_for(self, work: "asyncio.Future[Result]") -> bool:
-        """Return True once *work* is done, or False if the startup should continue without it. It is not cancelled."""
+    async def wait_for(self, work: "asyncio.Future[Result]", *, limits_retries: bool = False) -> bool:
+        """Return True once *work* is done, or False if the startup should continue without it. It is not cancelled.
+
+        With *limits_retries*, work that has failed gets only the timeout, even if some of its requests succeed.
+        """
+        clock = self._timer.clock
+        started_ms = clock.monotonic_ms()
+        earlier_error = self.last_error
         while not work.done():
             await asyncio.wait({work}, timeout=_POLL_S)
             if work.done():
                 break
-            is_unresponsive = self._timer.elapsed_ms > self._timeout_ms
-            if is_unresponsive or self._is_waiting_pointless:
+            now_ms = clock.monotonic_ms()
+            paused_ms = 0 if self._paused_since_ms is None else now_ms - self._paused_since_ms
+            is_unresponsive = max(self._timer.elapsed_ms, paused_ms) > self._timeout_ms
+            is_failing = limits_retries and self.last_error is not earlier_error
+            has_waited = now_ms - started_ms > self._timeout_ms
+            if self._is_waiting_pointless or (has_waited and (is_unresponsive or is_failing)):
                 return False
         return True
 

@@ -6,10 +6,11 @@ import logging
 import os
 import socket
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.ipc.channel import Channel
+from tierd.ipc.queued_stderr import drain_stderr, queue_stderr
 from tierd.ipc.rpc import RpcPeer
 from tierd.ipc.signals import ignore_termination
 
@@ -30,12 +31,17 @@ def child_arguments(module: str) -> argparse.ArgumentParser:
     return parser
 
 
+def _exit(code: int) -> NoReturn:
+    drain_stderr()
+    os._exit(code)
+
+
 def run_child(name: str, fd: int, register_handlers: Callable[[RpcPeer, Fatal], object]) -> None:
     """Serve the socket *fd*. When it closes, exit at once, without waiting for threads or work in progress."""
 
     def fatal(error: BaseException | None) -> None:
         log.critical("%s is exiting after an unexpected error", name, exc_info=error)
-        os._exit(EXIT_FATAL)
+        _exit(EXIT_FATAL)
 
     def on_unhandled(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         log.error("unhandled: %s", context.get("message"))
@@ -43,12 +49,13 @@ def run_child(name: str, fd: int, register_handlers: Callable[[RpcPeer, Fatal], 
 
     async def serve() -> None:
         asyncio.get_running_loop().set_exception_handler(on_unhandled)
-        channel = Channel(sock, lambda body, fds: rpc.receive(body, fds), lambda: os._exit(0))
+        channel = Channel(sock, lambda body, fds: rpc.receive(body, fds), lambda: _exit(0))
         rpc: RpcPeer = RpcPeer("the broker", channel.send, RemoteUnavailable)
         register_handlers(rpc, fatal)
         await asyncio.Event().wait()
 
     ignore_termination()
+    queue_stderr()
     sock = socket.socket(fileno=fd)
     sock.setblocking(False)
     asyncio.run(serve())

@@ -22,6 +22,7 @@ from tierd.config.serving import load_for_serving
 from tierd.config.summary import explain
 from tierd.daemon.startup.early_start import EarlyStart
 from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
+from tierd.ipc.queued_stderr import queue_stderr
 
 log = logging.getLogger(__name__)
 
@@ -106,6 +107,7 @@ def load_and_configure_logging(options: CommandLineOptions) -> SettingsReport:
     report = load_for_serving(options)
     settings = report.require_settings()
     log_output.configure_logging(settings.log_level, settings.log_format)
+    queue_stderr()
     return report
 
 

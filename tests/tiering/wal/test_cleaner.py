@@ -72,6 +72,17 @@ async def test_quiet_partition_is_logged_again_while_others_are_busy(wal, is_dis
     assert await wal.run_for(GRACE_MS) == [2, 3]
 
 
+@with_wal()
+async def test_objects_that_grew_old_during_a_suspension_are_reported_only_if_they_stay(wal):
+    write_active(wal)
+    wal.harness.clock.advance(3 * DAY_MS)
+    wal.write({await wal.add_topic("busy"): (0, 1)})
+    await wal.cleaner.tick()
+    assert not [failure for failure in wal.list_failures() if "WAL" in failure]
+    await wal.run_for(GRACE_MS)
+    assert [failure for failure in wal.list_failures() if "WAL" in failure]
+
+
 async def check_upload_despite_copy_lag(wal, after_ms):
     wal.harness.local.set(wal.view.id, settings=replace(SETTINGS, tierd_copy_lag_ms=2**60))
     write_active(wal)

@@ -41,6 +41,8 @@ from tierd.tiering.wal.releaser import WalReleaser
 
 log = logging.getLogger(__name__)
 
+_MOVE_WITHIN_MS = 300_000
+"""How long the job may take to move the records of objects that have grown old while tierd was not running."""
 _UNREPORTED = (HoldReason.COPY_DISABLED, HoldReason.PAUSED)
 """The operator has asked for these."""
 
@@ -70,6 +72,8 @@ class WalCleaner:
         """The monotonic time of the next attempt for each refused delete."""
         self._overdue_hold: Hold | None = None
         """The hold on old objects that `tierd status` reports."""
+        self._overdue_since_ms: int | None = None
+        """The monotonic time since which each tick has found old objects held."""
         self._context.failures.add_source(self._iter_failures)
         if releaser.writer is not None:
             releaser.writer.on_written = self._objects.record_write
@@ -186,9 +190,20 @@ class WalCleaner:
     async def _find_reported_hold(self, holds: Sequence[Hold]) -> Hold | None:
         """A blocked hold is reported at once, and one that only needs an upload after twice `MAX_HOLD_MS`."""
         reported = [hold for hold in holds if hold.is_blocked]
-        if stuck := self._list_needed_older_than(2 * MAX_HOLD_MS):
+        has_tried_to_move = self._track_overdue_ms(is_overdue=bool(holds)) >= _MOVE_WITHIN_MS
+        if has_tried_to_move and (stuck := self._list_needed_older_than(2 * MAX_HOLD_MS)):
             reported += await self.releaser.list_holds(stuck[-1])
         return next((hold for hold in reported if hold.reason not in _UNREPORTED), None)
+
+    def _track_overdue_ms(self, *, is_overdue: bool) -> int:
+        """Return for how long this run has found old objects held."""
+        if not is_overdue:
+            self._overdue_since_ms = None
+            return 0
+        now_ms = self._context.clock.monotonic_ms()
+        if self._overdue_since_ms is None:
+            self._overdue_since_ms = now_ms
+        return now_ms - self._overdue_since_ms
 
     def _list_needed_older_than(self, age_ms: int) -> list[WalPosition]:
         listed = self._objects.listed

@@ -137,7 +137,7 @@ class TopicCommands:
     async def _alter(self, request: Request) -> _Document:
         """The request is {name, partitions, config, reset, if_exists, dry_run, previewed}."""
         if (topic := self._find(request)) is None:
-            return _preview_document(None, None, Impact())
+            return self._preview_document(None, None, Impact())
         row = topic.row
         config = {name: text for name, text in row.config.items() if name not in request["reset"]} | request["config"]
         partitions = row.partitions if request["partitions"] is None else request["partitions"]
@@ -165,7 +165,7 @@ class TopicCommands:
         before, after = (self._defaults.in_force(row.name, side, adopted=row.adopted) for side in (row.config, config))
         deletes, evicts = shortens_retention(old, new), shortens_local_retention(old, new)
         impact = await find_impact(topic, new, self._tierer, now_ms=self._now_ms()) if deletes or evicts else Impact()
-        return _preview_document(row, new, impact) | {
+        return self._preview_document(row, new, impact) | {
             "partitions": partitions,
             "changes": list_changes(before, after),
             "risks": list(find_risks(old, new)),
@@ -176,13 +176,13 @@ class TopicCommands:
     async def _delete(self, request: Request) -> _Document:
         """The request is {name, if_exists, dry_run, previewed}."""
         if (topic := self._find(request)) is None:
-            return _preview_document(None, None, Impact())
+            return self._preview_document(None, None, Impact())
         if request["dry_run"]:
             row, settings = topic.row, topic.settings
             self._topics.check_deletable(topic)
             impact = await find_impact(topic, settings, self._tierer, now_ms=self._now_ms(), delete_all=True)
             risks = ["the topic is deleted with all its records and its consumer group offsets"]
-            return _preview_document(row, settings, impact) | {"changed": True, "risks": risks}
+            return self._preview_document(row, settings, impact) | {"changed": True, "risks": risks}
         await self._topics.delete(topic)
         self._audit("delete topic", {"topic": topic.name})
         await delete_group_offsets(topic, self._broker.components.coordinator.delete_topic_offsets)
@@ -211,22 +211,23 @@ class TopicCommands:
         if (audit := self._broker.components.audit) is not None:
             audit.control_command(event, details)
 
-
-def _preview_document(row: TopicRow | None, settings: TopicSettings | None, impact: Impact) -> _Document:
-    """Return the keys that the results of `alter` and `delete` share. *row* is None if the topic does not exist."""
-    return {
-        "topic_id": row and str(row.id),
-        "changed": False,
-        "overrides": row and dict(row.config),
-        "partitions_before": row and row.partitions,
-        "partitions": row and row.partitions,
-        "changes": [],
-        "risks": [],
-        "shortens_retention": False,
-        "shortens_local_retention": False,
-        "delete_delay_ms": settings.tierd_delete_delay_ms if settings and settings.remote_storage_enable else None,
-        **asdict(impact),
-    }
+    def _preview_document(self, row: TopicRow | None, settings: TopicSettings | None, impact: Impact) -> _Document:
+        """Return the keys that the results of `alter` and `delete` share. *row* is None for a missing topic."""
+        is_tiered = settings is not None and settings.remote_storage_enable
+        return {
+            "topic_id": row and str(row.id),
+            "changed": False,
+            "overrides": row and dict(row.config),
+            "partitions_before": row and row.partitions,
+            "partitions": row and row.partitions,
+            "changes": [],
+            "risks": [],
+            "shortens_retention": False,
+            "shortens_local_retention": False,
+            "delete_delay_ms": settings.tierd_delete_delay_ms if settings and is_tiered else None,
+            "has_wal": is_tiered and self._broker.wal is not None,
+            **asdict(impact),
+        }
 
 
 def _explain(error: TopicError) -> str:

@@ -16,6 +16,7 @@ from tierd.config.cautions import find_unexpanded_references
 from tierd.config.command_line import CommandLineOptions as CommandLineOptions
 from tierd.config.command_line import read_command_line
 from tierd.config.default_location import DIRECTORY_SETTINGS
+from tierd.config.disk_defaults import apply_disk_defaults
 from tierd.config.environment import CONFIG_VARIABLE, read_environment
 from tierd.config.file_access import advise_on_denied_access
 from tierd.config.location_types import absolute
@@ -148,6 +149,7 @@ def _validate(draft: SettingsDraft, as_of_ms: int | None, *, need_data: bool) ->
     if settings is not None and as_of_ms is not None:
         settings = settings.model_copy(update={"as_of_ms": int(as_of_ms)})
     if settings is not None:
+        settings = apply_disk_defaults(settings, draft.daemon)
         for problem in find_conflicts(settings):
             draft.add_problem(problem)
         draft.warnings.extend(find_ignored_settings(settings, given))

@@ -10,7 +10,6 @@ from tierd.config.problems import SettingsDraft
 from tierd.config.server_properties import KafkaConfig, parse_kafka_config, read_broker_id, read_properties_text
 from tierd.config.spelling import parse_choice
 from tierd.config.state_files import ARCHIVE_DATA, REGISTRY
-from tierd.config.topic_settings import GIB
 
 
 def _read_mode(draft: SettingsDraft) -> str:
@@ -39,7 +38,6 @@ def apply_mode_defaults(draft: SettingsDraft, *, need_data: bool) -> None:
 def _apply_mirror_defaults(draft: SettingsDraft) -> None:
     """A mirror creates no topic for a client, and never drops a record."""
     draft.daemon["auto.create.topics.enable"] = False
-    draft.daemon.setdefault("tierd.disk.evict.bytes", GIB)
     draft.daemon.pop("tierd.disk.drop.bytes", None)
     for path in ("auto.create.topics.enable", "tierd.disk.drop.bytes"):
         draft.sources.pop(path, None)

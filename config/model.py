@@ -339,8 +339,9 @@ class Settings(Section):
         Setting(
             "tierd.disk.evict.bytes",
             Number(0, unit=BYTES, none=0),
-            "Free disk space below which uploaded segments are evicted regardless of local retention. Set it above "
-            "tierd.disk.reserve.bytes. Not set in mirror mode: 1GiB.",
+            "Free disk space below which uploaded segments are evicted regardless of local retention, and the largest "
+            "active ones are rolled and uploaded. Not set: a quarter of the smallest data disk, at most 2GiB, above "
+            "tierd.disk.reserve.bytes and the other thresholds that are set.",
         ),
     ] = None
     disk_drop_bytes: Annotated[
@@ -359,7 +360,8 @@ class Settings(Section):
             "tierd.disk.slow.bytes",
             Number(0, unit=BYTES, none=0),
             "Free disk space below which producers are throttled, by up to one second per request at "
-            "tierd.disk.reserve.bytes.",
+            "tierd.disk.reserve.bytes. Not set: halfway between that and tierd.disk.evict.bytes, at most 1GiB above "
+            "the reserve, and only while uploads do not keep up; off with tierd.disk.drop.bytes.",
         ),
     ] = None
     retention_check_ms: Annotated[
@@ -408,6 +410,8 @@ class Settings(Section):
     """The topic settings given with --set, as Kafka-format strings."""
     topics: Mapping[str, Mapping[str, str]] = {}
     """The settings in each `[topics."NAME"]`, by topic name or pattern, as Kafka-format strings."""
+    is_disk_slow_default: bool = False
+    """Whether `disk_slow_bytes` was derived. It then applies only while uploads do not keep up."""
     as_of_ms: int | None = None
     """The time of `--as-of`. It is not a setting, so no file or variable can make a command read the past."""
 

@@ -72,7 +72,7 @@ def find_changes(now: Settings, wanted: Settings) -> tuple[Change, ...]:
 
 def apply_live_settings(now: Settings, wanted: Settings) -> Settings:
     """Return *now* with the live settings of *wanted*. Raise SettingsError if that combination is invalid."""
-    settings = now
+    settings = now.model_copy(update={"is_disk_slow_default": wanted.is_disk_slow_default})
     for field in daemon_settings():
         if is_live(field.setting.path):
             settings = _replace_setting(settings, field.attributes, get_value(field, wanted))

@@ -51,10 +51,7 @@ def release(folder: Path) -> bool:
         (folder / BALLAST).unlink()
     except FileNotFoundError:
         return False
-    log.warning(
-        "disk full: deleted the ballast file, which reserved space; run `tierd evict` or add space",
-        extra={"folder": str(folder)},
-    )
+    log.warning("disk full: deleted the ballast file, which reserved space", extra={"folder": str(folder)})
     return True
 
 

@@ -38,8 +38,8 @@ class WriteRefusal:
 class DiskReserve:
     """Rejects appends that would use a data directory's reserved free space, and knows whether writes are refused.
 
-    It queries the free space about once a second, and subtracts the bytes written in between. A refusal lasts until the
-    largest refused write would succeed, so a smaller write does not end it.
+    It queries the free space about once a second and before a refusal, and subtracts the bytes written in between. A
+    refusal lasts until the largest refused write would succeed, so a smaller write does not end it.
     """
 
     def __init__(self, directory: Path, disk: Disk, clock: Clock, reserve_bytes: int) -> None:
@@ -57,7 +57,7 @@ class DiskReserve:
 
     def _has_space(self, size_bytes: int) -> bool:
         now_ms = self._clock.monotonic_ms()
-        if now_ms >= self._next_poll_ms:
+        if now_ms >= self._next_poll_ms or size_bytes > self._left_bytes:  # An eviction may have freed space since.
             self._next_poll_ms = now_ms + _POLL_INTERVAL_MS
             self._left_bytes = self._disk.free_bytes(self._directory) - self._reserve_bytes
         return size_bytes <= self._left_bytes
@@ -73,7 +73,7 @@ class DiskReserve:
         needed = f", which leaves too few for {size_bytes} bytes" if self._left_bytes > 0 else ""
         return (
             f"only {self._left_bytes + self._reserve_bytes} bytes are free, and {self._reserve_bytes} are reserved "
-            f"(tierd.disk.reserve.bytes){needed}; run `tierd evict`, delete records or add space"
+            f"(tierd.disk.reserve.bytes){needed}"
         )
 
     def note_failure(self, error: DiskFull | OSError, size_bytes: int = 0) -> None:

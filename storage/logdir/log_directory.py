@@ -346,9 +346,9 @@ class LogDirectory:
         self.starts.forget(tp)
         return PendingDeletion(tp, file_names.partition_directory(tp), removed.settings.file_delete_delay_ms)
 
-    def purge(self) -> int:
+    def purge(self, *, without_delay: bool = False) -> int:
         """Unlink deleted files whose delay has passed, and return their number. Any thread, one call at a time."""
-        return self.trash.empty() + self.doomed.purge()
+        return self.trash.empty(all_of_it=without_delay) + self.doomed.purge(without_delay=without_delay)
 
     # -- moving a partition here: `copy_of`, copy rounds, `take_in`, then `let_go` on the source --
 

@@ -64,14 +64,14 @@ class PartitionDeleter:
         self._disk.replace(self._path / leaving.folder, target)
         self._waiting.append((self._clock.monotonic_ms() + leaving.delay_ms, target))
 
-    def purge(self) -> int:
+    def purge(self, *, without_delay: bool = False) -> int:
         """Remove the directories whose delay has passed, and return the number of files."""
         count = 0
         now_ms = self._clock.monotonic_ms()
         with self._purging:
             for _ in range(len(self._waiting)):
                 due_ms, directory = self._waiting.popleft()
-                if due_ms > now_ms:
+                if due_ms > now_ms and not without_delay:
                     self._waiting.append((due_ms, directory))
                 elif directory.exists():
                     count += self._remove(directory)

@@ -228,7 +228,7 @@ def test_expired_offsets_are_a_problem_until_their_loss_is_accepted(accepted, co
 def test_full_disk_does_not_fail_the_health_check(mirror, monkeypatch):
     monkeypatch.setattr(DataDir, "find_refusal", lambda _: WriteRefusal("why"))
     state, (reason,) = mirror.health()
-    assert (state, reason.partition(" ")[2]) == ("degraded", "is full: fetching is paused: why")
+    assert (state, reason.partition(" ")[2].partition(";")[0]) == ("degraded", "is full: fetching is paused: why")
 
 
 def test_expiry_warning_lasts_while_an_old_backlog_does_not_shrink(mirror):

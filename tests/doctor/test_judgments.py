@@ -35,7 +35,7 @@ def outcome(result):
     [
         (Role.DATA, {"free_bytes": 256 * MIB - 1}, (), "fail"),
         (Role.DATA, {"free_bytes": 256 * MIB}, (), "warn"),
-        (Role.DATA, {"free_bytes": 2 * GIB}, (), "pass"),
+        (Role.DATA, {"free_bytes": 3 * GIB}, (), "pass"),
         (Role.DATA, {"free_bytes": 2 * GIB}, ("tierd.disk.evict.bytes=3GiB",), "warn"),
         (Role.DATA, {"free_bytes": 2 * GIB, "has_inodes": False}, (), "fail"),
         (Role.STATE, {"free_bytes": 2 * GIB}, (), "warn"),

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.e2e
 )
 def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, reserve: str) -> None:
     options = sets(segment_bytes="1MiB", tierd_disk_reserve_bytes=reserve, file_delete_delay_ms="0")
+    options += sets(tierd_disk_evict_bytes="0")
     with (
         mounts.small_disk(tmp_path / "disk", 24 * MIB) as disk,
         tierd(disk / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=options) as daemon,
@@ -33,6 +34,7 @@ def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, res
         assert client.produce("t", records).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert read_all(client, "t", 0, end) == list(range(end))
         assert directories(daemon)["data"]["state"] == "online"
+        assert "`tierd evict`" in daemon.status()["health"]["reasons"][0]
         daemon.run_command("copy", "--wait")
         copied = daemon.partition("t")["copied_to"]
         assert copied > end / 2

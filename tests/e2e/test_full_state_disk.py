@@ -19,6 +19,7 @@ RECORDS = 50
 SETTINGS = (
     "segment.bytes=1MiB",
     "tierd.disk.reserve.bytes=0",
+    "tierd.disk.evict.bytes=0",
     "file.delete.delay.ms=0",
     "local.retention.ms=-1",
 )

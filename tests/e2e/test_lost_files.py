@@ -4,7 +4,6 @@ import json
 import shutil
 import subprocess
 import urllib.error
-from pathlib import Path
 
 import pytest
 
@@ -297,15 +296,6 @@ def test_daemon_exits_when_its_state_directory_is_unmounted(tmp_path):
         assert list(disk.path.iterdir()) == []
 
 
-def use_all_inodes(disk: Path) -> Path:
-    folder = disk / "inodes"
-    folder.mkdir()
-    with pytest.raises(OSError, match="No space"):  # noqa: PT012
-        for number in range(100_000):
-            (folder / str(number)).touch()
-    return folder
-
-
 def test_health_fails_while_writes_are_refused(tmp_path):
     large = batch(10, size=60_000)
     with (
@@ -325,11 +315,11 @@ def test_health_fails_while_writes_are_refused(tmp_path):
         filler.unlink()
         until("free space", lambda: state_of(daemon) == "ok")
 
-        folder = use_all_inodes(disk.path)
+        folder = mounts.use_all_inodes(disk.path)
         assert client.produce("t", large).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert client.produce("t", batch()).error_code == 0
         assert state_of(daemon) == "failing"
         shutil.rmtree(folder)
         until("free inodes", lambda: state_of(daemon) == "ok")
         assert client.produce("t", large).error_code == 0
-        assert not list(daemon.data.glob("*.tmp"))
+        assert not list(daemon.data.glob("tierd-probe-*"))

@@ -1,57 +1,52 @@
-"""Fetching waits for uploads that make progress, and a disk that is low on space has its large segments rolled."""
+"""Fetching waits for uploads that make progress."""
 
 import asyncio
 from types import SimpleNamespace as Stub
 
-from tierd.config.topic_settings import GIB, MIB, TopicSettings
+from tierd.broker.partitions.data_dirs import LowSpace
+from tierd.config.topic_settings import GIB, TopicSettings
 from tierd.mirror.fetch_limits import FetchLimits
 from tierd.mirror.local_tail import STALLED_MS, LocalTail
+from tierd.storage.fs.disk_space import DiskSpace
 
 
 class Partitions(list):
     now_ms = 0
-    free_bytes = 100 * GIB
 
     def __init__(self, *partitions):
         super().__init__(partitions)
         self.clock = Stub(monotonic_ms=lambda: self.now_ms)
-        self.data_dirs = [Stub(space=lambda: (0, self.free_bytes))]
+        self.data_dirs = [Stub(low_space=None)]
 
 
-def partition(name, *, closed=0, active_bytes=0, last_stable=None):
+def partition(name, *, closed=0, last_stable=None):
     """Each closed segment has one offset and 1 GiB."""
     log = Stub(
         settings=TopicSettings(),
         last_stable=closed if last_stable is None else last_stable,
         closed=lambda: [Stub(size_bytes=GIB, next_base=base + 1) for base in range(closed)],
-        active_log=lambda: ("", active_bytes),
     )
     return Stub(id=name, tiered=True, offline=False, copied_to=None, log=log)
 
 
 def build(partitions):
-    rolled = set()
-
-    async def roll(parts):
-        rolled.update(parts)
-
     settings = Stub(disk_reserve_bytes=GIB // 2)
     limits = FetchLimits(partitions.clock, lambda: None)
-    tail = LocalTail(Stub(partitions=partitions, settings=settings, housekeeping=Stub(roll=roll)), limits)
+    tail = LocalTail(Stub(partitions=partitions, settings=settings), limits)
 
     async def may_fetch():
         limits.fetched_bytes += GIB
-        await tail.check()
+        tail.check()
         request = asyncio.ensure_future(limits.request().__aenter__())
         await asyncio.sleep(0)
         return request.done() and request.result() is None
 
-    return lambda: asyncio.run(may_fetch()), rolled
+    return lambda: asyncio.run(may_fetch())
 
 
 def test_fetching_waits_for_uploads_but_not_for_an_outage():
     partitions = Partitions(partition("a", closed=3))
-    may_fetch, _ = build(partitions)
+    may_fetch = build(partitions)
     assert not may_fetch()
     partitions.now_ms += STALLED_MS
     assert may_fetch()
@@ -59,7 +54,7 @@ def test_fetching_waits_for_uploads_but_not_for_an_outage():
 
 def test_fetching_resumes_when_the_backlog_is_uploaded():
     partitions = Partitions(partition("a", closed=3))
-    may_fetch, _ = build(partitions)
+    may_fetch = build(partitions)
     partitions.now_ms += STALLED_MS
     partitions[0].copied_to = 1
     assert not may_fetch()
@@ -68,15 +63,14 @@ def test_fetching_resumes_when_the_backlog_is_uploaded():
 
 
 def test_open_transaction_does_not_hold_up_the_fetching_of_its_marker():
-    may_fetch, _ = build(Partitions(partition("a", closed=3, last_stable=0)))
+    may_fetch = build(Partitions(partition("a", closed=3, last_stable=0)))
     assert may_fetch()
 
 
-def test_low_space_rolls_large_active_segments():
-    partitions = Partitions(partition("large", active_bytes=MIB), partition("small", active_bytes=100))
-    check, rolled = build(partitions)
-    check()
-    assert not rolled
-    partitions.free_bytes = GIB - 1
-    check()
-    assert rolled == {"large"}
+def test_fetching_waits_for_a_backlog_that_exceeds_the_space_left():
+    partitions = Partitions(partition("a", closed=1))
+    may_fetch = build(partitions)
+    partitions.data_dirs[0].low_space = LowSpace(DiskSpace(total_bytes=9 * GIB, free_bytes=2 * GIB), GIB, 1)
+    assert may_fetch()
+    partitions.data_dirs[0].low_space = LowSpace(DiskSpace(total_bytes=9 * GIB, free_bytes=GIB), GIB, 1)
+    assert not may_fetch()

@@ -14,6 +14,8 @@ class DataDisk:
         self._path = path
         self.free_bytes = None
         """None if there is no limit. Deleting files frees nothing."""
+        self.capacity_bytes = None
+        """The space for the log files of user topics, which deletions free again. `free_bytes` takes precedence."""
         self._synced_bytes = {}
         """By inode. Each has an open descriptor, so that its number is not reused."""
         self._synced_entries = set()
@@ -64,6 +66,11 @@ class DataDisk:
         return self._pwrite(fd, data, position)
 
     def _measure(self, path):
-        if self.free_bytes is None or not str(path).startswith(str(self._path)):
+        is_limited = self.free_bytes is not None or self.capacity_bytes is not None
+        if not is_limited or not str(path).startswith(str(self._path)):
             return self._statvfs(path)
-        return os.statvfs_result((1, 1, 2**40, self.free_bytes, self.free_bytes, *[2**28] * 3, 0, 255))
+        free_bytes = self.free_bytes
+        if free_bytes is None:
+            used_bytes = sum(file.stat().st_size for file in self._path.glob("[!_]*/*.log*"))
+            free_bytes = max(0, self.capacity_bytes - used_bytes)
+        return os.statvfs_result((1, 1, self.capacity_bytes or 2**40, free_bytes, free_bytes, *[2**28] * 3, 0, 255))

@@ -109,7 +109,7 @@ class Broker:
     def reconfigure(self, settings: Settings) -> None:
         """Apply the reloadable settings (see `config.reload`). The caller leaves all other settings unchanged."""
         self.settings = settings
-        self.components.disk_throttle.set_limit(settings.disk_slow_bytes)
+        self.components.set_disk_thresholds(settings)
 
     def _spawn(self, service: _Service) -> None:
         task = self._background[service] = asyncio.create_task(service.run())

@@ -26,6 +26,7 @@ from tierd.broker.groups.transactional_offsets import TransactionalOffsets
 from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
+from tierd.broker.maintenance.space_keeper import SpaceKeeper
 from tierd.broker.network.sasl.credential_store import CredentialStore
 from tierd.broker.partitions.bucket_commit import BucketCommitter
 from tierd.broker.partitions.disk_throttle import DiskThrottle
@@ -73,6 +74,9 @@ class BrokerComponents:
         self.settings, self.partitions, self.tier, self._clock = settings, partitions, tier, clock
         self.counters = Counters()
         self.clock_guard = ClockGuard(clock)
+        self.space_keeper = SpaceKeeper(
+            partitions, evict_bytes=_evict_bytes(settings), reserve_bytes=settings.disk_reserve_bytes
+        )
         self.housekeeping = self._housekeeping()
         self.wal = self._create_wal_cutter()
         self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
@@ -115,9 +119,17 @@ class BrokerComponents:
 
         self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(validator or ThreadValidator())
         self.disk_throttle = DiskThrottle(
-            partitions.data_dirs, clock, settings.disk_slow_bytes, settings.disk_reserve_bytes
+            partitions.data_dirs,
+            clock,
+            settings.disk_slow_bytes,
+            settings.disk_reserve_bytes,
+            is_default=settings.is_disk_slow_default,
         )
         self.produce = self._produce()
+
+    def set_disk_thresholds(self, settings: Settings) -> None:
+        self.space_keeper.evict_bytes = _evict_bytes(settings)
+        self.disk_throttle.set_limit(settings.disk_slow_bytes, is_default=settings.is_disk_slow_default)
 
     def _housekeeping(self) -> Housekeeping:
         return Housekeeping(
@@ -125,6 +137,7 @@ class BrokerComponents:
             self.tier,
             self._clock,
             self.clock_guard,
+            self.space_keeper,
             retention_check_ms=self.settings.retention_check_ms,
             producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
         )
@@ -280,6 +293,11 @@ class BrokerComponents:
     def _largest_producer_id(self) -> int | None:
         ids = [largest for partition in self.partitions if (largest := partition.log.largest_producer_id) is not None]
         return max(ids, default=None)
+
+
+def _evict_bytes(settings: Settings) -> int | None:
+    can_evict = mode_of(settings).owns_logs and settings.remote.url is not None
+    return settings.disk_evict_bytes if can_evict else None
 
 
 def _audit(settings: Settings, clock: Clock) -> Auditor | None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
 from tierd.broker.broker import Broker
+from tierd.broker.partitions.disk_throttle import backlog_limit_bytes
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_settings import GIB, MIB
 from tierd.mirror.fetch_limits import FetchLimits
@@ -20,7 +21,6 @@ log = logging.getLogger(__name__)
 MAX_BACKLOG_BYTES = GIB
 STALLED_MS = 60_000
 """Without an upload for this long, fetching continues, because the source may delete what the disk could hold."""
-MIN_ROLL_BYTES = MIB
 _INTERVAL_S = 1.0
 _SCAN_BYTES = 16 * MIB
 """The partitions are scanned after this much was fetched, so that an idle mirror does no work."""
@@ -28,7 +28,7 @@ _SCAN_BYTES = 16 * MIB
 
 @dataclass(slots=True)
 class LocalTail:
-    """Pauses fetching while too much waits for its upload, and rolls segments when the disk is nearly full."""
+    """Pauses fetching while too much waits for its upload."""
 
     broker: Broker
     limits: FetchLimits
@@ -44,18 +44,17 @@ class LocalTail:
         while True:
             await asyncio.sleep(_INTERVAL_S)
             try:
-                await self.check()
+                self.check()
             except (TierdError, OSError) as error:
                 log.debug("cannot limit the local tail: %s", error)
                 self.limits.is_allowed.set()
 
-    async def check(self) -> None:
+    def check(self) -> None:
         has_fetched_enough = self.limits.fetched_bytes - self._scanned_bytes >= _SCAN_BYTES
         is_paused = not self.limits.is_allowed.is_set()
         if has_fetched_enough or is_paused:
             self._scanned_bytes = self.limits.fetched_bytes
             self._pause_or_resume_fetching()
-        await self._roll_if_low_on_space()
 
     def _list_partitions(self) -> list[Partition]:
         return [partition for partition in self.broker.partitions if partition.tiered and not partition.offline]
@@ -63,7 +62,8 @@ class LocalTail:
     def _pause_or_resume_fetching(self) -> None:
         partitions = self._list_partitions()
         now_ms = self.broker.partitions.clock.monotonic_ms()
-        is_over_limit = sum(map(_measure_backlog, partitions)) > MAX_BACKLOG_BYTES
+        limit_bytes = 0 if self._is_disk_filling() else MAX_BACKLOG_BYTES
+        is_over_limit = sum(map(_measure_backlog, partitions)) > limit_bytes
         uploaded_offsets = sum(partition.copied_to or 0 for partition in partitions)
         has_uploaded_since = uploaded_offsets != self._uploaded_offsets
         if has_uploaded_since or not is_over_limit:
@@ -75,23 +75,10 @@ class LocalTail:
         else:
             self.limits.is_allowed.set()
 
-    async def _roll_if_low_on_space(self) -> None:
-        """Many partitions can fill a disk with active segments, which are neither uploaded nor evicted."""
-        if not self._is_low_on_space():
-            return
-        large = {partition.id for partition in self._list_partitions() if _is_worth_rolling(partition)}
-        if large:
-            await self.broker.housekeeping.roll(large)
-
-    def _is_low_on_space(self) -> bool:
-        limit_bytes = 2 * max(self.broker.settings.disk_reserve_bytes, _SCAN_BYTES)
-        spaces = (data_dir.space() for data_dir in self.broker.partitions.data_dirs)
-        return any(free_bytes < limit_bytes for _, free_bytes in filter(None, spaces))
-
-
-def _is_worth_rolling(partition: Partition) -> bool:
-    active_bytes = partition.log.active_log()[1]
-    return active_bytes >= MIN_ROLL_BYTES
+    def _is_disk_filling(self) -> bool:
+        reserve_bytes = self.broker.settings.disk_reserve_bytes
+        scans = filter(None, (data_dir.low_space for data_dir in self.broker.partitions.data_dirs))
+        return any(scan.space.free_bytes < backlog_limit_bytes(scan, reserve_bytes) for scan in scans)
 
 
 def _measure_backlog(partition: Partition) -> int:

@@ -8,6 +8,7 @@ from broker.client import Client, batch, offsets_of
 from broker.manual_cuts import BUCKET, wal_broker
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
+from tierd.broker.monitoring.refused_writes import list_unacknowledged_topics
 from tierd.broker.network import connection
 from tierd.broker.partitions.bucket_commit import STALLED_MS
 from tierd.remote.status.views import ClaimState
@@ -99,6 +100,21 @@ def test_retry_waits_like_its_original_and_is_refused_in_an_outage(wal):
     broker.cut()
     row = client.produce("t", records, timeout=20)
     assert (row.error_code, row.base_offset, broker.log("t").log_end) == (0, 0, 3)
+
+
+def test_topic_has_a_problem_while_it_refuses_writes(wal):
+    broker, client = wal
+
+    def list_topics():
+        problems = list_unacknowledged_topics(broker.broker.components.bucket_commits, is_paused=False)
+        return [problem.topic for problem in problems]
+
+    assert client.produce("t", batch(), acks=1).error_code == 0
+    assert broker.call(list_topics) == []
+    broker.clock.advance(STALLED_MS)
+    assert broker.call(list_topics) == ["t"]
+    broker.cut()
+    assert broker.call(list_topics) == []
 
 
 def test_backlog_delays_the_acknowledgement_but_not_the_segments(wal):

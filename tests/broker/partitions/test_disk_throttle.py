@@ -9,8 +9,9 @@ import pytest
 from broker.client import Client, batch
 from broker.running import running
 from kit.fakes.clock import FakeClock
-from tierd.broker.partitions.data_dirs import DataDir
+from tierd.broker.partitions.data_dirs import DataDir, LowSpace
 from tierd.broker.partitions.disk_throttle import MAX_DELAY_MS, MIN_DELAY_MS, DiskThrottle, throttle_delay_ms
+from tierd.storage.fs.disk_space import DiskSpace
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -39,9 +40,12 @@ class _Disk(DataDir):
     """A data directory with a configurable amount of free space."""
 
     free_bytes: int | None = 0
+    free_inodes = 800
 
-    def space(self) -> tuple[int, int] | None:
-        return None if self.free_bytes is None else (10_000, self.free_bytes)
+    def measure(self) -> DiskSpace | None:
+        if self.free_bytes is None:
+            return None
+        return DiskSpace(total_bytes=10_000, free_bytes=self.free_bytes, total_inodes=800, free_inodes=self.free_inodes)
 
 
 def _disk(name: str, free_bytes: int | None) -> _Disk:
@@ -50,7 +54,7 @@ def _disk(name: str, free_bytes: int | None) -> _Disk:
     return disk
 
 
-def test_each_disk_is_polled_once_a_second_with_hysteresis() -> None:
+def test_each_disk_is_polled_periodically_with_hysteresis() -> None:
     clock, full, empty, offline = FakeClock(), _disk("/f", 1500), _disk("/e", 2000), _disk("/g", None)
     # The throttle only iterates over them.
     throttle = DiskThrottle((full, empty, offline), clock, 2000, 1000)  # type: ignore[arg-type]
@@ -63,6 +67,22 @@ def test_each_disk_is_polled_once_a_second_with_hysteresis() -> None:
     full.free_bytes, empty.free_bytes = 2250, 1000
     clock.advance(1000)
     assert [throttle.delay_for(disk) for disk in (full, empty)] == [0, MAX_DELAY_MS]
+
+
+@pytest.mark.parametrize(("pending_bytes", "expected"), [(0, 0), (400, 0), (600, 200), (5000, 600)])
+def test_default_limit_applies_only_if_uploads_do_not_keep_up(pending_bytes: int, expected: int) -> None:
+    disk = _disk("/f", 1400)
+    disk.low_space = LowSpace(disk.measure(), pending_bytes, 1)
+    assert DiskThrottle((disk,), FakeClock(), 2000, 1000, is_default=True).delay_for(disk) == expected
+    assert DiskThrottle((disk,), FakeClock(), 2000, 1000).delay_for(disk) == 600
+
+
+@pytest.mark.parametrize(("pending_segments", "expected"), [(0, 0), (100, 500)])
+def test_backlog_that_uses_up_the_inodes_is_throttled(pending_segments: int, expected: int) -> None:
+    disk = _disk("/f", 9000)
+    disk.free_inodes = 50
+    disk.low_space = LowSpace(disk.measure(), 0, pending_segments)
+    assert DiskThrottle((disk,), FakeClock(), 2000, 1000, is_default=True).delay_for(disk) == expected
 
 
 @pytest.mark.parametrize("limit", [None, 0])

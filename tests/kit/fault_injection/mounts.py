@@ -25,10 +25,10 @@ def _run(*command: str | Path) -> None:
 
 
 @contextmanager
-def small_disk(path: Path, size_bytes: int) -> Iterator[Path]:
+def small_disk(path: Path, size_bytes: int, *options: str) -> Iterator[Path]:
     """A file system in memory of *size_bytes* at *path*."""
     path.mkdir(parents=True, exist_ok=True)
-    _run("mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tierd-test", path)
+    _run("mount", "-t", "tmpfs", "-o", ",".join([f"size={size_bytes}", *options]), "tierd-test", path)
     try:
         yield path
     finally:
@@ -86,6 +86,16 @@ def fill(disk: Path) -> Path:
             except OSError:
                 continue
     return filler
+
+
+def use_all_inodes(disk: Path) -> Path:
+    """Use up all free inodes, and return the directory that has them."""
+    folder = disk / "inodes"
+    folder.mkdir()
+    with pytest.raises(OSError, match="No space"):  # noqa: PT012
+        for number in range(100_000):
+            (folder / str(number)).touch()
+    return folder
 
 
 def _unmount(path: Path) -> None:

@@ -152,7 +152,7 @@ def test_quarantine_works_across_file_systems(tmp_path: Path) -> None:
     assert not path.exists()
 
 
-def test_reserve_polls_free_space_once_a_second(tmp_path: Path) -> None:
+def test_reserve_polls_free_space_once_a_second_and_before_a_refusal(tmp_path: Path) -> None:
     class Shrinking(PosixDisk):
         free = 1000
 
@@ -162,9 +162,10 @@ def test_reserve_polls_free_space_once_a_second(tmp_path: Path) -> None:
     disk, clock = Shrinking(), FakeClock()
     reserve = DiskReserve(tmp_path, disk, clock, 400)
     reserve.take(500)
-    disk.free = 5000
-    with pytest.raises(DiskFull, match="400"):
-        reserve.take(101)
-    reserve.take(100)
+    disk.free = 400
+    reserve.take(50)
     clock.advance(1000)
+    with pytest.raises(DiskFull, match="400"):
+        reserve.take(1)
+    disk.free = 5000
     reserve.take(4000)

@@ -1,5 +1,6 @@
 """Uploaded segments are evicted early from a data directory that is low on space."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,12 +9,17 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import TiererHarness, run_identity, run_with_tierer
 from tierd.storage.fs.disk_reserve import is_low_on_space
+from tierd.storage.fs.disk_space import DiskSpace
 from tierd.storage.view import SegmentView
 from tierd.tiering.admin.status import status_notes
 from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
 
 LIMIT = 8000
 A, B = Path("/a"), Path("/b")
+
+
+def create_monitor(clock: FakeClock, free_bytes: Callable[[Path], int]) -> DiskSpaceMonitor:
+    return DiskSpaceMonitor(LIMIT, clock, lambda path: DiskSpace(total_bytes=10 * LIMIT, free_bytes=free_bytes(path)))
 
 
 @pytest.mark.parametrize(
@@ -38,7 +44,7 @@ def test_space_is_never_low_without_a_limit(limit: int | None) -> None:
 
 def test_directories_are_tracked_separately() -> None:
     clock, free = FakeClock(), {A: LIMIT - 1, B: LIMIT}
-    monitor = DiskSpaceMonitor(LIMIT, clock, free.__getitem__)
+    monitor = create_monitor(clock, free.__getitem__)
     assert (monitor.is_low(A), monitor.is_low(B)) == (True, False)
     free[A], free[B] = LIMIT, 0
     assert (monitor.is_low(A), monitor.is_low(B)) == (True, False), "measured at most once per second"
@@ -57,7 +63,7 @@ def test_measurement_error_keeps_the_previous_state() -> None:
             raise OSError("gone")
         return free[path]
 
-    monitor = DiskSpaceMonitor(LIMIT, clock, free_bytes)
+    monitor = create_monitor(clock, free_bytes)
     assert (monitor.is_low(A), monitor.is_low(B)) == (True, False)
     del free[A]
     clock.advance(5000)
@@ -65,7 +71,7 @@ def test_measurement_error_keeps_the_previous_state() -> None:
 
 
 def test_status_note_names_the_largest_backlog() -> None:
-    monitor = DiskSpaceMonitor(LIMIT, FakeClock(), {A: 0, B: LIMIT}.__getitem__)
+    monitor = create_monitor(FakeClock(), {A: 0, B: LIMIT}.__getitem__)
     assert monitor.status_note(B, []) is None
     text = f"{A}: 0.0 MiB free, below tierd.disk.evict.bytes; evicting uploaded segments early; "
     assert monitor.status_note(A, []) == text + "no closed segment awaits upload"
@@ -82,7 +88,7 @@ def test_only_uploaded_segments_are_evicted_early(tmp_path: Path) -> None:
         middle = view.closed[2].next_base
         harness.local.views[view.id] = replace(view, recovery_point=middle)
         free = {view.directory.parent: LIMIT}
-        harness.tierer.disk_space = monitor = DiskSpaceMonitor(LIMIT, harness.clock, free.__getitem__)
+        harness.tierer.disk_space = monitor = create_monitor(harness.clock, free.__getitem__)
         harness.tierer.retention._is_low_on_space = monitor.is_low
         await harness.open(run_identity())
         await harness.local.until(

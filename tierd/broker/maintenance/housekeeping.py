@@ -1,4 +1,4 @@
-"""Periodic work on the local logs: flushes, time-based rolls, checkpoints and retention of local-only partitions.
+"""Periodic work on the local logs: flushes, rolls, checkpoints and retention of local-only partitions.
 
 State changes happen on the event loop; only fsync and unlink run in a thread.
 """
@@ -18,6 +18,7 @@ from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.due_partitions import DuePartitions, retention_deadline_ms, roll_deadline_ms
 from tierd.broker.maintenance.log_flusher import LogFlusher
+from tierd.broker.maintenance.space_keeper import SpaceKeeper
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -28,6 +29,8 @@ log = logging.getLogger(__name__)
 BUSY_TICK_S = 0.25
 """Interval while there are appends. It bounds how soon a closed segment is flushed and reported to the tierer."""
 IDLE_TICK_S = 5.0
+_LOW_SPACE_TICK_S = 1.0
+"""Refused and throttled writes wait for the removal of evicted files."""
 FREQUENT_MS, RARE_MS = 5_000, 60_000
 """Kafka checkpoints high watermarks every 5 s, and recovery points and log start offsets every 60 s."""
 ROLL_CHECK_MS = 10_000
@@ -50,6 +53,7 @@ class Housekeeping:
         tier: RemoteTier | None,
         clock: Clock,
         clock_guard: ClockGuard,
+        space_keeper: SpaceKeeper,
         *,
         retention_check_ms: int = 30_000,
         producer_expiry_ms: int = PRODUCER_EXPIRY_MS,
@@ -58,6 +62,7 @@ class Housekeeping:
         self._tier = tier
         self._clock = clock
         self._clock_guard = clock_guard
+        self._space_keeper = space_keeper
         self._retention_check_ms = retention_check_ms
         self._producer_expiry_ms = producer_expiry_ms
         self._thread = ThreadPoolExecutor(1, "flush")
@@ -107,6 +112,7 @@ class Housekeeping:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
             await self._partitions.log_starts.drain()
+            self._space_keeper.close()
             self.flusher.close()
             self._thread.shutdown(wait=True)
         if self._fatal is not None:
@@ -114,13 +120,16 @@ class Housekeeping:
 
     def _choose_idle_s(self) -> float:
         """Return how long to sleep without appends. Rolls with nearly the same deadline share a step."""
+        is_low = any(data_dir.low_space is not None for data_dir in self._partitions.data_dirs)
+        tick_s = _LOW_SPACE_TICK_S if is_low else IDLE_TICK_S
         if (deadline_ms := self._rolls.next_deadline_ms) is None:
-            return IDLE_TICK_S
-        return min(IDLE_TICK_S, max(BUSY_TICK_S, (deadline_ms - self._clock.now_ms()) / 1000))
+            return tick_s
+        return min(tick_s, max(BUSY_TICK_S, (deadline_ms - self._clock.now_ms()) / 1000))
 
     async def step(self) -> None:
         """Do all work that is due."""
         dirty, self._dirty = self._dirty, {}
+        dirty.update(dict.fromkeys(await self._space_keeper.step()))
         self._rolls.mark(dirty)
         find_due = self._rolls.due if self._is_due("rolls", ROLL_CHECK_MS) else self._rolls.newly_due
         dirty.update(dict.fromkeys(await self._roll_old(await find_due())))

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from tierd.base.ids import TopicPartition
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.monitoring.refused_writes import find_failed_log, iter_unwritable_partitions
 from tierd.broker.partitions.gap_resolver import list_logged_gaps
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -43,6 +43,8 @@ def _complete_problems(partitions: PartitionManager, found: list[Problem]) -> li
 
 def _partition_problems(partitions: PartitionManager, partition: Partition, now_ms: int) -> Iterator[Problem]:
     yield from find_stored_problems(collect_stored_offsets(partition, is_mirrored=partitions.defaults.mirrored))
+    if (failed := find_failed_log(partition)) is not None:
+        yield failed
     for kind, detail in _runtime_problems(partition, now_ms):
         yield Problem.of_partition(kind, partition.name, detail)
     for load_error in partition.load_errors:
@@ -74,8 +76,6 @@ def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -
 def _runtime_problems(partition: Partition, now_ms: int) -> Iterator[tuple[ProblemKind, str]]:
     """Yield the problems that only a running daemon knows."""
     local_log = partition.log
-    if local_log.failed is not None:
-        yield ProblemKind.FAILED, f"rejects writes: {local_log.failed}; restart tierd to recover the log"
     if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
         yield ProblemKind.UNREADABLE, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}"
     if partition.is_remote_unavailable(now_ms):
@@ -85,18 +85,7 @@ def _runtime_problems(partition: Partition, now_ms: int) -> Iterator[tuple[Probl
 
 
 def _availability_problems(partitions: PartitionManager) -> Iterator[Problem]:
-    for topic in partitions.topics():
-        if not topic.read_only and (conflict := partitions.defaults.find_durability_conflict(topic.settings)):
-            for number in topic.partitions:
-                name = TopicPartition(topic.name, number)
-                yield Problem.of_partition(ProblemKind.FAILED, name, f"rejects writes: {conflict}")
-        for number, outage in topic.offline.items():
-            name = TopicPartition(topic.name, number)
-            yield Problem.of_partition(ProblemKind.OFFLINE, name, f"is offline: {outage.reason}")
-    for part in partitions.waiting:
-        if (partition := partitions.by_id(part)) is not None:
-            detail = "rejects writes until the bucket is reachable"
-            yield Problem.of_partition(ProblemKind.WAITING, partition.name, detail)
+    yield from iter_unwritable_partitions(partitions)
     for directory in partitions.directories:
         for name, path in directory.unidentified.items():
             served = partitions.get(name.topic, name.partition)

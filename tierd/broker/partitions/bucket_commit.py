@@ -123,6 +123,11 @@ class BucketCommitter(CutListener):
             return f"earlier records have not reached the bucket for {waited_ms // 1000} s; see `tierd status`"
         return None
 
+    def list_refusing_partitions(self) -> Iterable[Partition]:
+        """Return the partitions that refuse acks=all now. A fenced run refuses all writes, and has none."""
+        candidates = () if is_fenced(self._tier) else self.list_bucket_partitions()
+        return [partition for partition in candidates if self.find_outage(partition) is not None]
+
     def is_behind(self, partition: Partition) -> bool:
         """Return whether the last confirmed cut has left out offsets of the partition."""
         return self._cuts.is_behind(partition.id)
@@ -192,7 +197,8 @@ class BucketCommitter(CutListener):
                 await asyncio.sleep(_POLL_S)
         self._schedule_cut()
 
-    def _list_bucket_partitions(self) -> Iterable[Partition]:
+    def list_bucket_partitions(self) -> Iterable[Partition]:
+        """Return the partitions with `tierd.acks.durability=bucket`."""
         if self._generation != self._partitions.generation:
             self._generation = self._partitions.generation
             self._bucket_partitions = [partition for partition in self._partitions if partition.log.waits_for_bucket]
@@ -215,7 +221,7 @@ class BucketCommitter(CutListener):
 
     def _request_unconfirmed_logs(self) -> None:
         """A restart or a changed setting leaves unconfirmed records that no request waits for, but consumers do."""
-        for partition in self._list_bucket_partitions():
+        for partition in self.list_bucket_partitions():
             if partition.log.confirmed_end < partition.log.log_end:
                 self.request(partition)
 

@@ -1,14 +1,24 @@
 """The data directories: which are online, why the others are offline, and where new partitions are placed."""
 
-import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.errors import TierdError
 from tierd.storage.fs.disk_reserve import WriteRefusal
+from tierd.storage.fs.disk_space import DiskSpace, measure_disk_space
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
+
+
+@dataclass(frozen=True, slots=True)
+class LowSpace:
+    """The last scan of a directory that is low on space or inodes (see `maintenance/space_keeper.py`)."""
+
+    space: DiskSpace
+    pending_bytes: int
+    """The size of the closed segments that uploads and evictions will free."""
+    pending_segments: int
 
 
 @dataclass(slots=True, eq=False)
@@ -25,6 +35,8 @@ class DataDir:
     """Why it is offline; None while it is online."""
     moving_in: int = 0
     """Partitions being moved here. As in Kafka, they count when a new partition is placed."""
+    low_space: LowSpace | None = None
+    """Set while tierd frees space here."""
 
     @property
     def online(self) -> bool:
@@ -33,15 +45,19 @@ class DataDir:
 
     def space(self) -> tuple[int, int] | None:
         """Return the total and available bytes of the file system; None if it is offline or statvfs fails."""
+        space = self.measure()
+        return None if space is None else (space.total_bytes, space.free_bytes)
+
+    def measure(self) -> DiskSpace | None:
+        """Return None if the directory is offline or statvfs fails."""
         if not self.online:
             return None
         try:
-            stat = os.statvfs(self.path)
+            return measure_disk_space(self.path)
         except OSError as error:
             assert self.directory is not None
             self.directory.health.note(error)
             return None
-        return stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize
 
     def find_refusal(self) -> WriteRefusal | None:
         """Return why the directory refuses writes although it is online, or None."""

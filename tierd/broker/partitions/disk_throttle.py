@@ -1,20 +1,21 @@
 """Throttles producers, as a quota does, when a data directory is low on space. The fuller it is, the longer the delay.
 
-This gives uploads, or the operator, more time before Produce is rejected. Event loop thread only.
+This gives uploads, or the operator, more time before Produce is rejected. See `maintenance/space_keeper.py` for the
+whole rule. Event loop thread only.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 from tierd.base.clock import Clock
-from tierd.broker.partitions.data_dirs import DataDir, DataDirs
+from tierd.broker.partitions.data_dirs import DataDir, DataDirs, LowSpace
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.fs.disk_reserve import is_low_on_space
+from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace
 
 MAX_DELAY_MS: Final = 1000
 MIN_DELAY_MS: Final = 20
-_POLL_MS: Final = 1000
+_POLL_MS: Final = 100
 
 
 def throttle_delay_ms(free_bytes: int, limit_bytes: int, reserve_bytes: int) -> int:
@@ -25,36 +26,56 @@ def throttle_delay_ms(free_bytes: int, limit_bytes: int, reserve_bytes: int) -> 
     return max(MIN_DELAY_MS, int(MAX_DELAY_MS * share))
 
 
-@dataclass(slots=True)
-class _Sample:
-    polled_ms: int
-    is_low: bool
-    pause_ms: int
+def backlog_limit_bytes(low_space: LowSpace, reserve_bytes: int) -> int:
+    """Return the free space below which uploads do not keep up: their backlog then exceeds what is left for writes."""
+    return (low_space.space.free_bytes + low_space.pending_bytes + reserve_bytes) // 2
+
+
+def _inode_delay_ms(space: DiskSpace, low_space: LowSpace) -> int:
+    usable_inodes = low_space.space.free_inodes + FILES_PER_SEGMENT * low_space.pending_segments
+    limit = min(space.inode_limit, usable_inodes) // 2
+    return throttle_delay_ms(space.free_inodes, limit, 0) if space.free_inodes < limit else 0
 
 
 class DiskThrottle:
     """Computes how long to delay producers, separately for each data directory that is low on space."""
 
-    def __init__(self, data_dirs: DataDirs, clock: Clock, limit_bytes: int | None, reserve_bytes: int) -> None:
+    def __init__(
+        self,
+        data_dirs: DataDirs,
+        clock: Clock,
+        limit_bytes: int | None,
+        reserve_bytes: int,
+        *,
+        is_default: bool = False,
+    ) -> None:
         self._data_dirs = data_dirs
         self._clock = clock
         self._reserve_bytes = reserve_bytes
-        self._samples: dict[DataDir, _Sample] = {}
+        self.delays_ms: dict[DataDir, int] = {}
+        """The throttled directories as of the last poll. While there is none, requests take the fast path."""
         self._due_ms = 0
-        self.set_limit(limit_bytes)
+        self.set_limit(limit_bytes, is_default=is_default)
 
-    def set_limit(self, limit_bytes: int | None) -> None:
-        """Set the free space below which producers are throttled. None disables throttling."""
+    def set_limit(self, limit_bytes: int | None, *, is_default: bool = False) -> None:
+        """Set the free space below which producers are throttled. None disables throttling.
+
+        A default limit applies only while uploads do not keep up, because waiting frees no other space.
+        """
         self._limit_bytes = limit_bytes or 0
+        self._is_default = is_default
         self.enabled = self._limit_bytes > 0
-        self._samples.clear()
+        self.delays_ms = {}
+        self._next_poll_ms = self._clock.monotonic_ms()
+        self._poll_if_due()
 
     def wrap_append_callback(self, callback: Callable[[Partition], None]) -> Callable[[Partition], None]:
         """Return a callback that charges the directory's delay to the current request, and then calls *callback*."""
 
         def on_append(partition: Partition) -> None:
-            if self.enabled:
-                self._due_ms = max(self._due_ms, self.delay_for(self._data_dirs.of(partition.log)))
+            self._poll_if_due()
+            if self.delays_ms:
+                self._due_ms = max(self._due_ms, self.delays_ms.get(self._data_dirs.of(partition.log), 0))
             callback(partition)
 
         return on_append
@@ -65,18 +86,31 @@ class DiskThrottle:
         return due_ms
 
     def delay_for(self, data_dir: DataDir) -> int:
-        """Return the directory's delay, or 0 if it has enough space. Free space is polled at most once a second."""
-        sample, now_ms = self._samples.get(data_dir), self._clock.monotonic_ms()
-        if sample is None or now_ms >= sample.polled_ms + _POLL_MS:
-            sample = self._samples[data_dir] = self._poll(data_dir, now_ms, before=sample is not None and sample.is_low)
-        return sample.pause_ms
-
-    def _poll(self, data_dir: DataDir, now_ms: int, *, before: bool) -> _Sample:
-        space = data_dir.space()
-        if space is None or not is_low_on_space(space[1], self._limit_bytes, before=before):
-            return _Sample(now_ms, False, 0)
-        return _Sample(now_ms, True, throttle_delay_ms(space[1], self._limit_bytes, self._reserve_bytes))
+        """Return the directory's delay, or 0 if it has enough space."""
+        self._poll_if_due()
+        return self.delays_ms.get(data_dir, 0)
 
     def throttled_dirs(self) -> list[DataDir]:
         """Return the directories whose producers are being throttled."""
-        return [data_dir for data_dir in self._data_dirs if self.enabled and self.delay_for(data_dir)]
+        self._poll_if_due()
+        return list(self.delays_ms)
+
+    def _poll_if_due(self) -> None:
+        if self.enabled and (now_ms := self._clock.monotonic_ms()) >= self._next_poll_ms:
+            self._next_poll_ms = now_ms + _POLL_MS
+            delays_ms = {data_dir: self._measure_delay_ms(data_dir) for data_dir in self._data_dirs}
+            self.delays_ms = {data_dir: delay_ms for data_dir, delay_ms in delays_ms.items() if delay_ms}
+
+    def _measure_delay_ms(self, data_dir: DataDir) -> int:
+        if (space := data_dir.measure()) is None:
+            return 0
+        low_space = data_dir.low_space
+        limit_bytes = self._limit_bytes
+        if self._is_default and low_space is not None:
+            limit_bytes = min(limit_bytes, backlog_limit_bytes(low_space, self._reserve_bytes))
+        # The default limit follows the free space, which might therefore never get far enough above it.
+        has_hysteresis = data_dir in self.delays_ms and not self._is_default
+        delay_ms = 0
+        if is_low_on_space(space.free_bytes, limit_bytes, before=has_hysteresis):
+            delay_ms = throttle_delay_ms(space.free_bytes, limit_bytes, self._reserve_bytes)
+        return delay_ms if low_space is None else max(delay_ms, _inode_delay_ms(space, low_space))

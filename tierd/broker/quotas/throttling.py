@@ -52,7 +52,7 @@ class RequestThrottler:
         self._counters = counters
 
     def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
-        if not self._quotas.any and not self._disk_throttle.enabled:
+        if not self._quotas.any and not self._disk_throttle.delays_ms:
             return self._serve(frame, connection)
         header, position = parse_request_header(frame, connection.session)
         if (owed_ms := self._owed_ms(header, connection)) > 0:
@@ -64,7 +64,8 @@ class RequestThrottler:
         started_s = perf_counter()
         result = self._serve(frame, connection)
         usage.time_s = perf_counter() - started_s
-        usage.disk_ms = self._disk_throttle.take_delay_ms()
+        if header.api_key == _PRODUCE:
+            usage.disk_ms = self._disk_throttle.take_delay_ms()
         if result is None or isinstance(result, (bytes, list)):
             return self._finish(usage, result)
         return _Timed(result, usage, self._finish)
@@ -104,7 +105,8 @@ class RequestThrottler:
         key, client = header.api_key, (header.session, header.client_id)
         throttle_ms = 0
         if key == _PRODUCE:
-            throttle_ms = max(usage.disk_ms, self._quotas.record(QuotaType.PRODUCED, usage.received_bytes, *client))
+            disk_ms = max(usage.disk_ms, self._disk_throttle.take_delay_ms())  # The append may have been deferred.
+            throttle_ms = max(disk_ms, self._quotas.record(QuotaType.PRODUCED, usage.received_bytes, *client))
         elif key == _FETCH and reply is not None:
             throttle_ms = self._quotas.record(QuotaType.FETCHED, _size_bytes(reply), *client)
         elif key in STRICT_FROM:

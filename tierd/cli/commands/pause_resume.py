@@ -22,7 +22,8 @@ def pause(options: CommandLineOptions, why: str, dry_run: bool, as_json: bool) -
     """Pause uploads until `tierd resume`. The pause survives restarts.
 
     Uploads in progress are cancelled and start over after the pause. Remote reads, retention, eviction and metadata
-    updates continue. Producers can write as long as there is free disk space.
+    updates continue. Producers can write as long as there is free disk space, except with acks=all to topics with
+    tierd.acks.durability=bucket.
     """
     socket = load(options).control_socket
     reply = send_request(socket, "pause", why=why, since_ms=time.time_ns() // 1_000_000, dry_run=dry_run)
@@ -32,6 +33,9 @@ def pause(options: CommandLineOptions, why: str, dry_run: bool, as_json: bool) -
         click.echo(_format_result(reply.result, dry_run=dry_run))
         if why and not reply.result["changed"] and why != (current := reply.result["why"]):
             click.echo(f"the pause keeps its reason ({current!r}); to change it, resume and pause again", err=True)
+    if topics := reply.result.get("bucket_topics"):  # A daemon of an earlier release does not send it.
+        effect = "topics with tierd.acks.durability=bucket reject writes with acks=all until `tierd resume`"
+        click.echo(f"warning: {effect}: {', '.join(topics)}", err=True)
     return reply.exit
 
 

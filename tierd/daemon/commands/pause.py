@@ -1,5 +1,6 @@
 """The control socket handlers of `tierd pause` and `tierd resume`."""
 
+from tierd.broker.monitoring.refused_writes import list_unacknowledged_topics
 from tierd.daemon.commands.context import CommandContext
 from tierd.tierer import messages as m
 from tierd.tiering.core.upload_pause import Pause
@@ -20,6 +21,7 @@ async def _set_pause(context: CommandContext, pause: Pause | None, request: Requ
     dry_run = bool(request.get("dry_run"))
     reply = await context.call_tierer(m.SetPause(pause, dry_run))
     current = reply.before if dry_run else reply.after
+    affected = list_unacknowledged_topics(context.broker.components.bucket_commits, is_paused=True)
     return Response(
         {
             "paused": current is not None,
@@ -29,5 +31,6 @@ async def _set_pause(context: CommandContext, pause: Pause | None, request: Requ
             "segments": reply.segments,
             "bytes": reply.bytes,
             "under_way": reply.in_progress,
+            "bucket_topics": [problem.topic for problem in affected],
         }
     )

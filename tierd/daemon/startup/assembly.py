@@ -56,7 +56,7 @@ from tierd.remote.status.views import ClaimState
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN
 from tierd.storage.fs import ballast
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
-from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.logdir.log_directory import DEFAULT_RESERVE_BYTES, LogDirectory
 from tierd.storage.segment.load_progress import LoadCancelled, OnProgress, no_progress
 from tierd.tierer.archive_session import ArchiveSession
 from tierd.tierer.client import Session, TiererClient
@@ -450,6 +450,7 @@ def tierer_options(settings: Settings, running: TiererOptions | None = None) -> 
         node_id=settings.node_id,
         retention_interval_ms=settings.retention_check_ms,
         delete_interval_ms=settings.retention_check_ms,
+        disk_reserve_bytes=settings.disk_reserve_bytes,
         disk_evict_bytes=settings.disk_evict_bytes,
         disk_drop_bytes=settings.disk_drop_bytes,
         cache_headroom_bytes=_cache_headroom_bytes(settings),
@@ -461,14 +462,15 @@ def tierer_options(settings: Settings, running: TiererOptions | None = None) -> 
 
 
 def _cache_headroom_bytes(settings: Settings) -> int:
-    """Return twice the highest threshold on the read cache's file system, so that the cache triggers none of them.
+    """Return more than the highest threshold on the read cache's file system, so that the cache triggers none of them.
 
     If the data shares that file system, a large batch must also fit above the reserve.
     """
     limits: list[int | None] = [settings.disk_reserve_bytes]
     if stat_nearest(settings.state_dir)[1].st_dev in {stat_nearest(path)[1].st_dev for path in settings.data_dirs}:
         limits += [ballast.BALLAST_BYTES, settings.disk_evict_bytes, settings.disk_slow_bytes, settings.disk_drop_bytes]
-    return 2 * max(limit or 0 for limit in limits)
+    highest_bytes = max(limit or 0 for limit in limits)
+    return highest_bytes + max(highest_bytes // 4, min(highest_bytes, DEFAULT_RESERVE_BYTES))
 
 
 def _build_broker(storage: LocalStorage, partitions: PartitionManager, tierer: TiererClient | None) -> Broker:

@@ -13,6 +13,7 @@ from tierd.archive.verify.last_success import read_last_success_ms
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
 from tierd.broker.monitoring.problems import list_problems, scan_problems
+from tierd.broker.monitoring.refused_writes import list_refusal_conditions
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
@@ -119,7 +120,7 @@ class HealthMonitor:
         self._problems = list_problems(self._broker.partitions) if problems is None else problems
         degraded += _summarize([*self._problems, *self._list_other_problems()])
         of_wal = list_wal_problems(self._broker, self._tierer)
-        degraded += [str(problem) for problem in of_wal if self.outage is None or not problem.awaits_bucket]
+        degraded += _summarize([problem for problem in of_wal if self.outage is None or not problem.awaits_bucket])
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
         claim = None if self._tierer is None else str(self._tierer.claim.state)
         details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
@@ -132,16 +133,14 @@ class HealthMonitor:
     def list_conditions(self) -> tuple[list[str], list[str]]:
         """Return the reasons for FAILING and for DEGRADED, except the problems and archiving failures."""
         directories = list(self._broker.partitions.data_dirs)
-        failing, degraded = list[str](), list[str]()
-        if (source := self._broker.source) is None:
-            failing += _describe_refusals(directories, "Produce requests are rejected")
-        else:  # A restart by a liveness probe would only delay the uploads that free the space.
-            degraded += filter(None, (source.error, *_describe_refusals(directories, "fetching is paused")))
+        source = self._broker.source
+        failing, degraded = list_refusal_conditions(
+            self._broker.partitions, self._tierer, self._broker.settings, is_mirror=source is not None
+        )
+        if source is not None and source.error:
+            degraded.insert(0, source.error)
         if not any(directory.find_refusal() for directory in directories):
             degraded += _describe_full_state_directory(self._broker.settings.state_dir)
-        degraded += [
-            f"{directory.path} is offline: {directory.reason}" for directory in directories if not directory.online
-        ]
         degraded += [
             f"{directory.path} is low on space: producers are throttled" for directory in self._throttled_directories()
         ]
@@ -151,9 +150,6 @@ class HealthMonitor:
             if expires_ms < self._broker.partitions.clock.now_ms()
         ]
         if self._tierer is not None:
-            claim = self._tierer.claim
-            if claim.state is ClaimState.LOST:
-                failing.append(f"the bucket has another owner: {claim.detail}")
             degraded += self._list_bucket_conditions(self._tierer)
             degraded += [
                 space.detail for space in self._tierer.heartbeat.health.pin_space if space.is_low and space.detail
@@ -293,12 +289,6 @@ class HealthMonitor:
             Sample("tierd_pinned_bytes", self._tierer.heartbeat.health.pinned_bytes),
             *(sample for space in self._tierer.heartbeat.health.pin_space for sample in _pin_space_samples(space)),
         ]
-
-
-def _describe_refusals(directories: Iterable[DataDir], effect: str) -> Iterator[str]:
-    for directory in directories:
-        if (refusal := directory.find_refusal()) is not None:
-            yield f"{directory.path} {'is full' if refusal.is_full else 'refuses writes'}: {effect}: {refusal.detail}"
 
 
 def _describe_full_state_directory(path: Path) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from tierd.broker.broker import Broker
+from tierd.broker.monitoring.refused_writes import list_unacknowledged_topics
 from tierd.status.document import PartitionRow, WalRow
 from tierd.status.problems import Problem
 from tierd.status.wal_report import build_running_row, find_wal_problem
@@ -16,12 +17,14 @@ def build_wal_row(broker: Broker, partitions: Sequence[PartitionRow]) -> WalRow 
 
 
 def list_wal_problems(broker: Broker, tierer: TiererClient | None) -> list[Problem]:
-    """As for segments, `tierd pause` is no problem."""
+    """As for segments, `tierd pause` is no problem, unless writes are refused because of it."""
     status = broker.wal_status()
-    if status is None or tierer is None or tierer.heartbeat.health.pause is not None:
+    if status is None or tierer is None:
         return []
-    problem = find_wal_problem(status)
-    return [] if problem is None else [problem]
+    is_paused = tierer.heartbeat.health.pause is not None
+    refusals = list_unacknowledged_topics(broker.components.bucket_commits, is_paused=is_paused)
+    problem = None if is_paused else find_wal_problem(status)
+    return refusals if problem is None else [problem, *refusals]
 
 
 def build_wal_samples(row: WalRow | None) -> Iterator[Sample]:

@@ -7,6 +7,7 @@ tierer process, so tests can drive it directly.
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator
+from pathlib import Path
 from typing import Any
 
 from tierd.archive.catalog.catalog import Catalog
@@ -56,6 +57,7 @@ log = logging.getLogger(__name__)
 
 _POLICY_POLL_MS = 5_000
 _LIMIT_CHANGE_POLL_MS = 2_000
+_LOW_SPACE_POLL_MS = 2_000
 
 
 class BaseTierer:
@@ -101,7 +103,7 @@ class BaseTierer:
             self._record_upload,
             self._on_expired_before_upload,
         )
-        self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock, self._disk.free_bytes)
+        self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock)
         self.integrity = IntegrityChecker(self.context, self.scheduler.wake)
         self.presence = PresenceCheck(self.context, self.publisher, self.integrity, self.scheduler)
         self.retention = RetentionManager(self.context, self.publisher, self.integrity, self.disk_space.is_low)
@@ -136,7 +138,7 @@ class BaseTierer:
             (self.retention.tick, options.retention_interval_ms),
             (self.delete_expired, options.delete_interval_ms),
             (self.publisher.replaced_pages.delete_due, options.delete_interval_ms),
-            (self.retention.tick_if_low_on_space, options.disk_space_poll_ms),
+            (self.free_disk_space, min(options.disk_space_poll_ms, _LOW_SPACE_POLL_MS)),
             (self.sweeper.tick, options.sweep_poll_ms),
             (self.verifier.tick, options.verify_poll_ms),
             (self.dropper.tick, options.disk_space_poll_ms),
@@ -162,6 +164,20 @@ class BaseTierer:
             self._spawn(self._verify_ownership())
             self._spawn(self.publisher.tick())
             self.scheduler.retry_now()
+
+    async def free_disk_space(self) -> None:
+        """In the data directories that are low on space, upload a large backlog without compaction, and evict."""
+        views = self.context.views
+        by_directory: dict[Path, list[PartitionId]] = {}
+        for part in self.retention.list_low_on_space():
+            if views[part].settings.compacted and not views[part].is_external:
+                by_directory.setdefault(views[part].directory.parent, []).append(part)
+        for directory, parts in by_directory.items():
+            backlog = [segment for part in parts for segment in self.scheduler.uncopied(part)]
+            if self.disk_space.is_backlog_urgent(directory, backlog, self.context.options.disk_reserve_bytes):
+                for part in parts:
+                    self.scheduler.end_compaction_wait(part)
+        await self.retention.tick_if_low_on_space()
 
     async def delete_expired(self) -> None:
         await self.retention.deleter.tick()

@@ -67,6 +67,7 @@ class TiererOptions:
     sweep_poll_ms: int = 3_600_000
     verify_poll_ms: int = 60_000
     bucket_config_poll_ms: int = DAY_MS
+    disk_reserve_bytes: int = 0
     disk_evict_bytes: int | None = None
     """Below this much free space, uploaded segments are evicted without waiting for local retention."""
     disk_drop_bytes: int | None = None

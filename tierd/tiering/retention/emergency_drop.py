@@ -177,10 +177,13 @@ class EmergencyDropper:
         """Return how many bytes must be freed. Files that are about to be deleted count as free space."""
         assert self.limit_bytes is not None
         try:
-            free_bytes = self._disk.free_bytes(directory) + self.pending_deletes.bytes_in(directory)
+            free_bytes = self._disk.free_bytes(directory)
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return 0
+        if free_bytes < (self._context.options.disk_evict_bytes or 0):
+            self.pending_deletes.end_delays(directory)
+        free_bytes += self.pending_deletes.bytes_in(directory)
         if free_bytes >= self.limit_bytes:
             return 0
         target_bytes = self.limit_bytes + self.limit_bytes // _HEADROOM_DIVISOR
@@ -265,6 +268,12 @@ class PendingFileDeletes:
     def _add(self, view: PartitionView, size_bytes: int) -> None:
         due_ms = self._clock.monotonic_ms() + view.settings.file_delete_delay_ms + _GRACE_MS
         self._pending.setdefault(view.directory.parent, []).append(_PendingDelete(due_ms, size_bytes))
+
+    def end_delays(self, directory: Path) -> None:
+        """Expect the broker to delete the files as soon as it notices that *directory* is low on space."""
+        due_ms = self._clock.monotonic_ms() + 2 * _GRACE_MS
+        pending = self._pending.get(directory, ())
+        self._pending[directory] = [delete._replace(due_ms=min(delete.due_ms, due_ms)) for delete in pending]
 
     def bytes_in(self, directory: Path) -> int:
         now_ms = self._clock.monotonic_ms()

@@ -1,36 +1,43 @@
-"""Detects data directories below `tierd.disk.evict.bytes`, from which uploaded segments are evicted early."""
+"""Detects data directories below `tierd.disk.evict.bytes`, from which uploaded segments are evicted early.
+
+See `broker/maintenance/space_keeper.py` for the whole rule.
+"""
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
-from tierd.storage.fs.disk_reserve import is_low_on_space
+from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace, measure_disk_space
 from tierd.storage.view import SegmentView
 
 log = logging.getLogger(__name__)
 
 _POLL_MS = 1000
+_URGENT_FACTOR = 2
+"""A backlog is urgent once less than this many times its size is left, which is before producers are throttled."""
 
 
 @dataclass(slots=True)
 class _Measurement:
     measured_ms: int
-    free_bytes: int
+    space: DiskSpace
     is_low: bool
 
 
 class DiskSpaceMonitor:
-    """Tracks, for each data directory, whether its free space is below the limit. Event loop thread only."""
+    """Tracks, for each data directory, whether it is low on space or inodes. Event loop thread only."""
 
-    def __init__(self, limit_bytes: int | None, clock: Clock, free_bytes: Callable[[Path], int]) -> None:
+    def __init__(
+        self, limit_bytes: int | None, clock: Clock, measure: Callable[[Path], DiskSpace] = measure_disk_space
+    ) -> None:
         self.limit_bytes = limit_bytes
         self._clock = clock
-        self._free_bytes = free_bytes
+        self._measure = measure
         self._measurements: dict[Path, _Measurement] = {}
 
     def is_low(self, directory: Path) -> bool:
@@ -45,16 +52,25 @@ class DiskSpaceMonitor:
             return last.is_low
         was_low = last is not None and last.is_low
         try:
-            free_bytes = self._free_bytes(directory)
+            space = self._measure(directory)
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return was_low
-        is_low = is_low_on_space(free_bytes, self.limit_bytes, before=was_low)
-        self._measurements[directory] = _Measurement(now_ms, free_bytes, is_low)
+        is_low = space.is_low(self.limit_bytes, before=was_low)
+        self._measurements[directory] = _Measurement(now_ms, space, is_low)
         if is_low != was_low:
             message = "low disk space: evicting uploaded segments early" if is_low else "disk space has recovered"
-            log.warning(message, extra={"directory": str(directory), "free_bytes": free_bytes})
+            fields = {"directory": str(directory), "free_bytes": space.free_bytes, "free_inodes": space.free_inodes}
+            log.warning(message, extra=fields)
         return is_low
+
+    def is_backlog_urgent(self, directory: Path, backlog: Sequence[SegmentView], reserve_bytes: int) -> bool:
+        """Return whether the segments that await upload in a low *directory* take much of what is left there."""
+        space = self._measurements[directory].space
+        backlog_bytes = sum(segment.size_bytes for segment in backlog)
+        return not space.has_free(
+            reserve_bytes + _URGENT_FACTOR * backlog_bytes, _URGENT_FACTOR * FILES_PER_SEGMENT * len(backlog)
+        )
 
     def status_note(self, directory: Path, backlog: Iterable[tuple[str, SegmentView]]) -> str | None:
         """Return a status line if *directory* is low on space. *backlog* has its segments that await upload."""
@@ -63,7 +79,10 @@ class DiskSpaceMonitor:
         by_name: Counter[str] = Counter()
         for name, segment in backlog:
             by_name[name] += segment.size_bytes
-        free_space = f"{_mib(self._measurements[directory].free_bytes)} free, below tierd.disk.evict.bytes"
+        space = self._measurements[directory].space
+        free_space = f"{_mib(space.free_bytes)} free, below tierd.disk.evict.bytes"
+        if space.is_low_on_inodes(before=True):
+            free_space = f"{_mib(space.free_bytes)} and only {counted(space.free_inodes, 'inode')} free"
         text = f"{directory}: {free_space}; evicting uploaded segments early"
         if not by_name:
             return f"{text}; no closed segment awaits upload"

@@ -72,7 +72,8 @@ A default limit covers a compacted topic of a Kafka cluster
 The bucket is full, and rejects the writes of the head and the claim
     `full_bucket.py` expires and deletes segments without them, so that retention can end the condition.
 The disk is nearly full
-    Confirmed segments are evicted regardless of the local limits. Only `emergency_drop.py` goes further.
+    Confirmed segments are evicted regardless of the local limits (`broker/maintenance/space_keeper.py`). Only
+    `emergency_drop.py` goes further.
 The disk is full, and rejects step 2
     That step is repeated after step 3, which may free space, and at shutdown. If the tierer ends before it succeeds,
     the deletion is final, as a warning says.
@@ -185,12 +186,15 @@ class RetentionManager:
                 await asyncio.sleep(0)
                 if self._context.stopping:
                     return
-        low_on_space = self._schedule.with_closed_segments(self._is_low_on_space)
-        await self._apply_all([*due, *low_on_space])
+        await self._apply_all([*due, *self.list_low_on_space()])
 
     async def tick_if_low_on_space(self) -> None:
         """Apply retention to the partitions that could free space in a data directory that is low on it."""
-        await self._apply_all(self._schedule.with_closed_segments(self._is_low_on_space))
+        await self._apply_all([part for part in self.list_low_on_space() if self._is_eviction_due(part)])
+
+    def list_low_on_space(self) -> list[PartitionId]:
+        """Return the partitions that have closed segments in a data directory that is low on space."""
+        return self._schedule.with_closed_segments(self._is_low_on_space)
 
     async def _apply_all(self, parts: Sequence[PartitionId]) -> None:
         if not parts or not await self._verify_claim():

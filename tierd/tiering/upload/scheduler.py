@@ -15,7 +15,7 @@ from functools import partial
 
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.backoff import Backoff
-from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import covers
@@ -185,6 +185,13 @@ class UploadScheduler:
         views = self._context.views.items()
         self._uncompacted_below = {part: view.active_base for part, view in views if view.settings.compacted}
 
+    def end_compaction_wait(self, part: PartitionId) -> None:
+        """Like `end_compaction_waits`, for one partition whose disk is low on space."""
+        view = self._context.views[part]
+        if self._uncompacted_below.get(part) != view.active_base:
+            self._uncompacted_below[part] = view.active_base
+            self.wake(part)
+
     def expedite(self, ends: dict[PartitionId, int]) -> None:
         """Upload the segments that start below these offsets without the optional waits, because the WAL has them."""
         for part, end in ends.items():
@@ -194,6 +201,7 @@ class UploadScheduler:
 
     def forget(self, part: PartitionId) -> None:
         self._expedited_below.pop(part, None)
+        self._uncompacted_below.pop(part, None)
         attempt = self._attempts.get(part)
         if attempt is not None and not attempt.uploads:
             if attempt.timer is not None:
@@ -591,7 +599,8 @@ class UploadScheduler:
         self._context.failures.failed_uploads += 1
         attempt.error, attempt.failed_base, attempt.failed_ms = error, segment.base, self._context.clock.monotonic_ms()
         backoff = Backoff(self._context.options.retry_ms, self._context.options.remote.retry_max_ms)
-        pause_ms = backoff.delay_ms(attempt.failures) if isinstance(error, RemoteUnavailable) else backoff.max_ms
+        is_transient = isinstance(error, RemoteUnavailable | DiskFull)
+        pause_ms = backoff.delay_ms(attempt.failures) if is_transient else backoff.max_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
         fields = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
         # An error of the bucket, such as a missing permission, tends to repeat for every partition until one succeeds.

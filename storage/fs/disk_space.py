@@ -1,0 +1,47 @@
+"""The free space and the free inodes of a file system."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from tierd.storage.fs.disk_reserve import is_low_on_space
+
+FILES_PER_SEGMENT = 4
+"""The log, two indexes and a producer snapshot."""
+_MAX_INODE_LIMIT = 10_000
+_INODE_LIMIT_DIVISOR = 4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskSpace:
+    total_bytes: int
+    free_bytes: int
+    total_inodes: int = 0
+    """0 if the file system has no fixed number."""
+    free_inodes: int = 0
+
+    @property
+    def inode_limit(self) -> int:
+        """The counterpart of `tierd.disk.evict.bytes` for inodes."""
+        return min(_MAX_INODE_LIMIT, self.total_inodes // _INODE_LIMIT_DIVISOR)
+
+    def is_low_on_inodes(self, *, before: bool) -> bool:
+        return is_low_on_space(self.free_inodes, self.inode_limit, before=before)
+
+    def is_low(self, evict_bytes: int, *, before: bool) -> bool:
+        """Return whether space or inodes must be freed. *before* is the result of the previous check."""
+        return is_low_on_space(self.free_bytes, evict_bytes, before=before) or self.is_low_on_inodes(before=before)
+
+    def has_free(self, size_bytes: int, inodes: int) -> bool:
+        return self.free_bytes >= size_bytes and (not self.total_inodes or self.free_inodes >= inodes)
+
+
+def measure_disk_space(path: Path) -> DiskSpace:
+    """Return what is available to this process on the file system of *path*. Raises OSError."""
+    stat = os.statvfs(path)
+    return DiskSpace(
+        total_bytes=stat.f_blocks * stat.f_frsize,
+        free_bytes=stat.f_bavail * stat.f_frsize,
+        total_inodes=stat.f_files,
+        free_inodes=stat.f_favail,
+    )

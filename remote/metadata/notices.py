@@ -40,6 +40,8 @@ class Unverified:
     reason: str
     has_unknown_end: bool = False
     """Whether the range is all offsets from the notice's start on. Its stop then equals its start."""
+    groups: tuple[str, ...] = ()
+    transactions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

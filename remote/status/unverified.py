@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import list_some, printable
 
 
 class UnverifiedReason(StrEnum):
@@ -26,6 +27,7 @@ class UnverifiedReason(StrEnum):
     WAL_END = "wal end"
     WAL_REUSED = "wal reused"
     KEPT_TAIL = "kept tail"
+    GROUP_AHEAD = "group ahead"
 
 
 _DESCRIPTIONS: dict[str, str] = {
@@ -69,8 +71,12 @@ _DESCRIPTIONS: dict[str, str] = {
         "written while it was"
     ),
     UnverifiedReason.KEPT_TAIL: (
-        "a returning host kept them, but took the group offsets or other partitions from the bucket, so transactions "
+        "a recovery kept them, but took the group offsets or other partitions from the bucket, so transactions "
         "there may be incomplete or be repeated"
+    ),
+    UnverifiedReason.GROUP_AHEAD: (
+        "a group processed them in transactions whose results a recovery may have lost; to process them again, "
+        "reset the group to the first of these offsets"
     ),
     UnverifiedReason.WAL_END: (
         "the last object of the write-ahead log was missing or corrupt at a recovery, so records from there on may "
@@ -92,6 +98,8 @@ class UnverifiedOffsets:
     start: int
     stop: int | None
     reason: UnverifiedReason
+    groups: tuple[str, ...] = ()
+    transactions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +117,10 @@ class UnverifiedRange:
     """An UnverifiedReason, unless a later release has recorded it."""
     noticed_ms: int
     acknowledged: bool = False
+    groups: tuple[str, ...] = ()
+    """The consumer groups that are affected."""
+    transactions: tuple[str, ...] = ()
+    """The transactional ids that are affected. One that is lost appears as `producer id N`."""
 
     @property
     def part(self) -> PartitionId:
@@ -124,4 +136,7 @@ class UnverifiedRange:
 
     def __str__(self) -> str:
         offsets = f"from {self.start} on" if self.stop is None else f"{self.start} to {self.stop - 1}"
-        return f"offsets {offsets} are unverified: {_DESCRIPTIONS.get(self.reason, self.reason)}"
+        text = f"offsets {offsets} are unverified: {_DESCRIPTIONS.get(self.reason, self.reason)}"
+        affected = {"groups": self.groups, "transactions": self.transactions}
+        names = "; ".join(f"{kind}: {printable(list_some(found))}" for kind, found in affected.items() if found)
+        return f"{text} ({names})" if names else text

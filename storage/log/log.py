@@ -50,7 +50,7 @@ from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import AcceptedGap, Gap, GapTracker
-from tierd.storage.state.producer_state import aborted_entry, apply_batch
+from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 from tierd.storage.state.segment_inventory import write_inventory
 from tierd.storage.view import (
     EMPTY_SLICE,
@@ -258,7 +258,9 @@ class Log:
     @property
     def has_transactions(self) -> bool:
         """Whether a known producer has an open transaction or has ended one."""
-        return self.first_open is not None or any(entry.coordinator_epoch is not None for entry in self.producers)
+        return self.first_open is not None or any(
+            one.coordinator_epoch is not None for one in self._producers.producers
+        )
 
     @property
     def may_have_lower_watermark(self) -> bool:
@@ -315,6 +317,23 @@ class Log:
     @property
     def producers(self) -> list[ProducerEntry]:
         return self._producers.entries()
+
+    def load_producers_before(self, offset: int) -> tuple[int, ProducerStateManager]:
+        """Return the base offset of a segment at or before *offset*, and the producer state there. Raises OSError."""
+        for at in range(self._segments.find(offset), -1, -1):
+            base = self._segments[at].base
+            if (producers := self._snapshots.at(base, seen_ms=0)) is not None:
+                return base, producers
+        return self._segments.first.base, ProducerStateManager()
+
+    def allow_sequence_gaps(self, lost_from: int) -> None:
+        """Accept that batches may have been lost at offset *lost_from*. Call it after `begin`."""
+        self._producers.allow_sequence_gaps(lost_from)
+
+    @property
+    def allows_sequence_gaps(self) -> bool:
+        """Whether a producer has yet to append its first batch after a possible loss."""
+        return self._producers.allows_sequence_gaps
 
     @property
     def start_must_be_kept(self) -> bool:

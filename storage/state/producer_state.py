@@ -101,6 +101,8 @@ class ProducerStateManager:
         self._producers: dict[int, ProducerState] = {}
         self._open: dict[int, int] = {}
         """The first offset of each producer's open transaction. Insertion order is offset order."""
+        self._resuming: dict[int, tuple[int, int] | None] = {}
+        """The producers whose last batches may be lost, each with the epoch and sequence of its first batch since."""
 
     def __len__(self) -> int:
         return len(self._producers)
@@ -129,14 +131,15 @@ class ProducerStateManager:
         first = header.base_sequence
         duplicate = None
         _check_epoch(producer, header.producer_epoch)
+        follows_loss = header.producer_id in self._resuming and self._follows_lost_batches(producer, header)
         if header.producer_epoch > producer.epoch:
-            if first != 0:
+            if first != 0 and not follows_loss:
                 raise OutOfOrderSequence(
                     f"producer {header.producer_id} started epoch {header.producer_epoch} at sequence {first}, not 0"
                 )
         else:
             duplicate = producer.find(first, last_sequence(header))
-            if duplicate is None and first != producer.next_sequence:
+            if duplicate is None and first != producer.next_sequence and not follows_loss:
                 raise OutOfOrderSequence(
                     f"producer {header.producer_id} sent sequence {first}, expected {producer.next_sequence}"
                 )
@@ -146,6 +149,26 @@ class ProducerStateManager:
                 f"offset {producer.txn_first_offset}"
             )
         return duplicate
+
+    def allow_sequence_gaps(self, lost_from: int) -> None:
+        """Let each idempotent producer without a batch at or after offset *lost_from* skip sequence numbers once."""
+        for producer in self._producers.values():
+            is_transactional = producer.txn_first_offset is not None or producer.coordinator_epoch is not None
+            if not is_transactional and producer.batches and producer.batches[-1].last_offset < lost_from:
+                self._resuming[producer.producer_id] = None
+
+    @property
+    def allows_sequence_gaps(self) -> bool:
+        return bool(self._resuming)
+
+    def _follows_lost_batches(self, producer: ProducerState, header: BatchHeader) -> bool:
+        """Only the first batch that arrives qualifies. If its append fails, the next one must not overtake it."""
+        position = header.producer_epoch, header.base_sequence
+        first_position = self._resuming[producer.producer_id] or position
+        self._resuming[producer.producer_id] = first_position
+        skipped = (header.base_sequence - producer.next_sequence) % _SEQUENCES
+        is_ahead = header.producer_epoch > producer.epoch or skipped < _SEQUENCES // 2
+        return is_ahead and position == first_position
 
     def knows(self, producer_id: int) -> bool:
         return producer_id in self._producers
@@ -188,6 +211,8 @@ class ProducerStateManager:
         """Record an appended data batch that has a producer id."""
         producer = self._get_or_create(header.producer_id, header.producer_epoch, seen_ms)
         producer.batches.append(_batch_metadata(header))
+        if self._resuming:
+            self._resuming.pop(header.producer_id, None)
         producer.timestamp_ms = header.max_timestamp_ms
         if header.transactional and producer.txn_first_offset is None:
             producer.txn_first_offset = header.base_offset
@@ -246,6 +271,7 @@ class ProducerStateManager:
         ]
         for producer_id in expired:
             del self._producers[producer_id]
+            self._resuming.pop(producer_id, None)
         return len(expired)
 
     def entries(self) -> list[ProducerEntry]:

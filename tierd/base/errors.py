@@ -4,6 +4,9 @@ There is one class for each case that callers handle differently. Details are at
 failed, where, and what to do. OSErrors and HTTP statuses are mapped once, by the code that receives them.
 """
 
+import shlex
+from collections.abc import Iterable
+
 
 class TierdError(Exception):
     """The base class of every expected error. Any other exception is a bug."""
@@ -21,6 +24,22 @@ class CorruptFile(TierdError):
 
 class StartRefused(TierdError):
     """The daemon must not start (directory locked, bucket claimed by another instance, wrong bucket). Exit code 4."""
+
+
+class WrongStartOptions(StartRefused):
+    """The daemon can start once the words *add* are added to its command line, and the options *remove* are removed.
+
+    *reason* ends with the condition under which the operator should do that.
+    """
+
+    def __init__(self, reason: str, add: Iterable[str] = (), remove: Iterable[str] = ()) -> None:
+        self.reason = reason
+        self.add = tuple(add)
+        self.remove = tuple(remove)
+        super().__init__(self.describe())
+
+    def describe(self, other_words: Iterable[str] = ()) -> str:
+        return f"{self.reason}, run `{shlex.join(['tierd', 'serve', *self.add, *other_words])}`"
 
 
 class RemoteUnavailable(TierdError):

@@ -1,6 +1,7 @@
 """Broker lifecycle: starts the listeners and background tasks, and shuts them down in order."""
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
@@ -9,7 +10,6 @@ from tierd.broker.api.dispatcher import RequestDispatcher
 from tierd.broker.api.large_response_limiter import LargeResponseLimiter
 from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
-from tierd.broker.disaster_recovery import abort_inherited_transactions
 from tierd.broker.handler_table import build_handlers
 from tierd.broker.maintenance.file_monitor import FileMonitor
 from tierd.broker.monitoring.source import SourceMonitor
@@ -64,6 +64,7 @@ class Broker:
         """Ends when the broker stops, or with an error that must terminate the daemon."""
         self.source: SourceMonitor | None = None
         """In mirror mode, the daemon sets it before the broker starts."""
+        self.on_directory_failed: Callable[[], None] = lambda: None
         self._background: dict[_Service, asyncio.Task[None]] = {}
         control = build_handlers(parts, cluster_id, self.listeners.advertised)
         dispatcher = RequestDispatcher(
@@ -102,10 +103,6 @@ class Broker:
                 self._spawn(service)
         return address
 
-    async def abort_inherited_transactions(self) -> None:
-        """Call it whenever logs have begun their leader epoch. Raise TierdError or OSError."""
-        await abort_inherited_transactions(self.partitions, self.components.markers, self.components.transactions)
-
     def reconfigure(self, settings: Settings) -> None:
         """Apply the reloadable settings (see `config.reload`). The caller leaves all other settings unchanged."""
         self.settings = settings
@@ -127,6 +124,7 @@ class Broker:
 
     def _directory_failed(self, data_dir: DataDir) -> None:
         self.partitions.take_offline(data_dir)
+        self.on_directory_failed()
         if not self.partitions.directories:
             self.housekeeping.fail(NoDirectoryLeft(self.partitions.data_dirs.offline))
 

@@ -46,6 +46,7 @@ from tierd.broker.transactions.coordinator import TransactionCoordinator, Transa
 from tierd.broker.transactions.cut_rules import BucketTransactions, CommitMarkerTracker
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.broker.transactions.producer_ids import ProducerIdManager
+from tierd.broker.transactions.recovery import TransactionRecovery
 from tierd.broker.wal.cutter import WalCutter
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, writes_wal
@@ -113,9 +114,14 @@ class BrokerComponents:
         self.expiry = self._expiry()
         self.exports = () if backup_tier is None else self._exports(registry, backup_tier)
 
-        self.producer_ids = ProducerIdManager(registry, clock, self._largest_producer_id)
+        self.producer_ids = ProducerIdManager(registry, clock, lambda: partitions.largest_producer_id)
+        self.marker_tracker = self._create_marker_tracker()
         self.markers = self._markers()
-        self.transactions = self._transactions()
+        state_log = self._internal(TRANSACTIONS_TOPIC, settings.transactions.topic_partitions)
+        self.transactions = self._transactions(state_log)
+        self.transaction_recovery = TransactionRecovery(
+            partitions, state_log, self.markers, self.transactions, self.producer_ids
+        )
 
         self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(validator or ThreadValidator())
         self.disk_throttle = DiskThrottle(
@@ -248,20 +254,21 @@ class BrokerComponents:
             self.commits,
             TransactionalOffsets(self.coordinator),
             appended=self.housekeeping.appended,
-            tracker=self._create_marker_tracker(),
+            tracker=self.marker_tracker,
         )
 
-    def _transactions(self) -> TransactionCoordinator:
+    def _transactions(self, state_log: InternalTopic) -> TransactionCoordinator:
         config = self.settings.transactions
         bucket = self.bucket_commits
         return TransactionCoordinator(
-            self._internal(TRANSACTIONS_TOPIC, config.topic_partitions),
+            state_log,
             self.markers,
             self._clock,
             self.producer_ids.next_id,
             clock_guard=self.clock_guard,
             epoch=lambda: self.partitions.epoch,
             on_disk=self._on_disk,
+            fenced_below=lambda: self.producer_ids.fenced_below,
             bucket=None if bucket is None else BucketTransactions(self.partitions, self.commits, bucket),
             limits=TransactionLimits(
                 max_timeout_ms=config.max_timeout_ms, unused_ms=config.unused_ms, memory_bytes=config.memory_bytes
@@ -289,10 +296,6 @@ class BrokerComponents:
         """Return whether the partition's acknowledged writes are durable."""
         found = self.partitions.get(name.topic, name.partition)
         return found is not None and found.log.commits
-
-    def _largest_producer_id(self) -> int | None:
-        ids = [largest for partition in self.partitions if (largest := partition.log.largest_producer_id) is not None]
-        return max(ids, default=None)
 
 
 def _evict_bytes(settings: Settings) -> int | None:

@@ -14,18 +14,16 @@ from typing import NamedTuple
 from tierd.base.ids import PartitionId
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.errors import CoordinatorNotAvailable
-from tierd.broker.groups.offset_restore import BackupMerge, RestoreCounts, TransactionalReset, restore
+from tierd.broker.groups.offset_restore import BackupMerge, RestoreCounts, TransactionalReset, lower_offsets, restore
+from tierd.broker.partitions.log_startup import flush_log
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
-from tierd.broker.partitions.registry import INHERITED, TopicRow
+from tierd.broker.partitions.registry import TopicRow
 from tierd.broker.topics.key_partitioner import partition_of
-from tierd.broker.transactions.coordinator import TransactionCoordinator
-from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
-from tierd.storage.state.fetched_outcomes import is_mirrored
 
 log = logging.getLogger(__name__)
 
@@ -171,6 +169,19 @@ async def reset_transactional_offsets(
     return result
 
 
+async def lower_group_offsets(
+    logs: Iterable[Partition], coordinator: GroupCoordinator, offsets: OffsetsLog, partitions: PartitionManager
+) -> set[str]:
+    """Durably lower the offsets beyond the ends of *logs*, and return their groups. Raise TierdError or OSError."""
+    ends = {(one.name.topic, one.name.partition): _end_offset(one) for one in logs}
+    groups: set[str] = set()
+    for index in range(offsets.count() or 0):
+        if await _try_load(coordinator, index):
+            groups |= lower_offsets(coordinator, await coordinator.load(index), ends)
+    await _flush_offsets_topic(partitions)
+    return groups
+
+
 def _split_by_partition(groups: Iterable[GroupOffsets], count: int) -> dict[int, list[GroupOffsets]]:
     by_index: dict[int, list[GroupOffsets]] = {}
     for group in groups:
@@ -200,56 +211,7 @@ def _find_end_offset(partitions: PartitionManager, offset: GroupOffset) -> int |
 async def _flush_offsets_topic(partitions: PartitionManager) -> None:
     topic = partitions.topic(OFFSETS_TOPIC)
     for partition in topic.partitions.values() if topic is not None else ():
-        await _flush(partition)
-
-
-async def abort_inherited_transactions(
-    partitions: PartitionManager, markers: MarkerChannel, coordinator: TransactionCoordinator
-) -> None:
-    """Durably abort the open transactions that came from the bucket, unless *coordinator* is going to end them.
-
-    They would block consumers and uploads forever. In a restored or mirrored log, these are all open transactions.
-    Elsewhere they are those that began below the remote end offset: only decided ones are uploaded, so their markers
-    are lost. A mirrored log then becomes an ordinary one. Raise TierdError or OSError.
-
-    In a diverged log, the coordinator's next marker may be that of a later transaction, and must not commit these. Such
-    logs come first, because the coordinator starts to write markers once it is queried.
-    """
-    is_restored = bool(partitions.registry.get(INHERITED))
-    mirrored = {partition for partition in partitions if is_mirrored(partition.log.directory)}
-    with_open = (partition for partition in partitions if partition.log.first_open is not None)
-    for partition in sorted(with_open, key=lambda partition: not partition.has_diverged):
-        stop = partition.log.log_end if is_restored or partition in mirrored else partition.copied_to or 0
-        inherited = [
-            producer
-            for producer in partition.log.producers
-            if producer.txn_first_offset is not None and producer.txn_first_offset < stop
-        ]
-        if not inherited or partition.id in partitions.waiting:
-            continue
-        has_diverged, partition.has_diverged = partition.has_diverged, False
-        for producer in inherited:
-            if not has_diverged and await coordinator.may_end_transaction(producer.producer_id, partition.name):
-                continue
-            marker = Marker(producer.producer_id, producer.epoch, 0, commit=False, from_local_coordinator=True)
-            error = (await markers.write(marker, [partition.name]))[partition.name]
-            fields = {"partition": str(partition), "producer": producer.producer_id, "first": producer.txn_first_offset}
-            log.warning(
-                "restored transaction without an end marker %s", "stays open" if error else "is aborted", extra=fields
-            )
-        await _flush(partition)
-    for partition in mirrored:
-        if partition.id not in partitions.waiting and partition.log.first_open is None:
-            await _flush(partition)
-            await asyncio.to_thread(partition.log.end_mirroring)
-    if is_restored:
-        partitions.registry.put(INHERITED, "")
-
-
-async def _flush(partition: Partition) -> None:
-    if (job := partition.log.unflushed(active=True)) is not None:
-        await asyncio.to_thread(job.run)
-        partition.log.flushed(job)
+        await flush_log(partition)
 
 
 def _end_offset(partition: Partition) -> int:

@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
 from tierd.config.model import MIRROR, OWN
@@ -62,7 +62,7 @@ def require_mode(registry: Registry, mode: str, state_dir: Path) -> None:
     known = stored_mode(registry)
     was_mirror = describe_mode(known).mirrors_cluster
     if registry.get(_PROMOTION) and was_mirror:
-        raise StartRefused(f"the promotion of {state_dir} is unfinished: start with --promote")
+        raise WrongStartOptions(f"the promotion of {state_dir} is unfinished. To complete it", ["--promote"])
     if known in (None, mode):
         return
     remedy = "pass another --state"

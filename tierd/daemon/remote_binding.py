@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HELD_EPOCH
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.broker.partitions.registry import Registry
 from tierd.config.azure import CONNECTION_STRING, read_account_url
 from tierd.config.model import RemoteSettings, Settings
@@ -109,11 +109,12 @@ def check_remote(registry: Registry, settings: Settings) -> None:
 def require_bound_remote(registry: Registry, settings: Settings) -> None:
     """The part of `check_remote` that changes nothing."""
     known, url, state_dir = registry_state.stored_remote(registry), settings.remote.url, settings.state_dir
-    if known not in (None, url) and is_bound(registry, settings):
+    if known is not None and known != url and is_bound(registry, settings):
         move = "" if url is None else f". If {url} is a complete copy of the archive, run `tierd relocate` first"
-        raise StartRefused(
-            f"the archive of {state_dir} is in {known}, but this start was given {url or 'no --remote'}: "
-            f"start with --remote {known}{move}"
+        raise WrongStartOptions(
+            f"the archive of {state_dir} is in {known}, but this start was given {url or 'no --remote'}{move}. To "
+            "continue that archive",
+            ["--remote", known],
         )
 
 

@@ -28,8 +28,8 @@ from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assem
 from tierd.daemon.startup.data_directories import with_adopted_node_id
 from tierd.daemon.startup.early_start import EarlyStart
 from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
-from tierd.daemon.startup.host_repair import maintain_records, save_final_bounds
 from tierd.daemon.startup.progress import StartupProgress
+from tierd.daemon.startup.recovery import Recovery
 from tierd.daemon.status.excluded_topics import find_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.page import SnapshotSource
@@ -96,6 +96,7 @@ class _Daemon:
         self._exclusion_log = ExclusionLog()
         self._source = create_source_client(settings) if mode_of(settings).mirrors_cluster else None
         self._mirroring: Mirroring | None = None
+        self._recovery: Recovery | None = None
 
     @property
     def restart_settings(self) -> Settings | None:
@@ -146,7 +147,8 @@ class _Daemon:
         if not mode_of(self._settings).owns_logs:
             broker, tierer = await assemble_read_only(self._storage, self._progress.interruptible_scan)
         else:
-            broker, tierer = await self._assemble_broker()
+            self._recovery = await self._assemble_broker()
+            broker, tierer = self._recovery.broker, self._recovery.tierer
             self._state_health.start_checking()
         notice = explain_adopted(self._settings) if mode_of(self._settings).owns_logs else None
         if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
@@ -189,7 +191,7 @@ class _Daemon:
             await clock_monitor.close()
             stall_detector.stop()
 
-    async def _assemble_broker(self) -> tuple[Broker, TiererClient | None]:
+    async def _assemble_broker(self) -> Recovery:
         """Build the broker while reporting progress, because scanning a large bucket and starting its logs is slow."""
         progress = self._progress
         assembling = asyncio.ensure_future(
@@ -242,8 +244,8 @@ class _Daemon:
         tasks.append(asyncio.ensure_future(erase.resume()))
         tasks.append(asyncio.ensure_future(monitor.log_changes()))
         tasks.append(asyncio.ensure_future(self._outdated.wait()))
-        if mode_of(self._settings).owns_logs:
-            tasks.append(asyncio.ensure_future(maintain_records(broker, self._storage.log_bounds)))
+        if self._recovery is not None:
+            tasks.append(asyncio.ensure_future(self._recovery.maintain_records()))
         tasks.append(asyncio.ensure_future(clock_monitor.run()))
         if tierer is not None and mode_of(self._settings).follows_cluster:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
@@ -313,7 +315,7 @@ class _Daemon:
         if tierer is not None:
             await tierer.close()
         if mode_of(self._settings).owns_logs:
-            await save_final_bounds(broker.partitions, self._storage.log_bounds)
+            await self._storage.log_bounds.save_final(broker.partitions)
         await control.stop()
         if http is not None:
             await http.stop()

@@ -24,6 +24,7 @@ from tierd.base.errors import (
     StartRefused,
     TierdError,
     UsageError,
+    WrongStartOptions,
 )
 from tierd.ipc.channel import ChannelClosed
 from tierd.ipc.codec import BadMessage, decode, encode
@@ -91,18 +92,24 @@ class ErrorReply:
     detail: str
     where: str = ""
     position: int = 0
+    add: tuple[str, ...] = ()
+    remove: tuple[str, ...] = ()
 
     @classmethod
     def from_error(cls, error: BaseException) -> "ErrorReply":
         """Convert *error*. A subclass of an error that callers handle is sent as that base class."""
         if isinstance(error, CorruptFile):
             return cls(CorruptFile.__name__, error.reason, error.where, error.position)
+        if isinstance(error, WrongStartOptions):
+            return cls(WrongStartOptions.__name__, error.reason, add=error.add, remove=error.remove)
         names = (name for name, base in _PRESERVED_ERRORS.items() if isinstance(error, base))
         return cls(next(names, type(error).__name__), str(error))
 
     def to_error(self) -> TierdError:
         if self.kind == CorruptFile.__name__:
             return CorruptFile(self.where, self.position, self.detail)
+        if self.kind == WrongStartOptions.__name__:
+            return WrongStartOptions(self.detail, self.add, self.remove)
         known = _PRESERVED_ERRORS.get(self.kind)
         return CallFailed(f"{self.kind}: {self.detail}") if known is None else known(self.detail)
 

@@ -137,6 +137,6 @@ def test_open_transactions_stay_open_until_promotion(tmp_path):
     with running(tmp_path, FileTier(tmp_path / "tier")) as broker, Client(broker.address) as client:
         log = broker.log("t")
         assert (log.first_open, is_mirrored(log.directory)) == ((0, 7), True)
-        broker.run(broker.broker.abort_inherited_transactions())
+        broker.run(broker.broker.components.transaction_recovery.abort_orphaned())
         assert (log.aborted(0, 2), log.recovery_point, is_mirrored(log.directory)) == ((AbortedTxn(7, 0),), 2, False)
         assert client.produce("t", batch()).base_offset == 2

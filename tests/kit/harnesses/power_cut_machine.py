@@ -210,7 +210,8 @@ class MachineRun:
 
     async def _start(self) -> tuple[str, int]:
         self._starting = asyncio.current_task()
-        self.broker, self.tierer = await assemble_own_mode(self._opened)
+        recovery = await assemble_own_mode(self._opened)
+        self.broker, self.tierer = recovery.broker, recovery.tierer
         assert self.tierer is not None
         assert self.tierer.pid is not None
         self._watched = os.pidfd_open(self.tierer.pid)

@@ -34,6 +34,8 @@ def find_unverified_ranges(notices: Iterable[Notice]) -> tuple[UnverifiedRange, 
             reason=notice.unverified.reason,
             noticed_ms=notice.noticed_ms,
             acknowledged=notice.acknowledged is not None,
+            groups=notice.unverified.groups,
+            transactions=notice.unverified.transactions,
         )
         for notice in sorted(notices, key=lambda notice: (notice.topic, notice.partition, notice.start))
         if notice.unverified is not None

@@ -176,7 +176,10 @@ class WalCheck:
         result.warnings += (_describe_reuse(item.key, item.reused) for item in plan.partitions.values() if item.reused)
         doubtful = {item.key.part for item in cursor.partitions if subtract(item.expected, item.found)}
         damage = [*cursor.damage, *find_missing_last(keys, plan)]
-        if doubtful or damage or plan.tail.errors or plan.has_unknown_end or plan.tail.record is None:
+        is_resumed = self.checkpoint.wal is not None
+        if plan.has_unknown_end or is_resumed:  # the segments of any partition may show that objects are missing
+            plan = plan_conversion(self.bucket, self.wants) or plan
+        elif doubtful or damage or plan.tail.errors or plan.tail.record is None:
             plan = plan_conversion(self.bucket, lambda _, part: part in doubtful) or plan
         for item in cursor.partitions:
             result.ranges[item.key] = _judge(item, plan.partitions.get(item.key.part))

@@ -22,7 +22,7 @@ from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import WAL_START, NumberedKey, Series, WalPosition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.group_section import GROUPS, GroupSection, parse_group_section
-from tierd.remote.wal.preamble import read_preamble
+from tierd.remote.wal.preamble import Preamble, read_preamble
 
 _WITHOUT_WAL = 2**63 - 1
 
@@ -39,6 +39,13 @@ class GroupVersion(NamedTuple):
 
 
 NO_VERSION = GroupVersion(-1, 0)
+
+
+class _LoggedSection(NamedTuple):
+    position: WalPosition
+    previous: WalPosition | None
+    """The last confirmed object before it."""
+    section: GroupSection
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +66,12 @@ def find_newest_section(
 ) -> tuple[int, GroupSection] | None:
     """Return the epoch and the beginning of the last readable section, if it is later than the *stored* group file."""
     for position in _list_candidates(tail, claims, stored):
-        section = _parse(_read_section(bucket, tail, position), position, max_groups=1)
+        preamble = _try_read_preamble(bucket, tail, position)
+        section = None if preamble is None else _parse(preamble, max_groups=1)
         if section is None:
             continue
         is_later = GroupVersion(position.epoch, section.revision) > stored
-        has_offsets_topic = bool(section.file.log_ends)
+        has_offsets_topic = bool(section.file.log_ends) or section.since is not None  # all of it may be offline
         return (position.epoch, section) if is_later and has_offsets_topic else None
     return None
 
@@ -77,8 +85,10 @@ def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim])
     if (found := find_newest_section(bucket, tail, claims, stored)) is None:
         return WalGroups(max(stored.epoch, 0), base, is_complete=False) if lacks_end else None
     epoch, newest = found
+    unreleased = WAL_START if tail.record is None else tail.record.first
+    first_needed = max(unreleased, WalPosition(max(stored.epoch, _find_first_epoch(claims)), 0))
     with closing(_read_sections(bucket, tail, _list_candidates(tail, claims, stored))) as sections:
-        groups, is_complete = _merge(sections, stored, base)
+        groups, is_complete = _merge(sections, stored, base, first_needed)
     file = replace(newest.file, groups=groups)
     if stored.epoch == epoch:
         file = replace(file, log_ends={**base.log_ends, **file.log_ends}, log_starts=base.log_starts)
@@ -104,24 +114,33 @@ def _find_first_epoch(claims: Sequence[OwnerClaim]) -> int:
 
 
 def _merge(
-    sections: Iterable[tuple[int, GroupSection]], stored: GroupVersion, base: GroupFile
+    sections: Iterable[_LoggedSection], stored: GroupVersion, base: GroupFile, first_needed: WalPosition
 ) -> tuple[tuple[GroupOffsets, ...], bool]:
-    """Return the offsets, and whether the *sections*, newest first, connect to a full one or to the file *base*."""
+    """Return the offsets, and whether the *sections*, newest first, connect to a full one or to the file *base*.
+
+    A run's first section is full, unless a partition of `__consumer_offsets` was unavailable. It then builds on the
+    last object of the previous run. The file has the offsets of the objects before *first_needed*.
+    """
     offsets = _NewestOffsets()
     needed = NO_VERSION  # The version on which the last applied section builds.
+    needed_objects: set[WalPosition] = set()
     has_hole = False
-    for epoch, section in sections:
-        version = GroupVersion(epoch, section.revision)
+    for position, previous, section in sections:
+        needed_objects.discard(position)
+        version = GroupVersion(position.epoch, section.revision)
         if version <= stored:
             break
         if version < needed:
             has_hole = True
         offsets.add_section(section)
         if section.since is None:
-            return offsets.to_groups(), not has_hole
-        needed = GroupVersion(epoch, section.since)
+            return offsets.to_groups(), not has_hole and not needed_objects
+        is_first_of_run = previous is None or previous.epoch < position.epoch
+        needed = NO_VERSION if is_first_of_run else GroupVersion(position.epoch, section.since)
+        if is_first_of_run and previous is not None and previous >= first_needed:
+            needed_objects.add(previous)
     offsets.add_file(base)
-    return offsets.to_groups(), not has_hole and needed <= stored
+    return offsets.to_groups(), not has_hole and not needed_objects and needed <= stored
 
 
 class _NewestOffsets:
@@ -163,29 +182,30 @@ def _read_newest_file(bucket: Bucket) -> tuple[GroupVersion, GroupFile]:
 
 def _read_sections(
     bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition]
-) -> Generator[tuple[int, GroupSection], None, None]:
-    """Yield the readable sections with their epochs."""
+) -> Generator[_LoggedSection, None, None]:
+    """Yield the readable sections."""
     with bucket.transfers.group() as group:
-        downloads = group.imap(lambda position: _read_section(bucket, tail, position), positions)
-        for position, raw in zip(positions, downloads, strict=True):
-            if (section := _parse(raw, position)) is not None:
-                yield position.epoch, section
+        for preamble in group.imap(lambda position: _try_read_preamble(bucket, tail, position), positions):
+            if preamble is not None and (section := _parse(preamble)) is not None:
+                yield _LoggedSection(preamble.header.position, preamble.header.previous, section)
 
 
-def _read_section(bucket: Bucket, tail: WalTail, position: WalPosition) -> bytes | None:
+def _try_read_preamble(bucket: Bucket, tail: WalTail, position: WalPosition) -> Preamble | None:
     if tail.preamble is not None and position == tail.state_position:
-        return tail.preamble.sections.get(GROUPS)
+        return tail.preamble
     try:
-        return read_preamble(bucket.store, tail.objects[position], position).sections.get(GROUPS)
+        return read_preamble(bucket.store, tail.objects[position], position)
     except NewerFormat:
         raise
     except (NotFound, CorruptFile):
         return None
 
 
-def _parse(raw: bytes | None, position: WalPosition, max_groups: int | None = None) -> GroupSection | None:
+def _parse(preamble: Preamble, max_groups: int | None = None) -> GroupSection | None:
+    if (raw := preamble.sections.get(GROUPS)) is None:
+        return None
     try:
-        return None if raw is None else parse_group_section(raw, f"WAL object {position}", max_groups=max_groups)
+        return parse_group_section(raw, f"WAL object {preamble.header.position}", max_groups=max_groups)
     except NewerFormat:
         raise
     except CorruptFile:

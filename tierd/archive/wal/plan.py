@@ -20,8 +20,8 @@ later run's first append on belong to that run (`later_runs.py`).
     one, is missing or corrupt            later ones. `log_history.py` hides the transactions that may lack a part.
     The newest object is missing, or its  It uses the newest state that is readable, in an object or in the WAL record.
     state is corrupt                      If that is an earlier one, it reports the end of every partition as unknown.
-    The newest objects were deleted       It cannot notice that, because they look like objects that were never written.
-    before anything named them            A recovery therefore states the time of its cut.
+    The newest objects were deleted       It reports the same if a segment has a later commit (`late_commits.py`).
+    before anything named them            Otherwise they look unwritten, so a recovery states the time of its cut.
     A fenced run's object arrived after   It ignores the object, which is *void* (`tail.py`). Nothing in it was
     the successor's listing               acknowledged as being in the bucket.
     A running daemon deletes an object    It reads the heads again before it reports a loss (`confirm_losses`), and
@@ -39,6 +39,7 @@ from functools import partial
 from typing import TypeVar
 
 from tierd.archive.listing.folders import PartitionKey
+from tierd.archive.wal.late_commits import check_for_late_commits
 from tierd.archive.wal.later_runs import LaterRuns
 from tierd.archive.wal.presence import expects_wal, has_wal_keys, read_intact_claim, read_last_run
 from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
@@ -141,7 +142,9 @@ def read_plan(
         for part, state in tail.state.items()
         if wants(state.topic, part)
     ]
-    return build_plan(tail, claims, read_stored_logs(bucket, wanted, claims))
+    stored = read_stored_logs(bucket, wanted, claims)
+    segments = (row.remote for stored_log in stored.values() for row in stored_log.segments)
+    return build_plan(check_for_late_commits(bucket, tail, claims, segments), claims, stored)
 
 
 def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[PartitionId, StoredLog]) -> WalPlan:

@@ -1,7 +1,7 @@
 """Applies a backup of committed offsets to `__consumer_offsets`, before clients connect. Event loop thread only."""
 
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple
@@ -48,13 +48,24 @@ async def restore(file: GroupFile, coordinator: GroupCoordinator, end_of: EndOff
                 restored.clamped += 1
                 fields = {"group": group.group, "partition": f"{saved.topic}-{saved.partition}"}
                 log.warning("lowered offset %d to %d, because the log ends there", saved.offset, end, extra=fields)
-            commits[saved.topic, saved.partition] = _clamped_commit(saved, end)
+            commits[saved.topic, saved.partition] = _clamp(to_commit(saved), end)
         if commits:
             _commit_restored(coordinator, await coordinator.shard(group.group), group.group, commits)
         restored.offsets += len(commits)
         groups |= {group.group} if commits else set()
     restored.groups = len(groups)
     return restored
+
+
+def lower_offsets(coordinator: GroupCoordinator, shard: Shard, ends: Mapping[tuple[str, int], int]) -> set[str]:
+    """Lower the offsets that are beyond the *ends* of their logs, and return their groups. May raise TierdError."""
+    changed = set()
+    for group, commits in list(shard.commits.items()):
+        beyond = [name for name, commit in commits.items() if name in ends and commit.offset > ends[name]]
+        if beyond:
+            _commit_restored(coordinator, shard, group, {name: _clamp(commits[name], ends[name]) for name in beyond})
+            changed.add(group)
+    return changed
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +91,7 @@ class BackupMerge:
         for key, offset in saved.items():
             if key in later or key.group in shard.damaged or (end := self.end_of(offset)) is None:
                 continue
-            commit = _clamped_commit(offset, end)
+            commit = _clamp(to_commit(offset), end)
             local = shard.commits.get(key.group, {}).get((key.topic, key.partition))
             if local is None or (local.offset != commit.offset and self._is_older(local, commit)):
                 restored.setdefault(key.group, {})[key.topic, key.partition] = commit
@@ -140,7 +151,7 @@ class TransactionalReset:
     def _reset(self, shard: Shard, key: CommitKey, saved: GroupOffset | None) -> None:
         """The new record also overrides the offset of a transaction that is still open."""
         end = None if saved is None else self.end_of(saved)
-        wanted = None if saved is None or end is None else _clamped_commit(saved, end)
+        wanted = None if saved is None or end is None else _clamp(to_commit(saved), end)
         local = shard.commits.get(key.group, {}).get((key.topic, key.partition))
         old_offset = None if local is None else local.offset
         new_offset = None if wanted is None else wanted.offset
@@ -181,9 +192,8 @@ def _index_by_key(groups: Iterable[GroupOffsets]) -> dict[CommitKey, GroupOffset
     return {CommitKey(group.group, one.topic, one.partition): one for group in groups for one in group.offsets}
 
 
-def _clamped_commit(saved: GroupOffset, end: int) -> OffsetCommit:
-    commit = to_commit(saved)
-    return commit if saved.offset <= end else replace(commit, offset=end, leader_epoch=None)
+def _clamp(commit: OffsetCommit, end: int) -> OffsetCommit:
+    return commit if commit.offset <= end else replace(commit, offset=end, leader_epoch=None)
 
 
 def to_commit(saved: GroupOffset) -> OffsetCommit:

@@ -1,7 +1,7 @@
 """Offsets committed in open transactions. They are in the log but stay invisible until the commit marker."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from tierd.wire.offset_records import CommitKey, OffsetCommit
 
@@ -19,6 +19,9 @@ class PendingOffsets:
 
     def of_group(self, group_id: str) -> Collection[CommitKey]:
         return self._key_counts.get(group_id, ())
+
+    def of_producer(self, producer_id: int) -> Mapping[CommitKey, OffsetCommit]:
+        return self._by_producer.get(producer_id, {})
 
     @property
     def groups(self) -> Collection[str]:

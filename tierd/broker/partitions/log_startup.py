@@ -37,6 +37,8 @@ class LogCorrection:
     """The offsets below this were assigned. Those without a record become a gap."""
     fetched_end: int = 0
     """A mirror had fetched the offsets below this, which is beyond the log end."""
+    recovered_end: int = 0
+    """A recovery has continued the log here, so producers may have had later batches acknowledged."""
 
 
 UNCORRECTED = LogCorrection()
@@ -86,7 +88,8 @@ async def begin_partition(
     elif diverged or first > local_log.log_end:
         local_log.discard_erased(correction.erased_end)
     local_log.begin(epoch, first, seed, over=diverged, assigned_end=correction.assigned_end, compared=compared)
-    partition.has_diverged = diverged and local_log.first_open is not None
+    if correction.recovered_end:
+        local_log.allow_sequence_gaps(correction.recovered_end)
     gaps.start_watching()
     await flush_to_log_end(partition)
     resolve_log_start(partition, known=start_known, deleted_to=correction.start)
@@ -171,6 +174,13 @@ async def flush_to_log_end(partition: Partition) -> None:
         except (FlushDeferred, StorageFailed) as error:
             log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
         local_log.flushed(job)
+
+
+async def flush_log(partition: Partition) -> None:
+    """Make all batches durable. Raise TierdError or OSError."""
+    if (job := partition.log.unflushed(active=True)) is not None:
+        await asyncio.to_thread(job.run)
+        partition.log.flushed(job)
 
 
 def resolve_log_start(partition: Partition, *, known: bool, deleted_to: int = 0) -> None:

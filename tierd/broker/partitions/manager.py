@@ -171,6 +171,11 @@ class PartitionManager:
         return {one.id: one.log.log_start for one in untiered if one.log.log_start}
 
     @property
+    def largest_producer_id(self) -> int | None:
+        ids = (partition.log.largest_producer_id for partition in self)
+        return max((largest for largest in ids if largest is not None), default=None)
+
+    @property
     def directories(self) -> tuple[LogDirectory, ...]:
         """The online data directories."""
         return self.data_dirs.online

@@ -34,7 +34,6 @@ class Partition:
         "changes",
         "deleted",
         "fetched_end",
-        "has_diverged",
         "id",
         "internal",
         "load_errors",
@@ -76,8 +75,6 @@ class Partition:
         """Served read-only, in archive mode or watch mode."""
         self.restored = False
         """Created empty by disaster recovery, so being behind the bucket does not indicate local data loss."""
-        self.has_diverged = False
-        """This startup has replaced its log with the bucket's, and has yet to abort the transactions open there."""
         self.fetched_end = 0
         """A mirror has fetched the offsets below this. It exceeds the log end offset while lost ones are missing."""
         self.are_uploads_held = False

@@ -104,7 +104,7 @@ _REVISIONS = "revisions:"
 """Starts the meta key of a topic's revisions. A column would keep earlier releases from adding topics."""
 _ACCESS_REVISION = "access.revision"
 INHERITED = "inherited"
-"""Meta key that is set until logs restored from a bucket are served. Their transactions have no coordinator state."""
+"""Meta key that is set from a restore or the start of a recovery until the earlier transactions are ended."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -149,7 +149,7 @@ _ERROR_MESSAGES = {
     ErrorCode.INVALID_TXN_STATE: "Partition was not added to the transaction",
     ErrorCode.TRANSACTION_ABORTABLE: "Partition was not added to the transaction",
     ErrorCode.NOT_ENOUGH_REPLICAS: "the transaction coordinator is not available",
-    ErrorCode.INVALID_PRODUCER_ID_MAPPING: "Transactional records contained more than one producer ID",
+    ErrorCode.INVALID_PRODUCER_ID_MAPPING: "the producer id is not the current one of this transactional id",
 }
 
 

@@ -28,7 +28,7 @@ from tierd.broker.transactions.ports import (
     VerificationQuery,
 )
 from tierd.broker.transactions.state_machine import TV2, Producer, ProducerIdSource, TransactionError
-from tierd.broker.transactions.state_store import Entry, StateLogUnavailable, TransactionStore
+from tierd.broker.transactions.state_store import Decide, Entry, StateLogUnavailable, TransactionStore
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
@@ -72,10 +72,12 @@ class TransactionCoordinator:
         on_fatal_error: Callable[[BaseException], None],
         legacy_values: bool = False,
         bucket: BucketGate | None = None,
+        fenced_below: Callable[[], int] = lambda: 0,
     ) -> None:
         """*epoch* returns the coordinator epoch, which increases at each startup.
 
-        *on_fatal_error* receives unexpected errors. See `TransactionStore` for *on_disk*.
+        *on_fatal_error* receives unexpected errors. See `TransactionStore` for *on_disk*, and `ProducerIdManager` for
+        *fenced_below*.
         *legacy_values* selects records that a ZooKeeper-mode Kafka can load. *bucket* needs a write-ahead log.
         """
         self.limits = limits or TransactionLimits()
@@ -95,6 +97,7 @@ class TransactionCoordinator:
         self._clock = clock
         self._clock_guard = clock_guard
         self._fresh_id = fresh_id
+        self._fenced_below = fenced_below
         self._epoch = epoch
         self._ongoing: dict[Entry, None] = {}
         self._failures = FailureLogThrottle()
@@ -110,8 +113,10 @@ class TransactionCoordinator:
 
     async def init(self, transactional_id: str, timeout_ms: int, producer: Producer | None) -> tuple[int, int]:
         """Handle InitProducerId and return the producer id and epoch. May raise TransactionError."""
-        value = await self._store.change(
-            transactional_id, lambda old, now: state_machine.init(old, producer, timeout_ms, self._fresh_id, now)
+        value = await self._change(
+            transactional_id,
+            producer,
+            lambda old, now: state_machine.init(old, producer, timeout_ms, self._fresh_id, now),
         )
         if value.is_prepared:
             raise TransactionError(ErrorCode.CONCURRENT_TRANSACTIONS, "the previous transaction is being aborted")
@@ -122,8 +127,8 @@ class TransactionCoordinator:
     ) -> None:
         """Add *partitions* to the transaction, starting one if none is open. May raise TransactionError."""
         requested = frozenset(partitions)
-        await self._store.change(
-            transactional_id, lambda old, now: state_machine.add(old, producer, requested, version, now)
+        await self._change(
+            transactional_id, producer, lambda old, now: state_machine.add(old, producer, requested, version, now)
         )
 
     async def end(self, transactional_id: str, producer: Producer, *, commit: bool, version: int) -> tuple[int, int]:
@@ -136,7 +141,7 @@ class TransactionCoordinator:
 
         if commit and self._bucket is not None:
             await self._prepare_commit(transactional_id, producer)
-        value = await self._store.change(transactional_id, decide)
+        value = await self._change(transactional_id, producer, decide)
         entry = self._store.entries.get(transactional_id)
         if entry is not None and entry.marker_task is not None:
             waits_for_bucket = self._find_gate(value) is not None
@@ -145,8 +150,21 @@ class TransactionCoordinator:
                 raise TransactionError(ErrorCode.CONCURRENT_TRANSACTIONS, "the outcome is not in the bucket yet")
         return value.client_identity
 
-    async def _prepare_commit(self, transactional_id: str, producer: Producer) -> None:
+    async def _find(self, transactional_id: str, producer: Producer) -> TransactionMetadata | None:
         value = await self._store.find(transactional_id)
+        state_machine.check_not_fenced(value, producer, self._fenced_below())
+        return value
+
+    async def _change(self, transactional_id: str, producer: Producer | None, decide: Decide) -> TransactionMetadata:
+        def decide_unless_fenced(old: TransactionMetadata | None, now_ms: int) -> TransactionMetadata:
+            if producer is not None:
+                state_machine.check_not_fenced(old, producer, self._fenced_below())
+            return decide(old, now_ms)
+
+        return await self._store.change(transactional_id, decide_unless_fenced)
+
+    async def _prepare_commit(self, transactional_id: str, producer: Producer) -> None:
+        value = await self._find(transactional_id, producer)
         if value is not None and value.state is State.ONGOING and (gate := self._find_gate(value)) is not None:
             state_machine.check(value, producer)
             await gate.prepare_commit(value.partitions)
@@ -169,7 +187,7 @@ class TransactionCoordinator:
         producer, requested = Producer(producer_id, producer_epoch), frozenset(partitions)
         try:
             if not add:
-                missing = state_machine.verify(await self.describe(transactional_id), producer, requested)
+                missing = state_machine.verify(await self._find(transactional_id, producer), producer, requested)
                 return dict.fromkeys(missing, ErrorCode.TRANSACTION_ABORTABLE)
             await self.add(transactional_id, producer, requested, version=TV2)
         except TransactionError as error:

@@ -25,6 +25,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.offset_ranges import Span
 from tierd.broker.common.cut_listener import CutDemands, CutListener
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.partitions.bucket_commit import BucketCommitter
@@ -65,6 +66,8 @@ class CommitMarkerTracker(CutListener):
         """The partitions whose `uncut_start` is set."""
         self._starts_since_cut: dict[Partition, int] = {}
         """For each partition with a marker after the last cut, its `uncut_start` once that cut is confirmed."""
+        self._starts_since_confirmed: dict[Partition, int] = {}
+        """The same for the markers after the last confirmed cut."""
 
     def add_marker(self, partition: Partition, stable_before: int, *, is_required: bool) -> None:
         """Record a COMMIT marker. Its transaction starts at or after the offset *stable_before*.
@@ -73,9 +76,10 @@ class CommitMarkerTracker(CutListener):
         """
         if is_required and _is_in_cuts(partition):
             self._bucket.request(partition, is_required=True)
+        self._starts_since_cut.setdefault(partition, stable_before)
+        self._starts_since_confirmed.setdefault(partition, stable_before)
         if not partition.tiered:
             return
-        self._starts_since_cut.setdefault(partition, stable_before)
         self._held[partition] = None
         if partition.log.uncut_start is None:
             partition.log.uncut_start = stable_before
@@ -86,6 +90,13 @@ class CommitMarkerTracker(CutListener):
             self._missing[producer_id] = names
         else:
             self._missing.pop(producer_id, None)
+
+    def list_tails(self) -> Iterator[tuple[PartitionId, Span]]:
+        """Yield the offsets of each log's transactions that are open, or committed after the last confirmed cut."""
+        for partition in self._partitions:
+            end = partition.log.log_end
+            if partition in self._starts_since_confirmed or partition.log.first_open is not None:
+                yield partition.id, (self._starts_since_confirmed.get(partition, end), end)
 
     async def prepare_cut(self) -> None:
         if not self._has_resumed:
@@ -117,7 +128,8 @@ class CommitMarkerTracker(CutListener):
             partition.log.uncut_start = self._starts_since_cut.get(partition)
             if partition.needs_notification:
                 partition.notify_tierer(self._tier)
-        self._held = dict.fromkeys(self._starts_since_cut)
+        self._held = {partition: None for partition in self._held if partition in self._starts_since_cut}
+        self._starts_since_confirmed = dict(self._starts_since_cut)
 
 
 class BucketTransactions:

@@ -9,6 +9,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull
@@ -18,20 +19,24 @@ BLOCK_SIZE = 1000
 _PREFETCH_THRESHOLD = 100
 """When fewer ids than this remain, `prefetch` allocates the next block."""
 _KEY = "producer.ids.next"
+_FENCED_KEY = "producer.ids.fenced"
 _TIME_SHIFT = 16
 _MARGIN_MS = 3_600_000
 """Corresponds to 236 billion ids, more than one run issues."""
+_MARGIN_PER_EPOCH_MS = 1_000
+"""Separates the ids of successive recoveries whose clocks are all behind that of an earlier run."""
 
 
-def skip_earlier_ids(registry: Registry, started_ms: int) -> None:
-    """Advance the next producer id past those that an earlier run of tierd may have issued.
+def fence_earlier_ids(registry: Registry, started_ms: int, epoch: int, largest_seen: int | None) -> None:
+    """Advance the next producer id past all that earlier runs may have issued, and record it as `fenced_below`.
 
-    That run started at *started_ms* by its own host's clock. Its registry is lost, and this host's clock may be behind.
-    Raise DiskFull or OSError on failure.
+    Those runs started no later than *started_ms* by their own clocks, and this one has the leader epoch *epoch*. Call
+    it before this run issues an id or checks a producer. Raise DiskFull or OSError on failure.
     """
-    min_id = (started_ms + _MARGIN_MS) << _TIME_SHIFT
-    if int(registry.get(_KEY) or 0) < min_id:
-        registry.put(_KEY, str(min_id))
+    after_earlier_runs = (started_ms + _MARGIN_MS + epoch * _MARGIN_PER_EPOCH_MS) << _TIME_SHIFT
+    next_id = max(after_earlier_runs, int(registry.get(_KEY) or 0), (largest_seen or 0) + 1)
+    registry.put(_KEY, str(next_id))
+    registry.put(_FENCED_KEY, str(next_id))
 
 
 class ProducerIdManager:
@@ -45,6 +50,11 @@ class ProducerIdManager:
         self._next = self._stop = 0
         self._fetching = asyncio.Lock()
         self._persisting = threading.Lock()
+
+    @cached_property
+    def fenced_below(self) -> int:
+        """The ids below this precede a recovery, or the loss of the registry that would have recorded one."""
+        return int(self._registry.get(_FENCED_KEY) or 0)
 
     async def prefetch(self) -> None:
         """Reserve a block off the event loop if needed, so that `next_id` does not block on the disk."""

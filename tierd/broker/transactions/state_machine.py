@@ -89,6 +89,16 @@ def _next_epoch(
     raise _epoch_error(old, producer)
 
 
+def check_not_fenced(old: TransactionMetadata | None, producer: Producer, fenced_below: int) -> None:
+    """Raise TransactionError if a recovery has removed the producer's state (`recovery.py`).
+
+    Other unknown producers have expired, and may abort and resume. This one's last transaction may have committed.
+    """
+    is_known = old is not None and old.producer_id == producer.id
+    if not is_known and 0 <= producer.id < fenced_below:
+        raise TransactionError(ErrorCode.PRODUCER_FENCED, f"a recovery has fenced producer id {producer.id}")
+
+
 def check(old: TransactionMetadata | None, producer: Producer) -> TransactionMetadata:
     """Return *old* if *producer* has the current id and epoch. Otherwise raise TransactionError."""
     if old is None or producer.id != old.producer_id:

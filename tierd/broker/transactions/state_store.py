@@ -259,10 +259,8 @@ class TransactionStore:
     def _append(
         self, index: int, rows: Iterable[tuple[str, bytes | None]], *, durable: bool = False
     ) -> Awaitable[None] | None:
-        """Append *rows* as one batch; a value of None is a tombstone. May raise TierdError or OSError."""
-        now_ms = self._clock.now_ms()
-        records = [Record(offset, now_ms, encode_key(name), value) for offset, (name, value) in enumerate(rows)]
-        return self._log.append(index, bytes(encode_batch(records)), durable=durable)
+        """Append *rows* as one batch. May raise TierdError or OSError."""
+        return self._log.append(index, encode_state_batch(rows, self._clock.now_ms()), durable=durable)
 
     def _remove_batch(self, index: int, entries: Sequence[Entry]) -> None:
         try:
@@ -273,6 +271,12 @@ class TransactionStore:
         for entry in entries:
             self._held_bytes -= _memory_of(entry.id, entry.value)
             del self.entries[entry.id]
+
+
+def encode_state_batch(rows: Iterable[tuple[str, bytes | None]], now_ms: int) -> bytes:
+    """Encode transactional ids and their encoded values as one batch. A value of None is a tombstone."""
+    records = [Record(offset, now_ms, encode_key(name), value) for offset, (name, value) in enumerate(rows)]
+    return bytes(encode_batch(records))
 
 
 def _memory_of(transactional_id: str, value: TransactionMetadata | None) -> int:

@@ -14,6 +14,7 @@ from tierd.cli.common.damage_advice import advising_on_damage
 from tierd.cli.common.file_ownership import act_as_daemon_user
 from tierd.cli.common.options import PATH, daemon_options
 from tierd.cli.common.parameter_types import PathListType, flatten
+from tierd.cli.common.serve_command import completing_serve_command
 from tierd.config.load import CommandLineOptions, SettingsReport, load_report
 from tierd.config.model import OWN, Settings
 from tierd.config.modes import describe_mode, mode_of
@@ -99,7 +100,8 @@ def serve(
         apply_retention=apply_retention,
         lost=tuple(path.absolute() for path in lost),
     )
-    return run_until_stopped(report, options, flags)
+    with completing_serve_command(click.get_current_context()):
+        return run_until_stopped(report, options, flags)
 
 
 def load_and_configure_logging(options: CommandLineOptions) -> SettingsReport:

@@ -11,7 +11,7 @@ from typing import TypeVar
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.base.ids import TopicPartition
 from tierd.broker.broker import Broker
 from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
@@ -21,26 +21,24 @@ from tierd.broker.partitions.registry import Registry, settings_for, topic_id_fo
 from tierd.broker.partitions.repair_log import RepairLog
 from tierd.broker.topics.archive_mode import ArchivedTopics, remote_only_log_factory
 from tierd.broker.topics.watch_mode import WatchedTopics
-from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config.file_access import stat_nearest
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
-from tierd.config.state_files import CATALOG, ERASURES, REGISTRY, SET_ASIDE
+from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.clock_files import restore_slow_periods
-from tierd.daemon.erase_journal import EraseJournal
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
+from tierd.daemon.startup import disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
-from tierd.daemon.startup.durability_check import check_store, check_stored_topics
+from tierd.daemon.startup.durability_check import check_stored_topics
 from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
-from tierd.daemon.startup.host_repair import HostRepair, delete_replaced_topics, list_corrections
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
-from tierd.daemon.startup.lost_directories import LostDirectories
 from tierd.daemon.startup.promotion import Promotion, require_all_online
+from tierd.daemon.startup.recovery import Recovery
+from tierd.daemon.startup.recovery_journal import RecoveryJournal
 from tierd.daemon.startup.repair_reports import report_repairs
-from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
+from tierd.daemon.startup.repeated_deletions import delete_replaced_topics
 from tierd.daemon.startup.startup_marker import mark_starting
 from tierd.daemon.startup.topic_id_lookup import (
     TopicIdLookup,
@@ -61,13 +59,12 @@ from tierd.storage.segment.load_progress import LoadCancelled, OnProgress, no_pr
 from tierd.tierer.archive_session import ArchiveSession
 from tierd.tierer.client import Session, TiererClient
 from tierd.tierer.command_line import select_command
-from tierd.tierer.messages import StoreFindings
 from tierd.tierer.own_session import OwnSession
 from tierd.tierer.watch_session import WatchSession
+from tierd.tiering.model.host_state import HostState
 from tierd.tiering.model.mirror_options import mirror_options
-from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolicy, Role, TiererOptions
+from tierd.tiering.model.options import OpenRequest, OtherOwnerPolicy, Role, TiererOptions
 from tierd.tiering.model.watch_options import watch_options
-from tierd.tiering.startup.comparison import list_added_logs
 from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
 
 log = logging.getLogger(__name__)
@@ -235,102 +232,94 @@ async def assemble_own_mode(
     begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
     scan_context: ScanContext = nullcontext,
     on_outdated: Callable[[], None] = lambda: None,
-) -> tuple[Broker, TiererClient | None]:
-    """Claim the bucket, start each log at or after its remote end offset, and build the broker.
+) -> Recovery:
+    """Claim the bucket and apply the repairs (`recovery.py`). The result has the broker and the tierer's client.
 
     *begin_phase* receives a function that describes the progress of each slow phase. *on_outdated* is called if a
     claim that is pending on return finds that the startup must be repeated. Raise StartRefused.
     """
-    settings, registry, clock = storage.settings, storage.registry, storage.clock
-    flags = storage.flags
-    is_mirror = mode_of(settings).mirrors_cluster
-    promotion = Promotion(storage.disk, flags.apply_retention) if storage.needs_promotion else None
-    recovering = disaster_recovery.begin_recovery(
-        registry,
+    settings = storage.settings
+    recovery, callbacks = _prepare_recovery(storage)
+    partitions, tierer = recovery.partitions, recovery.tierer
+    host = recovery.describe_host(is_clean=storage.is_clean)
+
+    def build_broker() -> Broker:
+        broker = _build_broker(storage, partitions, tierer)
+        callbacks.roll = broker.housekeeping.roll
+        broker.on_directory_failed = recovery.record_tails
+        return broker
+
+    if tierer is None:
+        await recovery.run(recovery.compare_without_bucket(host), build_broker)
+        return recovery
+    callbacks.on_outdated = on_outdated
+    callbacks.tier = tierer
+    begin_phase(_describe_scan(storage.clock))
+    session = OwnSession(tierer, callbacks, _build_request(storage, recovery, host), recovery.report_later)
+    report = await _start_tierer(tierer, session, scan_context)
+    try:
+        remote_binding.record_remote(storage.registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
+        begin_phase(partial(_describe_partition_start, partitions))
+        await recovery.run(report, build_broker)
+    except BaseException:
+        await tierer.close()
+        raise
+    if not mode_of(settings).mirrors_cluster:
+        callbacks.after_begin = recovery.broker.components.transaction_recovery.abort_orphaned
+    callbacks.begin_waiting()
+    return recovery
+
+
+def _prepare_recovery(storage: LocalStorage) -> tuple[Recovery, TiererCallbacks]:
+    """Load the partitions. Raise StartRefused if the flags do not fit the local state."""
+    settings, flags = storage.settings, storage.flags
+    has_mirrored_logs = mode_of(settings).mirrors_cluster or storage.needs_promotion
+    lost_host = disaster_recovery.begin_recovery(
+        storage.registry,
         storage.directories,
         settings.remote.url,
         requested=flags.recover,
         apply_retention=flags.apply_retention,
-        is_mirror=is_mirror or storage.needs_promotion,
+        is_mirror=has_mirrored_logs,
     )
-    is_replaced = recovering is not None or promotion is not None  # they restore the groups themselves
-    lost_directories = LostDirectories(registry, is_expected=is_mirror or is_replaced or flags.take_over)
-    partitions = _load_partitions(storage, lost_directories.add)
-    if promotion is not None:
+    journal = RecoveryJournal(storage.registry)
+    has_served_producers = lost_host is None and not has_mirrored_logs
+    partitions = _load_partitions(storage, journal.add_missing if has_served_producers else None)
+    if storage.needs_promotion:
         require_all_online(partitions)
-    if flags.take_over and recovering is None:
+    if flags.take_over and lost_host is None:
         _require_partitions(settings, partitions)
-    local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
-    repair = HostRepair(partitions, storage.log_bounds, local_epoch, has_groups=not (is_mirror or is_replaced))
-    if settings.remote.url is None:
-        await partitions.begin(local_epoch + 1, {}, None, corrections=repair.compare_without_bucket())
-        await lost_directories.report(partitions, storage.log_bounds, None)
-        repair.record_bounds()
-        broker = _build_broker(storage, partitions, None)
-        await broker.abort_inherited_transactions()
-        return broker, None
     callbacks = TiererCallbacks(partitions, storage.clock)
-    callbacks.on_outdated = on_outdated
-    callbacks.tier = tierer = _create_tierer_client(storage)
-    begin_phase(_describe_scan(clock))
-    request = OpenRequest(
+    recovery = Recovery(
+        settings=settings,
+        disk=storage.disk,
+        partitions=partitions,
+        bounds=storage.log_bounds,
+        journal=journal,
+        tierer=None if settings.remote.url is None else _create_tierer_client(storage),
+        lost_host=lost_host,
+        promotion=Promotion(storage.disk, flags.apply_retention) if storage.needs_promotion else None,
+        delete_topic=callbacks.tombstone_written,
+    )
+    return recovery, callbacks
+
+
+def _build_request(storage: LocalStorage, recovery: Recovery, host: HostState) -> OpenRequest:
+    registry, partitions = storage.registry, recovery.partitions
+    return OpenRequest(
         views=tuple(partition.view() for partition in partitions),
         topics=tuple(_topic_states(partitions)),
         claimed=None,
-        local_epoch=local_epoch,
+        local_epoch=recovery.local_epoch,
         identity=new_identity(*registry_state.claim_holder(registry, storage.directories)),
         role=_choose_role(storage),
-        other_owner=_choose_other_owner_policy(flags),
+        other_owner=_choose_other_owner_policy(storage.flags),
         registry_epoch=registry_state.last_epoch(registry),
         archive_id=registry_state.archive_id(registry),
         offline=tuple(part for part, _ in partitions.offline_partitions),
-        lost_host=recovering is not None,
-        host=repair.describe_host(is_clean=storage.is_clean),
+        lost_host=recovery.lost_host is not None,
+        host=host,
     )
-    report = await _start_tierer(tierer, OwnSession(tierer, callbacks, request, repair.report_later), scan_context)
-    remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
-    try:
-        repair.record_findings(report, is_expected=recovering is not None)
-        journal_repeated_erasures(EraseJournal(settings.state_dir / ERASURES, storage.disk), report.repairs)
-        keep_orphaned_records(partitions, report.repairs, callbacks.tombstone_written)
-        await _record_bucket_state(registry, partitions, report)
-        await repair.restore_access(report, MetadataBackupClient(tierer), settings.access)
-        if recovering is not None:
-            await recovering.create_topics(partitions, report, tierer)
-        lost_directories.add(part for part, _ in list_added_logs(report.repairs))
-        lost_directories.add_never_begun(partitions, report.repairs)
-        await disaster_recovery.create_missing_topics(partitions, report.repairs, tierer)
-        if promotion is not None:
-            await promotion.configure_topics(partitions, tierer)
-            await promotion.configure_access(partitions, tierer, settings.access)
-        await check_store(partitions, tierer)
-        begin_phase(partial(_describe_partition_start, partitions))
-        await partitions.begin(
-            report.claim.epoch,
-            report.remotes,
-            tierer,
-            waiting=report.waiting,
-            diverged=report.diverged,
-            corrections=list_corrections(report.repairs),
-        )
-        await lost_directories.report(partitions, storage.log_bounds, tierer, report.fences)
-        await tierer.call_while_responsive(StoreFindings())
-        broker = _build_broker(storage, partitions, tierer)
-        callbacks.roll = broker.housekeeping.roll
-        await repair.restore_groups(report, MetadataBackupClient(tierer), broker)
-        repair.record_bounds()
-        if promotion is not None:
-            await promotion.finish(broker, tierer)
-        if recovering is not None:
-            await recovering.finish(broker, tierer)
-        if not is_mirror:  # a mirror fetches the source's markers
-            await broker.abort_inherited_transactions()
-            callbacks.after_begin = broker.abort_inherited_transactions
-    except BaseException:
-        await tierer.close()
-        raise
-    callbacks.begin_waiting()
-    return broker, tierer
 
 
 def _choose_role(storage: LocalStorage) -> Role:
@@ -378,25 +367,13 @@ def _load_partitions(storage: LocalStorage, on_missing: OnMissing | None = None)
 
 
 def _require_partitions(settings: Settings, partitions: PartitionManager) -> None:
-    """Raise StartRefused if there are no user partitions, because --take-over needs a copy of a data directory."""
-    if all(partition.internal for partition in partitions):
-        raise StartRefused(
+    """Raise StartRefused if there are no partitions, because --take-over needs a copy of a data directory."""
+    if not partitions.registry.topics():
+        raise WrongStartOptions(
             f"no partitions in {', '.join(map(str, settings.data_dirs))}: --take-over needs a copy of the owner's "
-            "data directory; use --recover to continue from the bucket alone"
+            "data directory. To continue from the bucket alone",
+            ["--recover"],
         )
-
-
-async def _record_bucket_state(registry: Registry, partitions: PartitionManager, report: OpenReport) -> None:
-    """Record what the tierer found in the bucket, for starting the partitions and for the next startup."""
-    await partitions.changes.drain()
-    if registry_state.last_epoch(registry) is None:  # a new registry inherits its predecessor's state from the bucket
-        if report.claimed_ms is not None:
-            skip_earlier_ids(registry, report.claimed_ms)
-        if report.claimed_ms is not None or report.claim.state is not ClaimState.HELD:
-            acl_recovery.mark_pending(registry, was_used=report.claimed_ms is not None)
-    registry_state.record_epoch(registry, report.claim.epoch)
-    if report.claim.state is ClaimState.HELD:
-        registry_state.record_archive_id(registry, report.archive_id)
 
 
 def _describe_scan(clock: Clock) -> Callable[[], str]:

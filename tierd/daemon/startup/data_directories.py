@@ -6,17 +6,17 @@ disk, so nothing is written to it.
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tierd.base.errors import CorruptFile, DiskFull, StartRefused
+from tierd.base.errors import CorruptFile, DiskFull, StartRefused, WrongStartOptions
 from tierd.broker.partitions.data_dirs import DataDir, unusable_data_dir
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.registry import Registry
 from tierd.config.model import Settings
-from tierd.storage.format.file_names import META_PROPERTIES
+from tierd.storage.format.file_names import META_PROPERTIES, Suffix
 from tierd.storage.format.metadata_files import ZOOKEEPER_VERSION, MetaProperties
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.logdir.log_directory import LogDirectory
@@ -62,11 +62,28 @@ def require_known_directory(registry: Registry, settings: Settings) -> None:
     known, probes = known_directories(registry), [_probe(path) for path in settings.data_dirs]
     ids = {str(probe.meta.directory_id) for probe in probes if probe.meta is not None}
     if known and not ids & known.keys() and not any(probe.problem for probe in probes):
-        places = ", ".join(str(path or known_id) for known_id, path in known.items())
-        raise StartRefused(
-            f"{settings.state_dir} belongs to the data that was last in {places}: pass the --state that belongs to "
-            "this --data"
-        )
+        raise _explain_unknown_data(settings.state_dir, known.values(), settings.data_dirs)
+
+
+def _explain_unknown_data(state_dir: Path, expected: Collection[Path | None], given: Iterable[Path]) -> StartRefused:
+    """Return the error for a state directory that was used with none of the *given* data directories."""
+    places = ", ".join(str(path or "another directory") for path in expected)
+    problem = f"{state_dir} belongs to the data that was last in {places}"
+    if any(map(_has_partitions, given)):
+        return StartRefused(f"{problem}: pass the --state that belongs to this --data")
+    return advise_lost(f"{problem}: mount its disk, or pass the --state that belongs to this --data", expected)
+
+
+def advise_lost(problem: str, paths: Collection[Path | None]) -> StartRefused:
+    """Return an error with the command that declares *paths* lost. Older versions did not record a path."""
+    if not paths or None in paths:
+        return StartRefused(problem)
+    words = [word for path in paths for word in ("--lost", str(path))]
+    return WrongStartOptions(f"{problem}. If the data there is permanently lost", words)
+
+
+def _has_partitions(path: Path) -> bool:
+    return any(path.glob(f"*/*{Suffix.LOG}"))
 
 
 @dataclass(slots=True)
@@ -80,6 +97,8 @@ class DataDirectories:
     unusable: list[DataDir] = field(default_factory=list)
     _disk_full: bool = False
     """Whether a directory failed because its disk is full, in which case a restart may succeed."""
+    _has_empty_path: bool = False
+    """Whether a known path is now empty, so that a new directory could be created there."""
     _known: dict[str, Path | None] = field(default_factory=dict)
 
     def lock(self, lock: Lock, registry: Registry | None) -> None:
@@ -93,7 +112,8 @@ class DataDirectories:
             previous_id = self._id_at(path, present_ids)
             reason = probe.problem
             if reason is None and probe.meta is None and previous_id is not None and path not in self.lost:
-                reason = f"data directory {previous_id} was here, but has no {META_PROPERTIES}: is its disk mounted?"
+                reason = f"data directory {previous_id} was here, but has no {META_PROPERTIES} (is its disk mounted?)"
+                self._has_empty_path = True
             if reason is None:
                 try:
                     opened = lock(path, cluster)
@@ -119,10 +139,17 @@ class DataDirectories:
             self.unusable.append(unusable_data_dir(path, directory_id, reason))
 
     def _require_usable(self) -> None:
-        if not self.usable:
-            reasons = "; ".join(f"{directory.path}: {directory.reason}" for directory in self.unusable)
-            message = f"no data directory can be used: {reasons}"
-            raise DiskFull(message) if self._disk_full else StartRefused(message)
+        if self.usable:
+            return
+        reasons = "; ".join(f"{directory.path}: {directory.reason}" for directory in self.unusable)
+        message = f"no data directory can be used: {reasons or 'pass a writable --data in place of the lost one'}"
+        if self._disk_full:
+            raise DiskFull(message)
+        raise advise_lost(message, self._list_undeclared(self._known) if self._has_empty_path else ())
+
+    def _list_undeclared(self, ids: Iterable[str]) -> list[Path | None]:
+        """Return the last paths of these directories, except those that the operator has declared lost."""
+        return [self._known[known_id] for known_id in ids if self._known[known_id] not in self.lost]
 
     def check(self, registry: Registry, state_dir: Path) -> None:
         """Raise StartRefused unless every data directory of this state directory is accounted for."""
@@ -130,27 +157,35 @@ class DataDirectories:
         if not self._known:
             registry.put(_DIRECTORIES, json.dumps(sorted(ids)))
             return
-        if not ids & self._known.keys():
-            raise StartRefused(
-                f"{state_dir} belongs to {self._describe(self._known)}, not to {', '.join(sorted(ids))}: pass the "
-                "--state that belongs to this --data"
-            )
-        missing = [
-            known_id for known_id in self._known if known_id not in ids | {offline.id for offline in self.unusable}
-        ]
+        has_survivor = bool(ids & self._known.keys())
+        present = ids | {offline.id for offline in self.unusable}
+        missing = [known_id for known_id in self._known if known_id not in present]
+        if has_survivor:
+            self._require_lost(registry, state_dir, missing)
+        else:
+            self._require_all_lost(state_dir)
         for known_id in missing:
             if self._known[known_id] in self.lost:
                 self._forget(registry, known_id)
-            elif self._known[known_id] is None or known_id in registry.placements().values():
-                self._refuse_missing(state_dir, known_id)
+        if not has_survivor:  # once they have partitions, the new directories would look like another daemon's
+            self.record(registry)
 
-    def _refuse_missing(self, state_dir: Path, known_id: str) -> None:
-        if any(offline.id is None for offline in self.unusable):
-            return  # the unusable directory without an id may be the missing one
-        raise StartRefused(
-            f"{state_dir} was last used with {self._describe(self._known)}: {self._describe([known_id])} is missing;"
-            " pass every --data, or --lost DIR if it is permanently lost"
-        )
+    def _require_all_lost(self, state_dir: Path) -> None:
+        """New directories get a new cluster id, so none of the known ones could join them later."""
+        paths = [directory.path for directory in self.usable]
+        undeclared = self._list_undeclared(self._known)
+        if undeclared or any(map(_has_partitions, paths)):
+            raise _explain_unknown_data(state_dir, undeclared or self._known.values(), paths)
+
+    def _require_lost(self, registry: Registry, state_dir: Path, missing: Sequence[str]) -> None:
+        """Raise StartRefused if one of the *missing* directories had partitions and is not declared lost."""
+        if not missing or any(offline.id is None for offline in self.unusable):
+            return  # an unusable directory without an id may be the missing one
+        with_partitions = set(registry.placements().values())
+        needed = [known_id for known_id in missing if known_id in with_partitions or self._known[known_id] is None]
+        if undeclared := self._list_undeclared(needed):
+            problem = f"{state_dir} was last used with {self._describe(self._known)}"
+            raise advise_lost(f"{problem}: {self._describe(needed)} is missing; pass every --data", undeclared)
 
     def _forget(self, registry: Registry, lost_id: str) -> None:
         partitions = [partition for partition, directory_id in registry.placements().items() if directory_id == lost_id]

@@ -1,8 +1,7 @@
-"""Disaster recovery (`serve --recover`): starts from the bucket alone after the host that wrote it was lost.
+"""The steps that `serve --recover` adds to a recovery (`recovery.py`), for a bucket that may have any mode's archive.
 
-A marker in the registry lasts until the recovery is complete. A startup that finds the marker continues the recovery
-and serves no clients until then. Topics are recovered first, then their logs, which start at the remote end offset, and
-finally consumer group offsets.
+A marker in the registry lasts until the topics and the groups are restored. A startup that finds the marker continues
+as if it had the flag, and needs the bucket.
 """
 
 import logging
@@ -10,11 +9,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from tierd.archive.catalog.topic_state import TopicState
-from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.base.errors import RemoteUnavailable, StartRefused, WrongStartOptions
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_partitions, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.archived_groups import restore_archived_groups
@@ -58,17 +57,20 @@ class DisasterRecovery:
         ]
         await restore_topics(partitions, rows)
 
-    async def finish(self, broker: Broker, tierer: TiererClient) -> None:
-        """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
-        if not self.is_mirror:
-            backups = MetadataBackupClient(tierer)
-            own = await backups.newest_groups()
-            await restore_archived_groups(broker, tierer, own)
-            if own is None:
-                await _take_over_from_kafka(broker, backups)
-            self.registry.put(INHERITED, "recovery")
+    async def restore_groups(self, broker: Broker, tierer: TiererClient) -> None:
+        """Restore the consumer group offsets. Raise TierdError or OSError."""
+        if self.is_mirror:
+            return
+        backups = MetadataBackupClient(tierer)
+        own = await backups.newest_groups()
+        await restore_archived_groups(broker, tierer, own)
+        if own is None:
+            await _take_over_from_kafka(broker, backups)
+
+    def complete(self, partitions: PartitionManager) -> None:
+        """Call this before any marker is appended, after which the groups must not be restored again."""
         self.registry.put(_MARKER, _DONE)
-        log.info("recovered from the bucket", extra={"partitions": len(broker.partitions)})
+        log.info("recovered from the bucket", extra={"partitions": len(partitions)})
 
 
 async def _take_over_from_kafka(broker: Broker, backups: MetadataBackupClient) -> None:
@@ -125,14 +127,16 @@ def begin_recovery(
 def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:
     for directory in directories:
         if directory.logs or directory.read_only:
-            raise StartRefused(
+            raise WrongStartOptions(
                 f"{directory.path} holds partitions: --recover needs an empty data directory and is for the loss of "
-                "all data directories; start without it (if one disk of several is lost, use --lost DIR)"
+                "all data directories (if one disk of several is lost, add --lost DIR). To start without it",
+                remove=["--recover"],
             )
     if topics := registry.topics():
-        raise StartRefused(
-            f"the state directory (--state) has topics, such as {topics[0].name}: --recover needs an empty one; if "
-            "only the disks are lost, start with --lost DIR for each former data directory"
+        raise WrongStartOptions(
+            f"the state directory (--state) has topics, such as {topics[0].name}: --recover needs an empty one. To "
+            "keep that state and continue its partitions from the bucket",
+            remove=["--recover"],
         )
 
 

@@ -2,13 +2,14 @@
 
 import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 
 from tierd.base.clock import format_utc
-from tierd.base.text import counted
+from tierd.base.ids import PartitionId
+from tierd.base.text import counted, list_some, printable
 from tierd.broker.broker import Broker
-from tierd.broker.disaster_recovery import merge_groups
+from tierd.broker.disaster_recovery import lower_group_offsets, merge_groups
 from tierd.broker.groups.offset_backup import OffsetBackup
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
@@ -48,10 +49,10 @@ def save_baseline(registry: Registry, baseline: GroupBaseline) -> None:
     registry.put(_KEY, json.dumps(asdict(baseline)))
 
 
-async def restore_later_groups(broker: Broker, backups: MetadataBackupClient, repairs: Sequence[Repair]) -> None:
-    """Apply the RESTORE_GROUPS *repairs*, before clients connect. Raise TierdError or OSError."""
+async def restore_later_groups(broker: Broker, backups: MetadataBackupClient, repairs: Sequence[Repair]) -> set[str]:
+    """Apply the RESTORE_GROUPS *repairs*, and return the groups that change. Raise TierdError or OSError."""
     if (file := await backups.newest_groups()) is None:
-        return
+        return set()
     shared_ends = {repair.partition: repair.start for repair in repairs if repair.partition is not None}
     parts, partitions = broker.components, broker.partitions
     changed = await merge_groups(file, parts.coordinator, parts.offsets, partitions, shared_ends or None)
@@ -60,6 +61,17 @@ async def restore_later_groups(broker: Broker, backups: MetadataBackupClient, re
             f"the disk had outdated offsets of {counted(len(changed), 'consumer group')}: restored them from the "
             f"bucket, as of {format_utc(file.taken_ms)}"
         )
+        report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
+    return changed
+
+
+async def lower_offsets_to_log_ends(broker: Broker, lost: Iterable[PartitionId]) -> None:
+    """Keep the groups from skipping the next records of the *lost* logs. Raise TierdError or OSError."""
+    parts, partitions = broker.components, broker.partitions
+    logs = [partition for partition in filter(None, map(partitions.by_id, lost)) if not partition.internal]
+    if logs and (groups := await lower_group_offsets(logs, parts.coordinator, parts.offsets, partitions)):
+        names = printable(list_some(sorted(groups)))
+        note = f"these groups had read records that are lost, and continue at the end of the log: {names}"
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
 
 

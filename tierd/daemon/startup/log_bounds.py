@@ -1,10 +1,12 @@
 """The registry's record of each log's start and end offset. It shows if a data directory has lost records since."""
 
+import asyncio
 import json
-from collections.abc import Iterable, Mapping, Sequence
+import logging
+from collections.abc import Mapping, Sequence
 
 from tierd.base.disk import Disk, write_atomically
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.offline import NO_DIRECTORY
@@ -21,11 +23,10 @@ from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.repairs import Repair, RepairKind
 
+log = logging.getLogger(__name__)
+
 _KEY = "log_bounds"
 _CLOSED_EPOCH = "log_bounds.closed_epoch"
-"""The epoch of the last run that recorded its final bounds."""
-_UNKNOWN_ENDS = "log_bounds.unknown_ends"
-"""The partitions that were offline at the end of that run, and may end after their recorded bounds."""
 _EMPTY = LogBounds()
 
 
@@ -35,14 +36,17 @@ class LogBoundsRecord:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self.bounds: Mapping[PartitionId, LogBounds] = _parse(registry.get(_KEY) or "{}")
-        self._offline_with_known_end: set[PartitionId] = set()
+        closed_epoch = registry.get(_CLOSED_EPOCH)
+        self.closed_epoch = None if closed_epoch is None else int(closed_epoch)
+        """The epoch of the last run that recorded the final bounds of all logs."""
+        self.was_final = False
+        """Whether this run has found the bounds final and current. Those of a log that it cannot open stay so."""
 
     def correct_log_starts(self, disk: Disk, directories: Sequence[LogDirectory]) -> list[Repair]:
         """Undo each increase of a log start offset since the clean shutdown that wrote this record.
 
         Call this before the logs are loaded, and only if their directories were shut down cleanly.
         """
-        closed_epoch = self._registry.get(_CLOSED_EPOCH)
         ids = {row.name: row.id for row in self._registry.topics()}
         repairs = []
         for directory in directories:
@@ -55,7 +59,7 @@ class LogBoundsRecord:
                 recorded = self.bounds.get(part)
                 if recorded is None or start <= recorded.start:
                     continue
-                if str(_read_last_epoch(directory, name)) == closed_epoch:
+                if _read_last_epoch(directory, name) == self.closed_epoch:
                     starts[name] = recorded.start
                     kind = RepairKind.LOWER_LOG_START
                     corrected.append(Repair(kind, name.topic, part.topic_id, name.partition, recorded.start, start))
@@ -113,22 +117,19 @@ class LogBoundsRecord:
             self._registry.put(_KEY, _encode(bounds))
             self.bounds = bounds
 
-    def select_known_ends(self, parts: Iterable[PartitionId], epoch: int) -> set[PartitionId]:
-        """Return those of *parts* whose final bounds the run before the one with this *epoch* has saved."""
-        if self._registry.get(_CLOSED_EPOCH) != str(epoch - 1):
-            return set()
-        return set(parts).difference(_parse(self._registry.get(_UNKNOWN_ENDS) or "{}"))
+    def try_save(self, bounds: Mapping[PartitionId, LogBounds], closed_epoch: int | None = None) -> None:
+        """A full state disk must not stop the daemon. The record then stays behind, which raises no alarm."""
+        try:
+            self.save(bounds)
+            if closed_epoch is not None:
+                self._registry.put(_CLOSED_EPOCH, str(closed_epoch))
+        except (DiskFull, OSError) as error:
+            log.debug("cannot record the log end offsets in the registry: %s", error)
 
-    def begin_run(self, offline: Iterable[PartitionId], epoch: int) -> None:
-        """Note the partitions that are *offline* for the whole run, because their final bounds stay final."""
-        self._offline_with_known_end = self.select_known_ends(offline, epoch)
-
-    def save_final(self, bounds: Mapping[PartitionId, LogBounds], offline: Iterable[PartitionId], epoch: int) -> None:
-        """Save the bounds after the last change of the run with this *epoch*."""
-        self.save(bounds)
-        unknown = sorted(set(offline) - self._offline_with_known_end)
-        self._registry.put(_UNKNOWN_ENDS, _encode({part: bounds.get(part, _EMPTY) for part in unknown}))
-        self._registry.put(_CLOSED_EPOCH, str(epoch))
+    async def save_final(self, partitions: PartitionManager) -> None:
+        """Call this after the broker and the tierer have stopped."""
+        is_final = all(self.was_final and offline.log is None for _, offline in partitions.offline_partitions)
+        await asyncio.to_thread(self.try_save, self.capture(partitions), partitions.epoch if is_final else None)
 
 
 def _read_last_epoch(directory: LogDirectory, name: TopicPartition) -> int:

@@ -10,15 +10,14 @@ from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.disk import Disk
-from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_partitions
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.security.acl_quota_backup import AccessBackup
 from tierd.broker.topics.replication import accept_cluster_factors
-from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config.authorization import AccessSettings
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_names import OFFSETS_TOPIC
@@ -27,6 +26,7 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.daemon import registry_state
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.archived_groups import restore_archived_groups
+from tierd.daemon.startup.data_directories import advise_lost
 from tierd.daemon.startup.kafka_access import import_access, read_kafka_access
 from tierd.daemon.startup.kafka_settings import apply_topic_settings, keep_limits
 from tierd.daemon.startup.mirror_marker import remove_markers
@@ -104,17 +104,18 @@ class Promotion:
         notes = await asyncio.to_thread(import_access, partitions.registry, archived, access)
         report_notes(partitions.repair_log, notes, partitions.clock.now_ms())
 
-    async def finish(self, broker: Broker, tierer: TiererClient) -> None:
-        """Commit the source's group offsets, abort open transactions, and record own mode."""
-        partitions, registry = broker.partitions, broker.partitions.registry
-        skip_earlier_ids(registry, partitions.clock.now_ms())  # Kafka's ids are far lower; another tierd's may not be
+    async def restore_groups(self, broker: Broker, tierer: TiererClient) -> None:
+        """Commit the source's group offsets, and publish them before an ABORT marker can reach the bucket."""
+        registry = broker.partitions.registry
         if not registry_state.has_promoted_groups(registry):
             await restore_archived_groups(broker, tierer, None)
             registry_state.record_promoted_groups(registry)
-        await _publish(broker, tierer)  # before an ABORT marker can reach the bucket
-        registry.put(INHERITED, "promotion")
-        await broker.abort_inherited_transactions()
-        directories = [directory.path for directory in partitions.directories]
+        await _publish(broker, tierer)
+
+    async def complete(self, broker: Broker) -> None:
+        """Record own mode. Call this once the open transactions are aborted."""
+        registry = broker.partitions.registry
+        directories = [directory.path for directory in broker.partitions.directories]
         await asyncio.to_thread(remove_markers, self.disk, [*directories, broker.settings.state_dir])
         registry_state.complete_promotion(registry)
         log.warning("promoted to own mode; from the next start, omit --mode mirror and the mirror settings")
@@ -146,5 +147,5 @@ def warn_of_outdated_topics(registry: Registry) -> None:
 
 def require_all_online(partitions: PartitionManager) -> None:
     """Raise StartRefused if a data directory is offline, because its transactions and group offsets would be missed."""
-    for data_dir in partitions.data_dirs.offline:
-        raise StartRefused(f"cannot promote while {data_dir.path} is offline: repair it, or pass --lost DIR")
+    if paths := [data_dir.path for data_dir in partitions.data_dirs.offline]:
+        raise advise_lost(f"cannot promote while {paths[0]} is offline: repair it", paths)

@@ -4,7 +4,9 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from tierd.base.text import counted
+from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, RepairLog, RepairNote, ReportedLoss
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
 log = logging.getLogger(__name__)
@@ -28,6 +30,9 @@ _NOTES = {
     RepairKind.REWRITE_HEAD: "rewrote the head of {}, which had offsets that tierd did not write",
     RepairKind.REWRITE_OBJECT: "rewrote the missing or corrupt object {}",
     RepairKind.LOWER_LOG_START: "restored the log start offset of {}, which was altered in its checkpoint",
+    RepairKind.REPORT_LOST_DIRECTORY: (
+        "the directory of {} was missing: its last records may be lost, and their offsets reused"
+    ),
     RepairKind.REPORT_RECENT_STATE_LOST: "the disk has lost the latest changes in {}; only backed up offsets return",
     RepairKind.REPORT_GROUP_CHANGES_LOST: (
         "a missing or corrupt object of the write-ahead log may have had changes of {}, so consumer groups may "
@@ -58,8 +63,15 @@ def report_notes(repair_log: RepairLog, notes: Sequence[str], now_ms: int, losse
     repair_log.add([RepairNote(now_ms, note) for note in notes], losses)
 
 
+def describe_lost_end(partition: Partition) -> UnverifiedOffsets:
+    """The range has only the next offset, so that it expires with the first record that is newer than the lost ones."""
+    end = max(partition.log.log_end, partition.copied_to or 0)
+    return UnverifiedOffsets(partition.name.topic, partition.id, end, end + 1, UnverifiedReason.LOST_DIRECTORY)
+
+
 def _list_names(repairs: Sequence[Repair]) -> str:
-    names = sorted({f"{one.topic}" if one.partition is None else f"{one.topic}-{one.partition}" for one in repairs})
+    unique = {f"{one.topic}" if one.partition is None else f"{one.topic}-{one.partition}" for one in repairs}
+    names = sorted(unique, key=lambda name: (name.startswith("__"), name))  # the users' topics first
     shown = ", ".join(names[:_MAX_NAMES])
     return shown if len(names) <= _MAX_NAMES else f"{shown} and {counted(len(names) - _MAX_NAMES, 'other')}"
 

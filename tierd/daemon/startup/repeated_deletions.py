@@ -1,14 +1,19 @@
 """Prepares the deletions that a startup repeats on an outdated host. Blocking. Raises DiskFull or OSError."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.broker.partitions.repair_log import RepairLog
 from tierd.daemon.erase_journal import EraseJournal
+from tierd.daemon.startup.repair_reports import report_repairs
+from tierd.mirror.saved_state import SavedState
 from tierd.storage.format.file_names import log_file
 from tierd.storage.log.log import Log
 from tierd.storage.log.remote_seed import quarantine_from
+from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.model.erasure import ErasedPartition, Erasure
 from tierd.tiering.model.repairs import Repair, RepairKind
@@ -52,3 +57,44 @@ def journal_repeated_erasures(journal: EraseJournal, repairs: Iterable[Repair]) 
     ]
     if erasures:
         journal.add(*erasures)
+
+
+def delete_replaced_topics(
+    registry: Registry,
+    directories: Sequence[LogDirectory],
+    find_deletion: Callable[[str, Uuid], int | None],
+    is_retired: Callable[[str, Uuid], bool],
+    now_ms: int,
+) -> None:
+    """Where a name has several ids in the registry and the directories, mark those with a tombstone as deleted, and
+    remove those that a mirror has retired.
+
+    *find_deletion* returns the time in a topic's tombstone. Blocking; any thread.
+    """
+    rows = {row.id: row for row in registry.topics()}
+    deleted = {row.id for row in registry.deleted()}
+    ids = {row.name: {row.id} for row in rows.values()}
+    for directory in directories:
+        for name, local_log in directory.logs.items():
+            ids.setdefault(name.topic, set()).add(local_log.topic_id)
+    repairs = []
+    for topic, candidates in ids.items():
+        for topic_id in sorted(candidates - deleted) if len(candidates - deleted) > 1 else ():
+            if (deleted_ms := find_deletion(topic, topic_id)) is None:
+                if topic_id in SavedState(registry).retired - rows.keys() or is_retired(topic, topic_id):
+                    _remove_retired(registry, directories, topic_id)
+                    repairs.append(Repair(RepairKind.RETIRE_TOPIC, topic, topic_id))
+                continue
+            if topic_id in rows:
+                registry.mark_deleted(topic_id, deleted_ms)
+            else:
+                registry.add(TopicRow(id=topic_id, name=topic, partitions=1, created_ms=0, deleted_ms=deleted_ms))
+            repairs.append(Repair(RepairKind.DELETE_TOPIC, f"an earlier topic {topic}", topic_id))
+    report_repairs(RepairLog(registry), repairs, now_ms)
+
+
+def _remove_retired(registry: Registry, directories: Sequence[LogDirectory], topic_id: Uuid) -> None:
+    for directory in directories:
+        for name in [name for name, local_log in directory.logs.items() if local_log.topic_id == topic_id]:
+            directory.remove(name)
+    registry.remove(topic_id)

@@ -91,9 +91,14 @@ def _build_notice(offsets: UnverifiedOffsets, now_ms: int) -> Notice:
         topic=offsets.topic,
         topic_id=part.topic_id,
         partition=part.partition,
-        notice_id=hash_id(identity.encode()),
+        notice_id=hash_id(" ".join([identity, *offsets.groups]).encode()),
         start=offsets.start,
         stop=offsets.start if offsets.stop is None else offsets.stop,
         noticed_ms=now_ms,
-        unverified=Unverified(reason=str(offsets.reason), has_unknown_end=offsets.stop is None),
+        unverified=Unverified(
+            reason=str(offsets.reason),
+            has_unknown_end=offsets.stop is None,
+            groups=offsets.groups,
+            transactions=offsets.transactions,
+        ),
     )

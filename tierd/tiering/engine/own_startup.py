@@ -35,7 +35,7 @@ from tierd.tiering.metadata.group_and_acl_backups import describe_access_backup,
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.metadata.wal_group_tracker import WalGroupTracker
 from tierd.tiering.model.options import OpenReport, OpenRequest
-from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
+from tierd.tiering.model.repairs import Repair, RepairKind, list_added_logs, select_repairs
 from tierd.tiering.repair.checker import IntegrityChecker
 from tierd.tiering.reports.notice_tracker import NoticeTracker
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, recover_topics
@@ -47,10 +47,6 @@ from tierd.tiering.wal.record_keeper import WalRecordKeeper
 
 log = logging.getLogger(__name__)
 
-_UNVERIFIED_REASONS = {
-    RepairKind.REPORT_KEPT_TAIL: UnverifiedReason.KEPT_TAIL,
-    RepairKind.REPORT_REUSED_OFFSETS: UnverifiedReason.REUSED,
-}
 _PUBLISH_ATTEMPTS = 3
 
 
@@ -94,7 +90,8 @@ class OwnStartup:
 
         # The catalog is about to get the registry's topics, so it must first contribute its own settings.
         from_catalog = _compare_topics_with_catalog(reconciler, request)
-        request = replace(request, topics=from_catalog.current)
+        missing = (*request.host.missing, *list_added_logs(from_catalog.repairs))
+        request = replace(request, topics=from_catalog.current, host=replace(request.host, missing=missing))
         self._record_local_state(request)
 
         result = await self._acquire_claim(reconciler, request, timer)
@@ -104,7 +101,7 @@ class OwnStartup:
 
         if result.reconciliation is not None:
             await self._repair_manifests(result.reconciliation)  # before any offsets are reported as lost
-            await self._record_unverified(result.repairs)
+            await self._record_reused_offsets(result.repairs)
             await self._report_wal(result.reconciliation.wal.tail)
         return self._build_report(request, result, from_catalog)
 
@@ -327,11 +324,10 @@ class OwnStartup:
                 current, _ = stored
                 self._report_newer_topic(from_catalog.registered[topic_id], current)
 
-    async def _record_unverified(self, repairs: tuple[Repair, ...]) -> None:
+    async def _record_reused_offsets(self, repairs: tuple[Repair, ...]) -> None:
         await self.context.unverified.record_all(
-            UnverifiedOffsets(str(repair.topic), repair.part, repair.start, repair.stop, reason)
-            for kind, reason in _UNVERIFIED_REASONS.items()
-            for repair in select_repairs(repairs, kind)
+            UnverifiedOffsets(str(repair.topic), repair.part, repair.start, repair.stop, UnverifiedReason.REUSED)
+            for repair in select_repairs(repairs, RepairKind.REPORT_REUSED_OFFSETS)
         )
 
     async def _report_wal(self, tail: WalTail) -> None:
@@ -364,7 +360,6 @@ class OwnStartup:
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=max((claim.claimed_ms for claim in earlier_claims), default=None),
             was_mirrored=any(claim.mirror for claim in claims),
-            fences=len(claims) - len(earlier_claims),
         )
 
 

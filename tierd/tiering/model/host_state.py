@@ -42,10 +42,20 @@ class AccessBaseline:
 class HostState:
     recorded: Mapping[PartitionId, LogBounds] = field(default_factory=dict)
     """The bounds that the registry has recorded, where they are beyond those of the log."""
+    closed_epoch: int | None = None
+    """The epoch of the last run that recorded the final bounds of all logs."""
     is_clean: bool = False
     """Whether every data directory was shut down cleanly."""
     unidentified: tuple[str, ...] = ()
     """The names of the local topics without an id."""
+    missing: tuple[PartitionId, ...] = ()
+    """The partitions whose directory had disappeared."""
+    stable_ends: Mapping[PartitionId, int] = field(default_factory=dict)
+    """The last stable offset of each log that has a transactional producer."""
+    has_inherited_logs: bool = False
+    """Whether the logs come from a lost host, a mirror, a restore or an interrupted recovery."""
+    has_unreported_loss: bool = False
+    """Whether an earlier startup has found lost logs, but has not compared the others with the cut."""
     groups: GroupBaseline | None = None
     """None if the bucket has no backups of this broker's groups."""
     awaits_group_reset: bool = False

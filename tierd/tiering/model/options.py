@@ -190,8 +190,6 @@ class OpenReport:
     """The time of the latest earlier claim, by its holder's clock. None if there is none or it is unknown."""
     was_mirrored: bool = False
     """Whether a mirror has ever claimed the bucket."""
-    fences: int = 0
-    """The number of epochs that this run has claimed before its own."""
 
     @property
     def diverged(self) -> set[PartitionId]:

@@ -1,8 +1,12 @@
-"""The results of the comparison at startup (`startup.comparison`): what to repair, and what to report."""
+"""The results of the comparison at startup (`startup.comparison`): what to repair, and what to report.
 
-from collections.abc import Iterable
+`RULES` says when and by whom each kind is applied. `daemon/startup/recovery.py` explains the order.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import NamedTuple, Protocol
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
@@ -48,11 +52,16 @@ class RepairKind(Enum):
     """The groups whose transactions had records in a discarded log return to the offsets in the bucket."""
     RESTORE_ACCESS = auto()
     """The newest access file is later than the registry's ACLs and quotas."""
+    CONTINUE_AFTER_LOSS = auto()
+    """The log may have lost its last records, so clients may be ahead of it. Without a partition, any log may."""
+    FENCE_PRODUCERS = auto()
+    """A log is missing or outdated, so the transaction coordinator may disagree with the logs."""
+    REPORT_LOST_DIRECTORY = auto()
+    """The partition's directory was missing, and no witness knows where its log had ended."""
     REPORT_REUSED_OFFSETS = auto()
     """A run without the bucket has assigned the offsets a second time."""
     REPORT_KEPT_TAIL = auto()
-    """Only this host has the offsets. The bucket replaces other logs or group offsets, which may have had parts of
-    their transactions."""
+    """The offsets follow the cut, and a lost or offline log may have had parts of their transactions."""
     REPORT_HIDDEN_TOPIC = auto()
     """A run without the bucket has created this topic, although the bucket has offsets of another with its name."""
     REPORT_RECENT_STATE_LOST = auto()
@@ -84,3 +93,104 @@ class Repair:
 
 def select_repairs(repairs: Iterable[Repair], kind: RepairKind) -> list[Repair]:
     return [repair for repair in repairs if repair.kind is kind]
+
+
+def list_added_logs(repairs: Iterable[Repair]) -> dict[PartitionId, str]:
+    """Return the partitions that *repairs* create, each with the name of its topic."""
+    added = {}
+    for repair in repairs:
+        if repair.kind is RepairKind.RESTORE_TOPIC and repair.state is not None:
+            numbers = range(repair.state.partitions)
+        elif repair.kind is RepairKind.RESTORE_PARTITIONS:
+            numbers = range(repair.start, repair.stop)
+        else:
+            continue
+        assert repair.topic is not None
+        assert repair.topic_id is not None
+        added.update({PartitionId(repair.topic_id, number): repair.topic for number in numbers})
+    return added
+
+
+class Phase(Enum):
+    COMPARISON = auto()
+    TOPICS = auto()
+    LOGS = auto()
+    GROUPS = auto()
+    TRANSACTIONS = auto()
+    REPORTS = auto()
+
+
+class Deadline(Enum):
+    """Until when a repair is possible. If a pending claim finds it later, the daemon repeats its startup."""
+
+    BEFORE_CLIENTS = auto()
+    BEFORE_APPENDS = auto()
+    """As long as its partition has rejected all appends."""
+    NONE = auto()
+    """It changes only settings or the bucket's objects, so it can run while the daemon serves."""
+
+
+class RepairHandlers(Protocol):
+    """Each is called once per startup, even without repairs, because it may have to finish an interrupted one."""
+
+    async def delete_topics(self, repairs: Sequence[Repair]) -> None: ...
+    async def restore_registry(self, repairs: Sequence[Repair]) -> None: ...
+    async def create_topics(self, repairs: Sequence[Repair]) -> None: ...
+    async def begin_logs(self, repairs: Sequence[Repair]) -> None: ...
+    async def report_lost_directories(self, repairs: Sequence[Repair]) -> None: ...
+    async def restore_groups(self, repairs: Sequence[Repair]) -> None: ...
+    async def end_transactions(self, repairs: Sequence[Repair]) -> None: ...
+    async def report_kept_tails(self, repairs: Sequence[Repair]) -> None: ...
+
+
+_Handler = Callable[[Sequence[Repair]], Awaitable[None]]
+
+
+class RepairRule(NamedTuple):
+    phase: Phase
+    handler: Callable[[RepairHandlers], _Handler] | None = None
+    """None if the code that finds the repair applies it, or if it is only reported (`repair_reports.py`)."""
+    deadline: Deadline = Deadline.BEFORE_CLIENTS
+
+
+RULES: Mapping[RepairKind, RepairRule] = {
+    RepairKind.LOWER_LOG_START: RepairRule(Phase.COMPARISON),
+    RepairKind.TAKE_SETTINGS: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
+    RepairKind.REWRITE_TOPIC_FILE: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
+    RepairKind.REWRITE_HEAD: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
+    RepairKind.REWRITE_OBJECT: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
+    RepairKind.REPORT_REUSED_OFFSETS: RepairRule(Phase.COMPARISON),
+    RepairKind.REPORT_HIDDEN_TOPIC: RepairRule(Phase.COMPARISON),
+    RepairKind.REPORT_RECENT_STATE_LOST: RepairRule(Phase.COMPARISON),
+    RepairKind.REPORT_GROUPS_LOST: RepairRule(Phase.COMPARISON),
+    RepairKind.REPORT_GROUP_CHANGES_LOST: RepairRule(Phase.COMPARISON),
+    RepairKind.DELETE_TOPIC: RepairRule(Phase.TOPICS, lambda host: host.delete_topics),
+    RepairKind.KEEP_ORPHANED_RECORDS: RepairRule(Phase.TOPICS, lambda host: host.delete_topics),
+    RepairKind.RESTORE_ACCESS: RepairRule(Phase.TOPICS, lambda host: host.restore_registry),
+    RepairKind.RETIRE_TOPIC: RepairRule(Phase.TOPICS, lambda host: host.create_topics),
+    RepairKind.RESTORE_TOPIC: RepairRule(Phase.TOPICS, lambda host: host.create_topics),
+    RepairKind.RESTORE_PARTITIONS: RepairRule(Phase.TOPICS, lambda host: host.create_topics),
+    RepairKind.ADVANCE_LOG: RepairRule(Phase.LOGS, lambda host: host.begin_logs, Deadline.BEFORE_APPENDS),
+    RepairKind.RAISE_LOG_START: RepairRule(Phase.LOGS, lambda host: host.begin_logs, Deadline.BEFORE_APPENDS),
+    RepairKind.DISCARD_LOG: RepairRule(Phase.LOGS, lambda host: host.begin_logs),
+    RepairKind.SKIP_OFFSETS: RepairRule(Phase.LOGS, lambda host: host.begin_logs),
+    RepairKind.REFETCH_OFFSETS: RepairRule(Phase.LOGS, lambda host: host.begin_logs),
+    RepairKind.REPEAT_ERASURE: RepairRule(Phase.LOGS, lambda host: host.begin_logs),
+    RepairKind.CONTINUE_AFTER_LOSS: RepairRule(Phase.LOGS, lambda host: host.begin_logs),
+    RepairKind.REPORT_LOST_DIRECTORY: RepairRule(Phase.LOGS, lambda host: host.report_lost_directories),
+    RepairKind.RESTORE_GROUPS: RepairRule(Phase.GROUPS, lambda host: host.restore_groups),
+    RepairKind.RESET_TRANSACTIONAL_OFFSETS: RepairRule(Phase.GROUPS, lambda host: host.restore_groups),
+    RepairKind.FENCE_PRODUCERS: RepairRule(Phase.TRANSACTIONS, lambda host: host.end_transactions),
+    RepairKind.REPORT_KEPT_TAIL: RepairRule(Phase.REPORTS, lambda host: host.report_kept_tails),
+}
+"""In the order in which the handlers run."""
+
+
+async def apply_repairs(phase: Phase, repairs: Sequence[Repair], host: RepairHandlers) -> None:
+    """Call each handler of *phase* with the repairs of its kinds."""
+    kinds_by_handler: dict[_Handler, set[RepairKind]] = {}
+    for kind, rule in RULES.items():
+        if rule.phase is phase and rule.handler is not None:
+            kinds_by_handler.setdefault(rule.handler(host), set()).add(kind)
+    for handler, kinds in kinds_by_handler.items():
+        await handler([repair for repair in repairs if repair.kind in kinds])

@@ -31,10 +31,11 @@ from tierd.archive.listing.folders import list_partitions, list_topics
 from tierd.archive.listing.request_plan import is_small_topic
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
+from tierd.archive.wal.late_commits import check_for_late_commits
 from tierd.archive.wal.tail import WalTail, read_wal_tail
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.clock import Clock
-from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.errors import CorruptFile, StartRefused, WrongStartOptions
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_names import OFFSETS_TOPIC
@@ -62,21 +63,22 @@ from tierd.tiering.startup.log_divergence import (
     find_diverged,
     find_reused_below_log_start,
     forget_claimed,
+    last_claimed_epoch,
     unclaimed_first_appends,
 )
 from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
 from tierd.tiering.startup.run_record import is_own_fence
-from tierd.tiering.startup.wal_comparison import WalComparison, compare_wal
+from tierd.tiering.startup.wal_comparison import WalComparison, compare_wal, list_late_segments
 from tierd.tiering.startup.witnesses import (
     BucketWitness,
     DataWitness,
-    LocalLog,
     StartKind,
     StateWitness,
     StoredAccessBackup,
     StoredGroupBackup,
     StoredTopic,
+    describe_data,
 )
 
 log = logging.getLogger(__name__)
@@ -186,7 +188,7 @@ class BucketReconciler:
         Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable.
         """
         claims = self._check_identity_and_owner(request)
-        forget_claimed(self.catalog, {str(claim.incarnation) for claim in claims if claim.topics})
+        forget_claimed(self.catalog, {str(claim.incarnation): claim.epoch for claim in claims if claim.topics})
         metadata = self._read_metadata(request, claims)
         segments = self._load_segments(request, claims, metadata)
         topics = self._list_unretired_topics(metadata)
@@ -284,6 +286,7 @@ class BucketReconciler:
     ) -> WalComparison:
         """Find what only the WAL has. If that cannot be decrypted, raise before a fence stops its writer."""
         damaged = {segment.row.remote.part for segment in faulty}
+        tail = check_for_late_commits(self.bucket, tail, claims, list_late_segments(self.catalog, request, tail))
         wal = compare_wal(self.catalog, request, tail, claims, topics=topics, retired=self._retired, damaged=damaged)
         if _is_resumed(request) or self._is_wal_recovered(claims):
             return replace(wal, lacking={}, unverified=())
@@ -348,20 +351,17 @@ class BucketReconciler:
             return ()
         catalog, host = self.catalog, request.host
         is_resumed = _is_resumed(request)
-        views = () if is_resumed else request.views  # their repairs are done
-        data = DataWitness(
-            logs={
-                view.id: LocalLog(view.name.topic, LogBounds(view.log_start, view.log_end), view.reserved_end)
-                for view in views
-            },
-            unidentified=host.unidentified,
-            groups=None if is_resumed else host.groups,
-        )
+        if is_resumed:  # the logs and groups are repaired already
+            data = DataWitness(unidentified=host.unidentified)
+        else:
+            data = describe_data(request.views, host, request.local_epoch, has_offline_logs=bool(request.offline))
         state = StateWitness(
             topics=request.topics,
             recorded=host.recorded,
             access=None if is_resumed else host.access,
             epoch=request.registry_epoch,
+            closed_epoch=host.closed_epoch,
+            claimed_epoch=last_claimed_epoch(catalog),
             cached_topics={topic.topic_id: topic for topic in catalog.topics()},
             unpublished={topic.topic_id for topic in catalog.topics(dirty=True)},
             archived={row.part: LogBounds(row.log_start or 0, row.copied_to or 0) for row in catalog.partitions()},
@@ -373,6 +373,7 @@ class BucketReconciler:
             holder=request.identity.holder,
             is_mirror=request.role is Role.MIRROR,
             is_takeover=request.continues_from_bucket,
+            is_resumed=is_resumed,
         )
         return tuple(compare(data, state, bucket, start))
 
@@ -408,18 +409,19 @@ class BucketReconciler:
         ends = {view.id: view.log_end for view in request.views if view.id in found}
         is_explained = all(unclaimed.get(part, end) < end for part, end in ends.items())
         if not (is_explained or request.role is Role.MIRROR or request.may_take_over):
-            raise StartRefused(
+            raise WrongStartOptions(
                 f"{self.bucket.url} has different records than the local log at the same offsets: "
                 f"{', '.join(names.values())}. A run that never claimed the bucket accepted these writes, and only "
-                "one version can be kept. `tierd serve --take-over` keeps the bucket's records and quarantines the "
-                "local files"
+                "one version can be kept. To keep the bucket's records and quarantine the local ones",
+                ["--take-over"],
             )
         for view in request.views if request.may_take_over and held_epoch is None else ():
             if (reused := find_reused_below_log_start(self.catalog, view)) is not None:
-                raise StartRefused(
+                raise WrongStartOptions(
                     f"cannot take over {self.bucket.url}: the local log of {view.name} starts at offset "
-                    f"{view.log_start}, which would delete another owner's records from offset {reused} on. Run "
-                    "`tierd serve --recover --take-over` with empty data and state directories instead"
+                    f"{view.log_start}, which would delete another owner's records from offset {reused} on. After "
+                    "you have moved the data and state directories away",
+                    ["--recover", "--take-over"],
                 )
         return found
 

@@ -11,19 +11,9 @@ from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.base.ids import PartitionId
 from tierd.remote.metadata.claims import OwnerClaim, is_foreign
 from tierd.tiering.model.options import OpenRequest, Role
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.model.repairs import RULES, Deadline, Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import Reconciliation
 from tierd.tiering.startup.run_record import Run, build_claim, is_own_fence
-
-_APPLIED_WHILE_SERVING = (
-    RepairKind.TAKE_SETTINGS,
-    RepairKind.REWRITE_TOPIC_FILE,
-    RepairKind.REWRITE_HEAD,
-    RepairKind.REWRITE_OBJECT,
-)
-"""Repairs that change only settings or the bucket's objects, and no log."""
-_APPLIED_WHILE_WAITING = (RepairKind.ADVANCE_LOG, RepairKind.RAISE_LOG_START)
-"""Repairs of a log that are still possible if it has rejected all appends."""
 
 
 def skips_epochs(epoch: int, newest: OwnerClaim) -> bool:
@@ -111,11 +101,12 @@ def find_late_repair(
     applied_without_state = {replace(repair, state=None) for repair in applied}
     waiting_partitions = set(waiting)
     for repair in found.repairs:
-        if repair.kind in _APPLIED_WHILE_SERVING:
+        deadline = RULES[repair.kind].deadline
+        if deadline is Deadline.NONE:
             continue
         if replace(repair, state=None) in applied_without_state:
             continue
-        if repair.kind in _APPLIED_WHILE_WAITING and repair.part in waiting_partitions:
+        if deadline is Deadline.BEFORE_APPENDS and repair.part in waiting_partitions:
             continue
         return repair
     return None

@@ -1,7 +1,8 @@
 """Compares the data directories, the state directory and the bucket at startup. No I/O.
 
 Each of them may be outdated or incomplete. What one lacks is restored from another, or recorded as a gap. A recorded
-deletion wins, and an offset that any of them knows is not assigned again. See docs/operate/disks.md.
+deletion wins, and an offset that any of them knows is not assigned again. `daemon/startup/recovery.py` explains
+how the repairs are applied.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -10,14 +11,15 @@ from functools import cached_property
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.tiering.model.host_state import LogBounds
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.model.repairs import Repair, RepairKind, list_added_logs
+from tierd.tiering.startup.recovery_policy import RecoveryPolicy
 from tierd.tiering.startup.topic_merge import merge_topic
 from tierd.tiering.startup.witnesses import (
     BucketWitness,
@@ -35,7 +37,10 @@ _EMPTY = LogBounds()
 
 def compare(data: DataWitness, state: StateWitness, bucket: BucketWitness | None, start: StartKind) -> list[Repair]:
     """Return what must be repaired or reported. *bucket* is None if there is none or it has not been read."""
-    return _Comparison(data, state, bucket, start).list_repairs()
+    repairs = _Comparison(data, state, bucket, start).list_repairs()
+    if start.is_mirror or start.is_resumed:
+        return repairs
+    return [*repairs, *RecoveryPolicy(data, state, bucket, start, repairs).list_repairs()]
 
 
 def correct_head(head: Head, written: Head | None, latest_start: int | None) -> Head:
@@ -81,13 +86,12 @@ class _Comparison:
         repairs = [repair for topic in self.state.topics for repair in self._compare_topic(topic)]
         repairs += self._compare_topic_files()
         repairs += self._find_missing_topics()
-        added = dict(list_added_logs(repairs))
+        added = {part: LocalLog(topic, _EMPTY) for part, topic in list_added_logs(repairs).items()}
         for part, local in {**self.data.logs, **added}.items():
             if is_internal(local.topic):
                 repairs += self._compare_internal_log(part, local)
             elif part.topic_id not in self._deleted:
                 repairs += self._compare_log(part, local, is_added=part in added)
-        repairs += self._find_kept_tails()
         repairs += self._compare_groups()
         repairs += self._compare_transactional_offsets()
         repairs += self._compare_access()
@@ -277,23 +281,6 @@ class _Comparison:
         if may_reuse and first is not None and first < (stop := min(local.bounds.end, in_bucket)):
             yield repair(RepairKind.REPORT_REUSED_OFFSETS, first, stop)
 
-    def _find_kept_tails(self) -> Iterator[Repair]:
-        """Only a write-ahead log promises whole transactions. A mirror fetches the discarded records again."""
-        bucket = self.bucket
-        if bucket is None or not bucket.assigned or self.start.is_mirror:
-            return
-        has_transactions = any(local.topic == TRANSACTIONS_TOPIC for local in self.data.logs.values())
-        replaces_transactional_offsets = has_transactions and self.start.is_takeover and self._has_groups_of_later_run
-        if not bucket.diverged and not replaces_transactional_offsets:
-            return
-        for part, local in self.data.logs.items():
-            if part in bucket.diverged or part.topic_id in self._deleted or part not in self.state.archived:
-                continue
-            start = max(self.state.archived[part].end, bucket.assigned.get(part, 0), local.bounds.start)
-            if start < local.bounds.end:
-                kind = RepairKind.REPORT_KEPT_TAIL
-                yield Repair(kind, local.topic, part.topic_id, part.partition, start, local.bounds.end)
-
     # --- groups, ACLs and quotas -------------------------------------------------------------------------------------
     def _compare_internal_log(self, part: PartitionId, local: LocalLog) -> Iterator[Repair]:
         assigned = self.state.recorded.get(part, _EMPTY).end
@@ -349,17 +336,3 @@ class _Comparison:
             return
         if baseline.epoch is None or backup.epoch > baseline.epoch or backup.revision > baseline.revision:
             yield Repair(RepairKind.RESTORE_ACCESS)
-
-
-def list_added_logs(repairs: Sequence[Repair]) -> Iterator[tuple[PartitionId, LocalLog]]:
-    """Yield the empty logs that *repairs* create."""
-    for repair in repairs:
-        if repair.kind is RepairKind.RESTORE_TOPIC and repair.state is not None:
-            numbers = range(repair.state.partitions)
-        elif repair.kind is RepairKind.RESTORE_PARTITIONS:
-            numbers = range(repair.start, repair.stop)
-        else:
-            continue
-        assert repair.topic is not None
-        assert repair.topic_id is not None
-        yield from ((PartitionId(repair.topic_id, number), LocalLog(repair.topic, _EMPTY)) for number in numbers)

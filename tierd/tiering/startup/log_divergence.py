@@ -5,9 +5,9 @@ the leader epochs on both sides, and the first appends of runs that never obtain
 """
 
 import json
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.errors import CorruptFile
@@ -20,6 +20,8 @@ from tierd.storage.view import PartitionView
 _UNCLAIMED = "unclaimed"
 """The catalog key of the lowest first appends of all runs in `_UNCLAIMED_RUNS`. Earlier releases have only this one."""
 _UNCLAIMED_RUNS = "unclaimed_runs"
+_CLAIMED_EPOCH = "claimed_epoch"
+"""The catalog key of the last run that ended before it learned that its claim was written."""
 _MAX_RUNS = 8
 _Rows = list[tuple[str, int, int]]
 
@@ -106,11 +108,21 @@ def add_unclaimed(catalog: Catalog, firsts: Mapping[PartitionId, int], incarnati
     _save_runs(catalog, [*runs, (str(incarnation), rows)])
 
 
-def forget_claimed(catalog: Catalog, incarnations: Container[str]) -> None:
-    """Forget the last run that has a claim after all, and those before it. The catalog may be older than that claim."""
+def forget_claimed(catalog: Catalog, epochs: Mapping[str, int]) -> None:
+    """Forget the last run that has a claim after all, and those before it. The catalog may be older than that claim.
+
+    *epochs* has the epoch of each incarnation that has a claim.
+    """
     runs = _load_runs(catalog)
-    if claimed := [index for index, (incarnation, _) in enumerate(runs) if incarnation in incarnations]:
+    if claimed := [index for index, (incarnation, _) in enumerate(runs) if incarnation in epochs]:
+        incarnation, _ = runs[claimed[-1]]
+        catalog.put(_CLAIMED_EPOCH, str(epochs[incarnation]))
         _save_runs(catalog, runs[claimed[-1] + 1 :])
+
+
+def last_claimed_epoch(catalog: Catalog) -> int:
+    """Return the epoch of this catalog's last claim in the bucket, or -1."""
+    return max(int(catalog.get(key) or -1) for key in (HELD_EPOCH, _CLAIMED_EPOCH))
 
 
 def forget_unclaimed(catalog: Catalog) -> None:

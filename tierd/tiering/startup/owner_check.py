@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from tierd.archive.listing.folders import list_topics
-from tierd.base.errors import ArchiveNotFound, StartRefused
+from tierd.base.errors import ArchiveNotFound, StartRefused, WrongStartOptions
 from tierd.base.text import printable
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
@@ -32,16 +32,10 @@ log = logging.getLogger(__name__)
 ALIVE_MS = 120_000
 """An owner that uploads segments or backs up group offsets writes to the bucket more often than this."""
 
-_TAKEOVER_HINT = (
-    "take over the archive with `tierd serve --take-over`, after which the other one must not write again (renaming "
-    "a data directory within its file system keeps its identity); if this directory was restored without "
-    "--keep-ids, use a new prefix in --remote instead"
-)
 _IMPORT_HINT = (
     "to resume an import, use its original --state directory, not a copy; otherwise import into another prefix "
     "(--remote)"
 )
-_RECOVERY_HINT = "if that host and its disks are lost, recover from the bucket with `tierd serve --recover`"
 
 
 def check_mode(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim], request: OpenRequest) -> None:
@@ -117,53 +111,77 @@ def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest,
     if newest is None or not claims.is_foreign(newest, request.identity.holder):
         return
     if not request.may_take_over:
-        raise _explain_refusal(bucket, newest, request)
+        raise _explain_refusal(bucket, newest, request, server_ms)
     if request.other_owner is OtherOwnerPolicy.TAKE_OVER_IF_IDLE:
         _refuse_if_alive(bucket, newest, server_ms)
     log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
 
 
-def _explain_refusal(bucket: Bucket, newest: OwnerClaim, request: OpenRequest) -> StartRefused:
+def _explain_refusal(
+    bucket: Bucket, newest: OwnerClaim, request: OpenRequest, server_ms: Callable[[], int]
+) -> StartRefused:
     if request.lost_host:
-        return StartRefused(
-            f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: continue with "
-            "`tierd serve --recover`, or remove the state directory to start over"
+        return WrongStartOptions(
+            f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: remove the state "
+            "directory to start over. To continue it once that host is stopped",
+            _choose_recovery_flags(bucket, server_ms),
         )
     if request.role is Role.IMPORT:
         return StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
-    return foreign_claim_error(bucket, newest, request.identity.holder, has_partitions=bool(request.views))
+    has_partitions = bool(request.views or request.offline)
+    return foreign_claim_error(bucket, newest, request.identity.holder, server_ms, has_partitions=has_partitions)
 
 
 def foreign_claim_error(
-    bucket: Bucket, newest: OwnerClaim, holder: ClaimHolder | None, *, has_partitions: bool
+    bucket: Bucket,
+    newest: OwnerClaim,
+    holder: ClaimHolder | None,
+    server_ms: Callable[[], int],
+    *,
+    has_partitions: bool,
 ) -> StartRefused:
     """Return the error of a normal startup as *holder* that finds the claim of another data directory or host."""
+    flags = ["--take-over"] if has_partitions else _choose_recovery_flags(bucket, server_ms)
     is_same_directory = holder is not None and replace(holder, machine_id=newest.holder.machine_id) == newest.holder
     if is_same_directory:
-        return StartRefused(
+        return WrongStartOptions(
             f"{bucket.url} is claimed by this data directory, but its host has changed: {newest.describe()}; keep "
-            "that host's name (or its /etc/machine-id, if it had one), or stop the tierd there and run "
-            "`tierd serve --take-over` once"
+            "that host's name (or its /etc/machine-id, if it had one). To continue here once that tierd is stopped",
+            flags,
         )
-    hint = _TAKEOVER_HINT if has_partitions else _RECOVERY_HINT
-    return StartRefused(
-        f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one, or {hint}"
+    problem = f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one"
+    if not has_partitions:
+        return WrongStartOptions(f"{problem}. If that host is stopped and its disks are lost", flags)
+    return WrongStartOptions(
+        f"{problem} (renaming a data directory within its file system keeps its identity). If this directory was "
+        "restored without --keep-ids, use a new prefix in --remote. To take over the archive, after which the other "
+        "one must not write again",
+        flags,
     )
+
+
+def _choose_recovery_flags(bucket: Bucket, server_ms: Callable[[], int]) -> list[str]:
+    return ["--recover", "--take-over"] if _measure_idle_ms(bucket, server_ms) < ALIVE_MS else ["--recover"]
 
 
 def _refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
     """Raise StartRefused if the owner wrote metadata so recently that it may still be running."""
+    idle_ms = _measure_idle_ms(bucket, server_ms)
+    if idle_ms < ALIVE_MS:
+        raise WrongStartOptions(
+            f"{bucket.url} was written to {max(0, idle_ms) // 1000} s ago and is claimed by {newest.describe()}. Stop "
+            f"that host and try again in {ALIVE_MS // 60_000} minutes. If you know that it is lost",
+            ["--recover", "--take-over"],
+        )
+
+
+def _measure_idle_ms(bucket: Bucket, server_ms: Callable[[], int]) -> int:
+    """Return the time since the owner last wrote metadata, by the bucket's clock."""
     index_folder = bucket.keys.index_folder  # any host can write the key index, so it says nothing about the owner
     metadata_objects = bucket.store.list(bucket.keys.own_folder)
     write_times_ms = (info.modified_ms for info in metadata_objects if not info.key.startswith(index_folder))
     last_write_ms = max(write_times_ms, default=0)
-    ago_ms = server_ms() - last_write_ms  # both are of the bucket's clock
-    if ago_ms < ALIVE_MS:
-        raise StartRefused(
-            f"{bucket.url} was written to {max(0, ago_ms) // 1000} s ago and is claimed by {newest.describe()}. If "
-            f"that host is lost, try again in {ALIVE_MS // 60_000} minutes or use --recover --take-over; otherwise "
-            "stop it first"
-        )
+    return server_ms() - last_write_ms
 
 
 def check_empty(bucket: Bucket, found: Archive | None, request: OpenRequest) -> None:
@@ -182,9 +200,10 @@ def check_empty(bucket: Bucket, found: Archive | None, request: OpenRequest) -> 
 def require_no_archive(bucket: Bucket, found: Archive | None) -> None:
     """Raise StartRefused if the bucket has an archive, which an empty data directory must not continue."""
     if found is not None or _has_topic_folders(bucket):
-        raise StartRefused(
+        raise WrongStartOptions(
             f"{bucket.url} holds an archive, but the data directory is empty. Check --data and --remote. If the host "
-            "that wrote the archive is lost, recover from the bucket with `tierd serve --recover`"
+            "that wrote the archive is lost",
+            ["--recover"],
         )
 
 

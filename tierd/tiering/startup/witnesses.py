@@ -3,14 +3,15 @@
 A witness is one of the three places that know what existed: the data directories, the state directory and the bucket.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
-from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, LogBounds
+from tierd.storage.view import PartitionView
+from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, HostState, LogBounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,14 +20,51 @@ class LocalLog:
     bounds: LogBounds
     reserved_end: int = 0
     """The end of a gap that the log's own recovery has found after its last record."""
+    stable_end: int | None = None
+    """The last stable offset, or None if the log has no transactional producer."""
+    has_leader_epoch: bool = True
+
+    @property
+    def has_open_transaction(self) -> bool:
+        return self.stable_end is not None and self.stable_end < self.bounds.end
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataWitness:
+    """`HostState` describes the fields that have the same name there."""
+
     logs: Mapping[PartitionId, LocalLog] = field(default_factory=dict)
     """A partition whose directory was missing has an empty log."""
     unidentified: Collection[str] = ()
     groups: GroupBaseline | None = None
+    epoch: int = -1
+    """The highest leader epoch in the logs."""
+    is_clean: bool = False
+    missing: Collection[PartitionId] = ()
+    has_inherited_logs: bool = False
+    has_unreported_loss: bool = False
+    has_offline_logs: bool = False
+
+
+def describe_data(
+    views: Iterable[PartitionView], host: HostState, epoch: int, *, has_offline_logs: bool = False
+) -> DataWitness:
+    logs = {}
+    for view in views:
+        bounds = LogBounds(view.log_start, view.log_end)
+        stable_end = host.stable_ends.get(view.id)
+        logs[view.id] = LocalLog(view.name.topic, bounds, view.reserved_end, stable_end, view.leader_epoch >= 0)
+    return DataWitness(
+        logs=logs,
+        unidentified=host.unidentified,
+        groups=host.groups,
+        epoch=epoch,
+        is_clean=host.is_clean,
+        missing=host.missing,
+        has_inherited_logs=host.has_inherited_logs,
+        has_unreported_loss=host.has_unreported_loss,
+        has_offline_logs=has_offline_logs,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +75,10 @@ class StateWitness:
     access: AccessBaseline | None = None
     epoch: int | None = None
     """The epoch of the registry's last run."""
+    closed_epoch: int | None = None
+    """The epoch of the last run that recorded the final bounds of all logs."""
+    claimed_epoch: int = -1
+    """The epoch of the catalog's last run whose claim has reached the bucket."""
     cached_topics: Mapping[Uuid, TopicState] = field(default_factory=dict)
     """The catalog's."""
     unpublished: Collection[Uuid] = ()
@@ -103,3 +145,5 @@ class StartKind:
     """None if no bucket is configured."""
     is_mirror: bool = False
     is_takeover: bool = False
+    is_resumed: bool = False
+    """Whether only the tierer restarts, in a run that holds its claim."""

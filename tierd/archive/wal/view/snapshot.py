@@ -13,6 +13,7 @@ from functools import partial
 
 from tierd.archive.listing.folders import PartitionKey, list_partitions, list_topics
 from tierd.archive.listing.reported_coverage import ignoring_unreadable
+from tierd.archive.wal.late_commits import check_for_late_commits
 from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan
 from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
 from tierd.archive.wal.tail import list_wal_objects, read_first_needed
@@ -69,6 +70,9 @@ def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
         topic_ids = {key.topic_id for key in files.result()}
     existing = [key for key in with_objects | with_head if wants(key.topic, key.topic_id)]
     plan = _plan_cut(bucket, wants)
+    outside_state = _plan_outside_state(bucket, plan, existing) if is_current(plan) else {}
+    segments = (row.remote for item in outside_state.values() for row in item.stored.segments)
+    plan = replace(plan, tail=check_for_late_commits(bucket, plan.tail, plan.claims, segments))
     if plan.tail.preamble is None or plan.has_unknown_end:
         confirm_absence(bucket, first_needed)
     return BucketSnapshot(
@@ -78,7 +82,7 @@ def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
         topics=topic_ids | {key.topic_id for key in existing} | {part.topic_id for part in plan.tail.state},
         partitions={key.part for key in existing} | plan.tail.state.keys(),
         with_head={key.part for key in with_head},
-        outside_state=_plan_outside_state(bucket, plan, existing) if is_current(plan) else {},
+        outside_state=outside_state,
     )
 
 

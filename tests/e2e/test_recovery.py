@@ -1,0 +1,424 @@
+"""One recovery after any loss: what running producers and groups see, and what the operator is told."""
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from unittest.mock import patch
+
+import confluent_kafka
+import pytest
+
+from broker.client import batch
+from e2e.disks import connect, sets
+from kit.clients import transactions
+from kit.clients.transactions import WAIT_S
+from kit.harnesses import daemon_ops
+from kit.harnesses.daemon_ops import until
+from kit.harnesses.kafka_metadata import commit
+from kit.servers.daemon import Daemon, run_tierd
+from tierd.wire.api_versions import ApiKey
+from tierd.wire.errors import ErrorCode
+
+pytestmark = pytest.mark.e2e
+
+full = pytest.mark.full
+SETTINGS = sets(
+    remote_wal_interval_ms="1h",
+    remote_groups_interval_ms="1h",
+    offsets_topic_num_partitions="1",
+    transaction_state_log_num_partitions="1",
+)
+"""There is a cut only at a start, at a shutdown, and when a test asks for one."""
+OFFSETS = "__consumer_offsets"
+
+
+def copy_sparse(sources, target):
+    subprocess.run(["cp", "--archive", "--sparse=always", *sources, target], check=True)
+
+
+class Host:
+    """A daemon with two disks at one address. It has the topics `in`, `a` and `b`."""
+
+    def __init__(self, root, stack):
+        self.root, self.bucket = root, root / "bucket"
+        self.disks = [root / "first disk", root / "second"]
+        self.state = root / "state"
+        self._options = [*SETTINGS, "--data", str(self.disks[1])]
+        self.daemon = Daemon(self.disks[0], f"file:{self.bucket}", self.state)
+        stack.callback(self.daemon.kill)
+        self.address = self.start().address
+        with connect(self.daemon) as client:
+            for topic in ("in", "a", "b"):
+                client.create(topic)
+            client.create("cuts", tierd_acks_durability="bucket")
+            client.produce("in", batch(100))
+        self.cut()
+
+    def start(self, *flags):
+        self.daemon.extra = [*self._options, *flags]
+        return self.daemon.start()
+
+    def follow_advice(self, *flags):
+        """Expect a start with *flags* to be refused, and run the command that it prints."""
+        self.daemon.extra = [*self._options, *flags]
+        output = daemon_ops.expect_startup_refused(self.daemon)
+        words = shlex.split(re.findall("`(tierd serve.*?)`", output)[-1])
+        with patch.object(self.daemon, "command", lambda: [sys.executable, "-m", *words]):
+            assert self.daemon.start().address == self.address
+        return words
+
+    def cut(self):
+        with connect(self.daemon) as client:
+            assert client.produce("cuts", batch(1), timeout=60_000).error_code == 0
+
+    def isolate(self, topic):
+        """Restart with only this topic on the second disk."""
+        assert self.daemon.stop() == 0
+        for path in [path for disk in self.disks for path in disk.glob("*-0")]:
+            path.rename(self.disks[path.name == f"{topic}-0"] / path.name)
+        self.start()
+        self.cut()
+
+    def kill(self):
+        """Kill the tierer too, which would otherwise close its files a moment later."""
+        with suppress(FileNotFoundError):  # it is not running
+            for pid in self.daemon.tierer_pids():
+                os.kill(pid, signal.SIGKILL)
+        self.daemon.kill()
+
+    def lose(self, *directories):
+        self.kill()
+        for directory in directories:
+            for path in directory.iterdir():  # a data directory keeps its inode, like a mount point
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    def replace(self):
+        self.lose(*self.disks, self.state)
+        self.start("--recover", "--take-over")
+
+    def take_snapshot(self):
+        self.kill()
+        (self.root / "snapshot").mkdir()
+        copy_sparse([*self.disks, self.state], self.root / "snapshot")
+        self.start()
+
+    def roll_back(self):
+        self.lose(*self.disks, self.state)
+        copy_sparse((self.root / "snapshot").iterdir(), self.root)
+        self.start()
+
+    def create_producer(self):
+        return transactions.producer(self.address, "app", **{"reconnect.backoff.max.ms": 200})
+
+    def read(self, topic):
+        self.cut()
+        return transactions.values(self.address, topic)
+
+    def list_reports(self):
+        rows = (row for row in self.daemon.status()["unverified"] if row["reason"] != "lost directory")
+        fields = "reason", "topic", "start", "stop", "groups", "transactions"
+        return sorted(tuple(row[name] for name in fields) for row in rows)
+
+
+@pytest.fixture
+def host(tmp_path):
+    with ExitStack() as stack:
+        yield Host(tmp_path, stack)
+
+
+def begin(producer, value, *topics):
+    producer.begin_transaction()
+    for topic in topics:
+        producer.produce(topic, value)
+    assert producer.flush(WAIT_S) == 0
+
+
+def commit_input(host, producer, offset):
+    """Commit the open transaction, with an offset of the group `g` in the topic `in`."""
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": host.address, "group.id": "g"})
+    position = [confluent_kafka.TopicPartition("in", 0, offset)]
+    producer.send_offsets_to_transaction(position, consumer.consumer_group_metadata(), WAIT_S)
+    consumer.close()
+    producer.commit_transaction(WAIT_S)
+
+
+def describe_transaction(host):
+    with connect(host.daemon) as client:
+        return client.call(ApiKey.DESCRIBE_TRANSACTIONS, 0, transactional_ids=["app"]).transaction_states[0]
+
+
+def wait_for_markers(host):
+    until("the markers are written", lambda: describe_transaction(host).transaction_state == "CompleteCommit")
+
+
+def require_fenced(producer):
+    with pytest.raises(confluent_kafka.KafkaException) as raised:
+        producer.commit_transaction(WAIT_S)
+    assert raised.value.args[0].fatal()
+
+
+# --- the logs outrank the coordinator ---------------------------------------------------------------------------------
+def test_new_producer_commits_at_once_after_a_rollback(host):
+    """The coordinator of the snapshot would issue the epoch that the log has, and the batch would be a duplicate."""
+    transactions.write(host.create_producer(), "a", [b"1"], commit=True)
+    host.take_snapshot()
+    transactions.write(host.create_producer(), "a", [b"2"], commit=True)
+    wait_for_markers(host)
+    host.cut()
+    host.roll_back()
+    transactions.write(host.create_producer(), "a", [b"3"], commit=True)
+    wait_for_markers(host)
+    assert host.read("a") == [b"1", b"2", b"3"]
+    assert (host.daemon.status()["problems"], host.list_reports()) == ([], [])
+
+
+@pytest.mark.parametrize("is_logged", [True, pytest.param(False, marks=full)])
+def test_transaction_that_spans_a_rollback_cannot_commit(host, is_logged):
+    """If its first part is not logged, the only evidence is the claim of a run that the snapshot does not know."""
+    producer = host.create_producer()
+    host.take_snapshot()
+    begin(producer, b"first part", "a")
+    if is_logged:
+        host.cut()
+    host.roll_back()
+    producer.produce("b", b"second part")
+    require_fenced(producer)
+    assert (host.read("a"), host.read("b")) == ([], [])
+
+
+@full
+def test_open_transaction_of_a_later_epoch_is_aborted_after_a_rollback(host):
+    begin(host.create_producer(), b"in the snapshot", "a")
+    host.take_snapshot()
+    begin(host.create_producer(), b"in the WAL", "a")
+    host.cut()
+    host.roll_back()
+    transactions.write(host.create_producer(), "a", [b"later"], commit=True)
+    wait_for_markers(host)
+    assert host.read("a") == [b"later"]
+
+
+def test_commit_whose_response_is_lost_with_the_host_cannot_be_aborted(host):
+    producer = host.create_producer()
+    begin(producer, b"committed", "a")
+    txn = describe_transaction(host)
+    identity = {"transactional_id": "app", "producer_id": txn.producer_id, "producer_epoch": txn.producer_epoch}
+    with connect(host.daemon) as client:
+        assert client.call(ApiKey.END_TXN, 3, committed=True, **identity).error_code == 0
+    wait_for_markers(host)
+    host.cut()
+    host.replace()
+    require_fenced(producer)
+    assert host.read("a") == [b"committed"]
+
+    host.lose(host.state)
+    host.start()
+    with connect(host.daemon) as client:
+        resumed = client.call(ApiKey.INIT_PRODUCER_ID, 4, transaction_timeout=60_000, **identity)
+    assert resumed.error_code == ErrorCode.PRODUCER_FENCED
+
+
+def test_only_a_loss_of_logs_fences_producers(host):
+    host.replace()
+    producer = host.create_producer()
+    begin(producer, b"kept", "a", "b")
+    host.daemon.kill()
+    assert host.start().stop() == 0
+    host.start()
+    host.lose(host.state)
+    host.start()
+    producer.commit_transaction(WAIT_S)
+    wait_for_markers(host)
+    assert (host.read("a"), host.read("b"), host.list_reports()) == ([b"kept"], [b"kept"], [])
+
+
+# --- running clients --------------------------------------------------------------------------------------------------
+def test_idempotent_producer_continues_after_its_last_batches_are_lost(host):
+    config = {"bootstrap.servers": host.address, "enable.idempotence": True, "reconnect.backoff.max.ms": 200}
+    producer = confluent_kafka.Producer(config)
+
+    def send(value):
+        producer.produce("a", value)
+        assert producer.flush(WAIT_S) == 0
+
+    send(b"logged")
+    host.cut()
+    send(b"lost")
+    host.replace()
+    host.daemon.kill()
+    host.start()
+    send(b"later")
+    assert host.read("a") == [b"logged", b"later"]
+
+
+def test_only_the_first_batch_of_a_lost_log_may_skip_sequence_numbers(host):
+    def send(topic, sequence):
+        with connect(host.daemon) as client:
+            return client.produce(topic, batch(1, producer_id=7, producer_epoch=0, base_sequence=sequence)).error_code
+
+    refused = ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert [send("a", 0), send("b", 0)] == [0, 0]
+    host.isolate("a")
+    host.lose(host.disks[1])
+    host.start("--lost", str(host.disks[1]))
+    assert [send("b", 5), send("a", 5), send("a", 9)] == [refused, 0, refused]
+    host.daemon.kill()
+    host.start()
+    assert [send("a", 9), send("a", 6)] == [refused, 0]
+
+
+@full
+def test_group_does_not_skip_the_next_records_of_a_lost_log(host):
+    commit(host.address, "g", {"in": 100})
+    host.isolate("in")
+    with connect(host.daemon) as client:
+        client.produce("in", batch(10))
+    commit(host.address, "g", {"in": 110})
+    host.lose(host.disks[1])
+    host.start("--lost", str(host.disks[1]))
+    assert transactions.committed_offset(host.address, "in", "g") == host.daemon.partition("in")["log_end"]
+
+
+# --- partitions and groups agree --------------------------------------------------------------------------------------
+def process_across_a_cut(host, isolated):
+    """The second transaction has its records at offset 2 before the cut, and commits after it."""
+    producer = host.create_producer()
+    begin(producer, b"1", "a", "b")
+    commit_input(host, producer, 10)
+    host.isolate(isolated)
+    begin(producer, b"2", "a", "b")
+    host.cut()
+    commit_input(host, producer, 20)
+    wait_for_markers(host)
+
+
+def test_results_that_a_group_will_repeat_are_reported_until_acknowledged(host):
+    process_across_a_cut(host, OFFSETS)
+    host.lose(host.disks[1])
+    host.start("--lost", str(host.disks[1]))
+    assert transactions.committed_offset(host.address, "in", "g") == 10
+    assert host.read("a") == [b"1", b"2"]
+    assert host.list_reports() == [("kept tail", topic, 2, 4, ["g"], ["app"]) for topic in ("a", "b")]
+    for output in (host.daemon.log.read_text(), host.daemon.run_command("status").stdout):
+        assert "(groups: g; transactions: app)" in " ".join(output.split())
+
+    host.daemon.run_command("gaps", "acknowledge", "a", "--why", "checked")
+    host.daemon.kill()
+    host.start()
+    assert host.list_reports() == [("kept tail", "b", 2, 4, ["g"], ["app"])]
+
+
+@pytest.mark.parametrize(
+    "offline", [pytest.param("never", marks=full), "at a start", pytest.param("running", marks=full)]
+)
+def test_input_whose_results_are_lost_is_reported(host, offline):
+    """While the disk is offline, the cuts continue without it."""
+    process_across_a_cut(host, "b")
+    if offline == "running":
+        shutil.rmtree(host.disks[1])
+        until("it is offline", lambda: "offline" in [row["state"] for row in host.daemon.status()["directories"]])
+    else:
+        host.lose(host.disks[1])
+    if offline == "at a start":
+        host.start()
+    if offline != "never":
+        assert host.daemon.stop() == 0
+    host.start("--lost", str(host.disks[1]))
+    assert (host.read("a"), host.read("b")) == ([b"1", b"2"], [b"1"])
+    assert host.list_reports() == [
+        ("group ahead", "in", 10, 20, ["g"], ["app"]),
+        ("kept tail", "a", 2, 4, ["g"], ["app"]),
+    ]
+
+
+@full
+def test_disk_that_returns_leaves_nothing_to_report(host):
+    process_across_a_cut(host, "b")
+    host.daemon.kill()
+    unmounted = host.disks[1].rename(host.root / "unmounted")
+    assert host.start().stop() == 0
+    unmounted.rename(host.disks[1])
+    host.start()
+    assert (host.read("b"), host.list_reports()) == ([b"1", b"2"], [])
+    host.lose(host.disks[1])
+    host.start("--lost", str(host.disks[1]))
+    assert (host.read("b"), host.list_reports()) == ([b"1", b"2"], [])
+
+
+def test_offline_groups_are_not_mistaken_for_a_damaged_wal(host):
+    process_across_a_cut(host, OFFSETS)
+    host.cut()
+    host.lose(host.disks[1])
+    host.start()
+    host.cut()
+    assert host.daemon.stop() == 0
+    host.start("--lost", str(host.disks[1]))
+    assert transactions.committed_offset(host.address, "in", "g") == 20
+    assert host.list_reports() == []
+    assert "missing or corrupt" not in str(host.daemon.status())
+
+
+@pytest.mark.parametrize("is_committed", [True, pytest.param(False, marks=full)])
+def test_copy_whose_segments_have_commits_after_its_wal_is_reported(host, is_committed):
+    """A segment without a commit may precede its cut, so it shows no loss."""
+    producer = host.create_producer()
+    begin(producer, b"1", "a", "b")
+    producer.commit_transaction(WAIT_S)
+    wait_for_markers(host)
+    host.cut()
+    copy = shutil.copytree(host.bucket, host.root / "copy")
+    begin(producer, b"2", "a", "b")
+    (producer.commit_transaction if is_committed else producer.abort_transaction)(WAIT_S)
+    until("it has ended", lambda: host.daemon.partition("a")["last_stable"] == 4)
+    host.cut()
+    daemon_ops.copy(host.daemon, roll=True)
+    (segments,) = host.bucket.glob("a-*")
+    shutil.copytree(segments, copy / segments.name)
+
+    host.daemon.remote = f"file:{copy}"
+    for command in (["verify"], ["restore", "--to", str(host.root / "restored")]):
+        done = run_tierd(*command, "--remote", host.daemon.remote, env={}, timeout_s=WAIT_S)
+        assert done.returncode == int(is_committed), done.stdout + done.stderr
+    host.replace()
+    assert (("wal end", "b", 2, 3, [], []) in host.list_reports()) is is_committed
+
+
+# --- refusals ---------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    ("lost", "flags", "advised"),
+    [
+        ("both disks", "", "--lost"),
+        pytest.param("both disks", "--recover --take-over", "--lost", marks=full),
+        ("host", "", "--recover"),
+        pytest.param("host", "--recover", "--take-over", marks=full),
+        pytest.param("host", "--take-over", "--recover", marks=full),
+        pytest.param("host", "--lost /mnt/old", "--recover", marks=full),
+        pytest.param("first disk and state", "", "--take-over", marks=full),
+        pytest.param("nothing", "--recover --apply-retention", "--data", marks=full),
+    ],
+)
+def test_refused_start_prints_a_command_that_works(host, lost, flags, advised):
+    directories = {
+        "both disks": host.disks,
+        "host": [*host.disks, host.state],
+        "first disk and state": [host.disks[0], host.state],
+        "nothing": [],
+    }
+    with connect(host.daemon) as client:
+        client.create("wide", 4)
+    transactions.write(host.create_producer(), "wide", [b"v"] * 4, commit=True, partitions=4)
+    wait_for_markers(host)
+    commit(host.address, "g", {"in": 50})
+    host.cut()
+    host.lose(*directories[lost])
+    assert advised in host.follow_advice(*flags.split())
+    assert host.daemon.stop() == 0
+    host.start()
+    assert transactions.values(host.address, "wide", partitions=4) == [b"v"] * 4
+    assert transactions.committed_offset(host.address, "in", "g") == 50
+    assert host.daemon.status()["problems"] == []

@@ -1,0 +1,119 @@
+"""Describes the transactions that committed after the cut, in the logs that survived a loss. Event loop thread only.
+
+`recovery.py` explains the terms. A log does not show which other partitions a transaction had, so each of these may
+have had records or offsets in a lost log. Two kinds of unverified range report that:
+
+- A *kept tail* has their records. They may be incomplete, or a group that returned to the cut may write them again.
+- A *group ahead* has the input whose offsets they committed. Its results may be lost, and the group does not repeat it.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.broker.broker import Broker
+from tierd.broker.groups.transactional_commits import OffsetAdvance, read_offset_advances
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.transactions.log_scan import find_committed
+from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.daemon.startup.recovery_journal import RecoveryJournal
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.storage.state.producer_state import CompletedTxn
+
+log = logging.getLogger(__name__)
+
+
+async def describe_kept_tails(
+    broker: Broker, journal: RecoveryJournal, transactional_ids: Mapping[int, str]
+) -> list[UnverifiedOffsets]:
+    """*transactional_ids* has the id of each producer, unless the coordinator has lost it."""
+    partitions = broker.partitions
+    lost = list(filter(None, map(partitions.by_id, journal.lost)))
+    committed = await _read_tails(partitions, journal) if lost else {}
+    if not committed:
+        return []
+    advances = await _read_advances(partitions, committed)
+    groups_of: dict[int, set[str]] = defaultdict(set)
+    for found in advances.values():
+        for advance in found:
+            groups_of[advance.producer_id].add(advance.key.group)
+
+    ranges = []
+    may_lack_results = any(partition.name.topic != OFFSETS_TOPIC for partition in lost)
+    restored_groups = journal.groups
+    for partition, transactions in committed.items():
+        if not partition.internal:
+            groups = {group for txn in transactions for group in groups_of.get(txn.producer_id, restored_groups)}
+            ranges.append(_describe_tail(partition, transactions, groups, transactional_ids))
+        elif may_lack_results:
+            in_tail = (advance for advance in advances.get(partition, ()) if advance.is_selected)
+            ranges += _describe_groups_ahead(partitions, in_tail, transactional_ids)
+    return ranges
+
+
+async def _read_tails(partitions: PartitionManager, journal: RecoveryJournal) -> dict[Partition, list[CompletedTxn]]:
+    committed: dict[Partition, list[CompletedTxn]] = {}
+    for part, tail in journal.tails:
+        partition = partitions.by_id(part)
+        if partition is not None and (found := await find_committed(partition.log, tail)):
+            committed.setdefault(partition, []).extend(found)
+    return committed
+
+
+async def _read_advances(
+    partitions: PartitionManager, committed: Mapping[Partition, Sequence[CompletedTxn]]
+) -> dict[Partition, list[OffsetAdvance]]:
+    """Return the transactional commits in each partition of `__consumer_offsets`, with those in a tail selected."""
+    advances = {}
+    for partition in partitions:
+        if partition.name.topic != OFFSETS_TOPIC or not partition.log.has_transactions:
+            continue
+        try:
+            advances[partition] = await read_offset_advances(partition.log, committed.get(partition, ()))
+        except (TierdError, OSError) as error:  # `tierd status` reports a partition that the coordinator cannot load
+            log.error(
+                "cannot check whether groups are ahead of the cut: %s", error, extra={"partition": str(partition)}
+            )
+    return advances
+
+
+def _describe_tail(
+    partition: Partition, transactions: Sequence[CompletedTxn], groups: Iterable[str], names: Mapping[int, str]
+) -> UnverifiedOffsets:
+    return UnverifiedOffsets(
+        partition.name.topic,
+        partition.id,
+        min(txn.first_offset for txn in transactions),
+        max(txn.marker_offset for txn in transactions) + 1,
+        UnverifiedReason.KEPT_TAIL,
+        groups=tuple(sorted(groups)),
+        transactions=_name_producers((txn.producer_id for txn in transactions), names),
+    )
+
+
+def _describe_groups_ahead(
+    partitions: PartitionManager, advances: Iterable[OffsetAdvance], names: Mapping[int, str]
+) -> list[UnverifiedOffsets]:
+    ranges = []
+    for advance in advances:
+        source = partitions.topic(advance.key.topic)
+        if source is not None and advance.start < advance.stop:
+            ranges.append(
+                UnverifiedOffsets(
+                    source.name,
+                    PartitionId(source.id, advance.key.partition),
+                    advance.start,
+                    advance.stop,
+                    UnverifiedReason.GROUP_AHEAD,
+                    groups=(advance.key.group,),
+                    transactions=_name_producers([advance.producer_id], names),
+                )
+            )
+    return ranges
+
+
+def _name_producers(producer_ids: Iterable[int], names: Mapping[int, str]) -> tuple[str, ...]:
+    return tuple(sorted({names.get(producer_id, f"producer id {producer_id}") for producer_id in producer_ids}))

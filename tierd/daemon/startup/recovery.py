@@ -1,0 +1,331 @@
+"""Recovery: the one procedure by which own and mirror mode come back from a loss. Event loop thread only.
+
+A lost host, a lost disk, a rollback and a takeover differ only in which local logs are missing or outdated. The flags
+of `tierd serve` decide whether a startup may proceed; they select no other procedure. Every startup compares the data
+directories, the state directory and the bucket (`tiering/startup/comparison.py`), and applies the resulting repairs.
+After a restart or a crash there are none, and no producer is fenced.
+
+The *cut* is the last instant of which the bucket has all partitions and group offsets. Lost logs return to it, but a
+surviving log keeps its *tail*, the records after the cut. `tiering/startup/recovery_policy.py` applies these rules:
+
+- The logs outrank the transaction coordinator. Its state is not in the bucket, so it may be older or newer than any
+  log. A recovery ends all transactions and fences their producers (`broker/transactions/recovery.py`).
+- No surviving record is discarded to make partitions and groups agree. Transactions that committed in a tail are
+  reported with their groups, until the operator acknowledges them (`kept_tails.py`).
+- Running clients continue. An idempotent producer's first batch may skip the sequence numbers of lost batches, and the
+  new leader epoch shows consumers where a log was cut.
+
+`tiering/model/repairs.py` gives each kind of repair its phase and its handler. The phases run in this order:
+
+    COMPARISON    The tierer repairs the bucket, and uploads what only the write-ahead log has. The daemon records the
+                  findings (`recovery_journal.py`), because the later phases remove their evidence.
+    TOPICS        Deletions come first, since a restored topic may need the name of a deleted one.
+    LOGS          Each log begins its leader epoch. Its end and its open transactions are known from here on.
+    GROUPS        Offsets are fitted to the log ends. This precedes all markers, which would hide missing records.
+    TRANSACTIONS  Markers end the open transactions, before the coordinator loads and could act on outdated state.
+    REPORTS       The tails are read last, so that they include the commits that the previous phase has completed.
+
+Clients connect after the last phase. Each step can be repeated, so the next startup continues an interrupted recovery.
+If the bucket is unreachable, only the local state is compared at first. Repairs that the bucket adds later make the
+daemon repeat its startup, unless the table allows them while it serves.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+
+from tierd.base.disk import Disk
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.broker import Broker
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.transactions.producer_ids import fence_earlier_ids
+from tierd.config.model import Settings
+from tierd.config.modes import mode_of
+from tierd.config.state_files import ERASURES
+from tierd.daemon import registry_state
+from tierd.daemon.erase_journal import EraseJournal
+from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.startup import acl_recovery, discarded_transactions, group_recovery
+from tierd.daemon.startup.disaster_recovery import DisasterRecovery, create_missing_topics
+from tierd.daemon.startup.durability_check import check_store
+from tierd.daemon.startup.kept_tails import describe_kept_tails
+from tierd.daemon.startup.log_bounds import LogBoundsRecord
+from tierd.daemon.startup.log_corrections import list_corrections
+from tierd.daemon.startup.promotion import Promotion
+from tierd.daemon.startup.recovery_journal import RecoveryJournal
+from tierd.daemon.startup.repair_reports import describe_lost_end, report_notes, report_repairs
+from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
+from tierd.remote.status.unverified import UnverifiedOffsets
+from tierd.remote.status.views import Claim, ClaimState
+from tierd.tierer import messages as m
+from tierd.tierer.client import TiererClient
+from tierd.tiering.model.host_state import HostState
+from tierd.tiering.model.options import OpenReport
+from tierd.tiering.model.repairs import Phase, Repair, RepairKind, apply_repairs, select_repairs
+from tierd.tiering.startup.comparison import compare
+from tierd.tiering.startup.witnesses import StartKind, StateWitness, describe_data
+
+log = logging.getLogger(__name__)
+
+RECORD_INTERVAL_S = 5.0
+
+
+@dataclass(kw_only=True)
+class Recovery:
+    """The daemon's part of one startup, with the `RepairHandlers`. Methods raise TierdError or OSError.
+
+    Create it once the partitions are loaded. Pass `describe_host` to the comparison, and its report to `run`.
+    """
+
+    settings: Settings
+    disk: Disk
+    partitions: PartitionManager
+    bounds: LogBoundsRecord
+    journal: RecoveryJournal
+    tierer: TiererClient | None
+    lost_host: DisasterRecovery | None
+    promotion: Promotion | None
+    delete_topic: Callable[[Uuid], None]
+    broker: Broker = field(init=False)
+    """Set by `run`, once the logs have begun."""
+    _report: OpenReport = field(init=False)
+    _transactional_ids: dict[int, str] = field(init=False, default_factory=dict)
+    """The ids that the coordinator had, by producer id."""
+
+    def __post_init__(self) -> None:
+        self._registry = self.partitions.registry
+        self._started_ms = self.partitions.clock.now_ms()
+        self.local_epoch = max((partition.log.leader_epoch for partition in self.partitions), default=-1)
+        self._is_mirror = mode_of(self.settings).mirrors_cluster
+        self._is_replacement = self.lost_host is not None or self.promotion is not None
+        compares_groups = not (self._is_mirror or self._is_replacement)
+        self._groups = group_recovery.find_baseline(self.partitions, self.local_epoch) if compares_groups else None
+        self._access = acl_recovery.find_baseline(self._registry)
+
+    async def run(self, report: OpenReport, build_broker: Callable[[], Broker]) -> None:
+        """Apply the repairs of *report*. Afterwards, `broker` may be started."""
+        self._report = report
+        self._record_findings()
+        await apply_repairs(Phase.TOPICS, report.repairs, self)
+        await apply_repairs(Phase.LOGS, report.repairs, self)
+        self.broker = build_broker()
+        await apply_repairs(Phase.GROUPS, report.repairs, self)
+        await apply_repairs(Phase.TRANSACTIONS, report.repairs, self)
+        await apply_repairs(Phase.REPORTS, report.repairs, self)
+        await self._record_completion()
+
+    # --- the comparison -----------------------------------------------------------------------------------------------
+    def describe_host(self, *, is_clean: bool) -> HostState:
+        partitions = self.partitions
+        return HostState(
+            recorded=self.bounds.find_beyond_logs(partitions),
+            closed_epoch=self.bounds.closed_epoch,
+            is_clean=is_clean,
+            unidentified=tuple(topic.name for topic in partitions.topics() if topic.read_only),
+            missing=tuple(part for part in self.journal.missing if partitions.offline_partitions.get(part) is None),
+            stable_ends={one.id: one.log.decided_end for one in partitions if one.log.has_transactions},
+            has_inherited_logs=self._is_replacement or self.journal.must_fence,
+            has_unreported_loss=bool(self.journal.lost),
+            groups=self._groups,
+            awaits_group_reset=bool(discarded_transactions.read_producers(self._registry)),
+            access=self._access.baseline,
+        )
+
+    def compare_without_bucket(self, host: HostState) -> OpenReport:
+        """Return what the tierer would report, for a daemon that has no bucket."""
+        data = describe_data((partition.view() for partition in self.partitions), host, self.local_epoch)
+        state = StateWitness(recorded=host.recorded, closed_epoch=host.closed_epoch)
+        repairs = compare(data, state, None, StartKind(defaults=self.partitions.defaults))
+        claim = Claim(state=ClaimState.HELD, epoch=self.local_epoch + 1)
+        return OpenReport(claim=claim, remotes={}, topics=(), repairs=tuple(repairs))
+
+    @property
+    def _is_compared(self) -> bool:
+        """Whether the repairs are complete. They are not if the bucket was unreachable."""
+        return self._report.claim.state is ClaimState.HELD
+
+    def _record_findings(self) -> None:
+        """Report the repairs, and store what a later startup could not find out again."""
+        repairs = self._report.repairs
+        self.journal.add_repairs(repairs, self.partitions)
+        is_requested = self.lost_host is not None
+        reported = select_repairs(repairs, RepairKind.REPORT_GROUP_CHANGES_LOST) if is_requested else repairs
+        report_repairs(self.partitions.repair_log, reported, self.partitions.clock.now_ms())
+        kinds = {repair.kind for repair in repairs}
+        is_current = self._is_compared and RepairKind.FENCE_PRODUCERS not in kinds
+        self.bounds.was_final = is_current and self.bounds.closed_epoch == self.local_epoch
+        if self._groups is not None and (RepairKind.RESTORE_GROUPS in kinds or not self._is_compared):
+            group_recovery.save_baseline(self._registry, self._groups)
+        if RepairKind.RESTORE_ACCESS in kinds or not self._is_compared:
+            acl_recovery.save_baseline(self._registry, self._access)
+        if RepairKind.RESET_TRANSACTIONAL_OFFSETS in kinds:
+            discarded_transactions.record_producers(self.partitions, repairs)
+        if RepairKind.REPEAT_ERASURE in kinds:
+            journal_repeated_erasures(EraseJournal(self.settings.state_dir / ERASURES, self.disk), repairs)
+
+    # --- topics -------------------------------------------------------------------------------------------------------
+    async def delete_topics(self, repairs: Sequence[Repair]) -> None:
+        keep_orphaned_records(self.partitions, repairs, self.delete_topic)
+        await self.partitions.changes.drain()  # the tierer has requested the other deletions, and the later settings
+
+    async def restore_registry(self, repairs: Sequence[Repair]) -> None:
+        if self.tierer is None:
+            return
+        self._record_run()
+        backups = MetadataBackupClient(self.tierer)
+        if self._access.baseline.epoch is None:
+            await acl_recovery.restore_pending(self._registry, backups, self.settings.access)
+        elif repairs:
+            note = await acl_recovery.restore_later(self._registry, backups, self._access)
+            report_notes(self.partitions.repair_log, [note] if note else [], self.partitions.clock.now_ms())
+        if self._is_compared:
+            acl_recovery.release_baseline(self._registry)
+
+    def _record_run(self) -> None:
+        """Record this run's epoch. A registry that has missed earlier runs first makes up for them."""
+        report = self._report
+        last_epoch = registry_state.last_epoch(self._registry)
+        was_claimed = report.claimed_ms is not None
+        is_replaced = last_epoch is None and (was_claimed or not self._is_compared)
+        is_outdated = last_epoch is not None and last_epoch < self.local_epoch
+        if is_replaced or is_outdated:
+            self._fence_earlier_ids()
+        if is_replaced:
+            acl_recovery.mark_pending(self._registry, was_used=was_claimed)
+        registry_state.record_epoch(self._registry, report.claim.epoch)
+        if self._is_compared:
+            registry_state.record_archive_id(self._registry, report.archive_id)
+
+    async def create_topics(self, repairs: Sequence[Repair]) -> None:
+        if self.tierer is None:
+            return
+        if self.lost_host is not None:
+            await self.lost_host.create_topics(self.partitions, self._report, self.tierer)
+        await create_missing_topics(self.partitions, repairs, self.tierer)
+        if self.promotion is not None:
+            await self.promotion.configure_topics(self.partitions, self.tierer)
+            await self.promotion.configure_access(self.partitions, self.tierer, self.settings.access)
+        await check_store(self.partitions, self.tierer)
+
+    # --- logs ---------------------------------------------------------------------------------------------------------
+    async def begin_logs(self, repairs: Sequence[Repair]) -> None:
+        report = self._report
+        await self.partitions.begin(
+            report.claim.epoch,
+            report.remotes,
+            self.tierer,
+            waiting=report.waiting,
+            diverged=report.diverged,
+            corrections=list_corrections(repairs, self.journal.recovered_ends),
+        )
+        self.journal.update_recovered_ends(self.partitions)
+
+    async def report_lost_directories(self, repairs: Sequence[Repair]) -> None:
+        lost = filter(None, (self.partitions.by_id(repair.part) for repair in repairs))
+        await self._record_unverified([describe_lost_end(partition) for partition in lost if not partition.internal])
+        self.journal.clear_missing(self.partitions)
+
+    # --- groups -------------------------------------------------------------------------------------------------------
+    async def restore_groups(self, repairs: Sequence[Repair]) -> None:
+        if self.tierer is not None:
+            await self._restore_groups_from_bucket(repairs, self.tierer)
+        if self._is_compared:
+            await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
+
+    async def _restore_groups_from_bucket(self, repairs: Sequence[Repair], tierer: TiererClient) -> None:
+        backups = MetadataBackupClient(tierer)
+        if outdated := select_repairs(repairs, RepairKind.RESTORE_GROUPS):
+            self.journal.add_groups(await group_recovery.restore_later_groups(self.broker, backups, outdated))
+        await discarded_transactions.reset_offsets(self.broker, backups)
+        if self.promotion is not None:
+            await self.promotion.restore_groups(self.broker, tierer)
+        if self.lost_host is not None:
+            await self.lost_host.restore_groups(self.broker, tierer)
+            self.lost_host.complete(self.partitions)
+
+    # --- transactions -------------------------------------------------------------------------------------------------
+    async def end_transactions(self, repairs: Sequence[Repair]) -> None:
+        if self._is_mirror:  # it fetches the source's markers
+            return
+        transactions = self.broker.components.transaction_recovery
+        unfenced: Iterable[int] = self.journal.unfenced
+        if repairs:
+            self._fence_earlier_ids()
+            unfenced = transactions.list_state_partitions()
+        result = await transactions.remove_transactional_ids(unfenced, self._list_replaced_logs())
+        self._transactional_ids = result.transactional_ids
+        await transactions.abort_orphaned()
+        self.journal.record_fenced(result.unavailable)
+
+    def _fence_earlier_ids(self) -> None:
+        last_start_ms = max(self._started_ms, self._report.claimed_ms or 0)
+        fence_earlier_ids(self._registry, last_start_ms, self._report.claim.epoch, self.partitions.largest_producer_id)
+
+    def _list_replaced_logs(self) -> set[PartitionId]:
+        """Return the lost logs whose records no longer count: the bucket has supplied their state, or is going to."""
+        restored = select_repairs(self._report.repairs, RepairKind.RESTORE_GROUPS)
+        with_restored_groups = {repair.part for repair in restored if repair.partition is not None}
+        return self.journal.lost & (with_restored_groups | self.partitions.waiting)
+
+    # --- reports ------------------------------------------------------------------------------------------------------
+    async def report_kept_tails(self, repairs: Sequence[Repair]) -> None:
+        """The journal has the *repairs*, and the tails from the times when a disk went offline."""
+        await self._record_unverified(await describe_kept_tails(self.broker, self.journal, self._transactional_ids))
+
+    async def _record_unverified(self, ranges: Sequence[UnverifiedOffsets]) -> None:
+        if ranges and self.tierer is not None:
+            await self.tierer.call_while_responsive(m.RecordUnverified(tuple(ranges)))
+
+    async def _record_completion(self) -> None:
+        if self.tierer is not None:
+            await self.tierer.call_while_responsive(m.StoreFindings())
+        self.bounds.try_save(self.bounds.capture(self.partitions))  # a discarded log may end below its recorded end
+        if self._is_compared:
+            self.journal.clear_loss(self.partitions)
+        if self.promotion is not None:
+            await self.promotion.complete(self.broker)
+        self._report = replace(self._report, remotes={}, topics=(), repairs=())  # frees their memory
+
+    # --- while the daemon serves --------------------------------------------------------------------------------------
+    def report_later(self, repairs: Sequence[Repair]) -> None:
+        """Report in the background what the tierer has repaired after a pending claim."""
+        partitions = self.partitions
+
+        async def report() -> None:
+            async with partitions.changes.lock:
+                now_ms = partitions.clock.now_ms()
+                await partitions.changes.in_thread(report_repairs, partitions.repair_log, repairs, now_ms)
+
+        partitions.changes.submit("recording repairs", report())
+
+    def record_tails(self) -> None:
+        """Call this when a disk fails. Later cuts continue without it, so they do not show what it may lose."""
+        tracker = self.broker.components.marker_tracker
+        try:
+            self.journal.add_tails(() if tracker is None else tracker.list_tails())
+        except (TierdError, OSError) as error:
+            log.error("cannot record the transactions that the failed disk may have lost: %s", error)
+
+    async def maintain_records(self) -> None:
+        """Keep the recorded log bounds current, and finish what needs the claim. Cancel it to stop."""
+        is_finished = False
+        while True:
+            await asyncio.sleep(RECORD_INTERVAL_S)
+            if (current := self.bounds.capture(self.partitions)) != self.bounds.bounds:
+                await asyncio.to_thread(self.bounds.try_save, current)
+            is_held = self.tierer is not None and self.tierer.claim.state is ClaimState.HELD
+            if is_held and not is_finished:
+                is_finished = await self._try_finish()
+
+    async def _try_finish(self) -> bool:
+        """Delete the records that were kept until the bucket has this run's state. Return False to be called again."""
+        try:
+            await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
+            self.journal.clear_loss(self.partitions)
+            await asyncio.to_thread(acl_recovery.release_baseline, self._registry)
+            return await group_recovery.release_baseline(self.broker)
+        except (TierdError, OSError) as error:
+            log.warning("cannot record that the startup is complete, will retry: %s", error)
+            return False

@@ -113,7 +113,9 @@ class Host:
         self.start()
 
     def create_producer(self):
-        return transactions.producer(self.address, "app", **{"reconnect.backoff.max.ms": 200})
+        """librdkafka hangs in `send_offsets_to_transaction` after it has bootstrapped again."""
+        config = {"reconnect.backoff.max.ms": 200, "metadata.recovery.strategy": "none"}
+        return transactions.producer(self.address, "app", **config)
 
     def read(self, topic):
         self.cut()

@@ -154,8 +154,9 @@ class Recovery:
         reported = select_repairs(repairs, RepairKind.REPORT_GROUP_CHANGES_LOST) if is_requested else repairs
         report_repairs(self.partitions.repair_log, reported, self.partitions.clock.now_ms())
         kinds = {repair.kind for repair in repairs}
-        is_current = self._is_compared and RepairKind.FENCE_PRODUCERS not in kinds
-        self.bounds.was_final = is_current and self.bounds.closed_epoch == self.local_epoch
+        if self._is_compared and RepairKind.FENCE_PRODUCERS not in kinds:
+            last_epoch = max(self.local_epoch, registry_state.last_epoch(self._registry) or 0)
+            self.bounds.was_final = self.bounds.closed_epoch == last_epoch
         if self._groups is not None and (RepairKind.RESTORE_GROUPS in kinds or not self._is_compared):
             group_recovery.save_baseline(self._registry, self._groups)
         if RepairKind.RESTORE_ACCESS in kinds or not self._is_compared:

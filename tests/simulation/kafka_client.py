@@ -18,6 +18,10 @@ _TIMEOUT_MS = 20_000
 class KafkaError(ConnectionError):
     """An error code in a response. Like a closed connection, it leaves the outcome of a write unknown."""
 
+    def __init__(self, code):
+        super().__init__(f"error code {code}")
+        self.code = code
+
 
 def _string(text):
     return struct.pack(">h", -1) if text is None else struct.pack(">h", len(text)) + text.encode()
@@ -28,17 +32,31 @@ def _partition(topic, partition):
     return struct.pack(">i", 1) + _string(topic) + struct.pack(">ii", 1, partition)
 
 
+def _compact(raw):
+    """A short string or byte array of a flexible version. Its structures end with a zero for no tagged fields."""
+    assert len(raw) < 127
+    return bytes([len(raw) + 1]) + raw
+
+
+def _compact_partition(topic, partition):
+    return b"\2" + _compact(topic.encode()) + b"\2" + struct.pack(">i", partition)
+
+
 class _Response(BytesIO):
     def take(self, layout):
         return struct.unpack(">" + layout, self.read(struct.calcsize(">" + layout)))
 
     def check(self):
         if (code := self.take("h")[0]) != 0:
-            raise KafkaError(f"error code {code}")
+            raise KafkaError(code)
         return self
 
     def skip_to_partition(self):
         self.read(self.take("ih")[1] + 8)
+        return self
+
+    def skip_to_compact_partition(self):
+        self.read(self.take("bb")[1] + 4)
         return self
 
 
@@ -67,10 +85,30 @@ def produce(node, topic, partition, batch, transactional_id=None):
 def init_producer(node, transactional_id, timeout_ms=10_000):
     """Return the producer id and epoch. An open transaction of *transactional_id* is aborted."""
     if transactional_id is not None:
-        _call(node, _FIND_COORDINATOR, 1, _string(transactional_id) + b"\1")
+        find_transaction_coordinator(node, transactional_id)
     response = _call(node, _INIT_PRODUCER_ID, 0, _string(transactional_id) + struct.pack(">i", timeout_ms))
     response.take("i")
     return response.check().take("qh")
+
+
+def produce_in_transaction_v2(node, topic, partition, batch, transactional_id):
+    """Add the partition to the transaction implicitly, and return the base offset."""
+    head = b"\0" + _compact(transactional_id.encode()) + struct.pack(">hi", -1, _TIMEOUT_MS)
+    response = _call(node, _PRODUCE, 12, head + _compact_partition(topic, partition) + _compact(batch.raw) + bytes(3))
+    response.take("b")
+    return response.skip_to_compact_partition().check().take("q")[0]
+
+
+def bump_epoch(node, transactional_id, producer, timeout_ms):
+    """Return the id and epoch with which *producer* resumes after an error."""
+    body = b"\0" + _compact(transactional_id.encode()) + struct.pack(">iqh", timeout_ms, *producer) + b"\0"
+    response = _call(node, _INIT_PRODUCER_ID, 4, body)
+    response.take("bi")
+    return response.check().take("qh")
+
+
+def find_transaction_coordinator(node, transactional_id):
+    _call(node, _FIND_COORDINATOR, 1, _string(transactional_id) + b"\1")
 
 
 def add_partition(node, transactional_id, producer, topic, partition):
@@ -87,8 +125,8 @@ def end_transaction(node, transactional_id, producer, *, commit):
 
 
 def end_transaction_v2(node, transactional_id, producer, *, commit):
-    """Use transaction version 2, and return the next producer id and epoch. The zeros are empty tagged fields."""
-    name = bytes([len(transactional_id) + 1]) + transactional_id.encode()
+    """Use transaction version 2, and return the next producer id and epoch."""
+    name = _compact(transactional_id.encode())
     response = _call(node, _END_TRANSACTION, 5, b"\0" + name + struct.pack(">qh?", *producer, commit) + b"\0")
     response.take("bi")
     return response.check().take("qh")
@@ -104,6 +142,17 @@ def commit_offset_in_transaction(node, transactional_id, producer, group, place,
     response = _call(node, _TRANSACTIONAL_COMMIT, 0, body)
     response.take("i")
     response.skip_to_partition().check()
+
+
+def commit_offset_in_transaction_v2(node, transactional_id, producer, group, place, offset):
+    _call(node, _FIND_COORDINATOR, 1, _string(group) + b"\0")
+    names = _compact(transactional_id.encode()) + _compact(group.encode())
+    no_member = struct.pack(">i", -1) + _compact(b"") + b"\0"
+    row = _compact_partition(*place) + struct.pack(">qi", offset, -1) + _compact(b"")
+    body = b"\0" + names + struct.pack(">qh", *producer) + no_member + row + bytes(3)
+    response = _call(node, _TRANSACTIONAL_COMMIT, 5, body)
+    response.take("bi")
+    response.skip_to_compact_partition().check()
 
 
 def delete_records(node, topic, partition, offset):

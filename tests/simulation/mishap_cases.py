@@ -53,6 +53,8 @@ class _EveryMishap:
 
 
 class _Own(_EveryMishap, own_mishaps_scenario.Scenario):
+    workload_share = 0
+
     def create_topic(self, node):
         name = f"t{next(self._serial)}"
         settings = "--set", "internal.segment.bytes=300", "--retention=60s"

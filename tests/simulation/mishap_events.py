@@ -51,6 +51,9 @@ class MishapEvents(ABC):
             if key.startswith("tierd/topics/"):
                 self._topic_files.setdefault(key, self.bucket.store.get(key))
 
+    def discard_snapshots(self):
+        self._snapshots.clear()
+
     def remove_partition(self, node):
         with self.stopped(node):
             if directories := _list_partitions(node):

@@ -1,24 +1,32 @@
 """Own mode on one host with two data directories, which has the mishaps of `mishap_events`.
 
 A mishap happens only if another place knows what it destroys, so every loss must be reported: guarantee 7.
+In most seeds, the applications of `survivors` keep running through all of them.
 """
 
 import json
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 
 import zstandard
 
-from simulation import kafka_client, own_scenario, readers
+from simulation import kafka_client, own_scenario, readers, snapshots
 from simulation.kernel import Violation, kernel
 from simulation.mishap_events import RETENTION_MS, MishapEvents
 from simulation.reports import Reports
+from simulation.survivors.application import RESULTS
+from simulation.survivors.checks import OutcomeCheck
+from simulation.survivors.mishap_log import MishapLog
+from simulation.survivors.workload import Workload
 
+_START_ATTEMPTS = 20
 _OFFSETS_TOPIC = "__consumer_offsets"
 _CONSUMED_TOPIC = "consumed"
 """The groups commit offsets for this topic, which is never deleted."""
 
 
 class Scenario(MishapEvents, own_scenario.Scenario):
+    workload_share = 0.7
+
     def __init__(self, rng, root):
         super().__init__(rng, root, "a")
         (self.owner,) = self.nodes
@@ -39,23 +47,35 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         """Predicates that select the entries of the deletions which the bucket has recorded."""
         self._writers = 0
         self._is_quiet = False
+        self._flags = ()
+        """Those of the next start."""
+        self.mishaps = MishapLog(self.owner)
+        self.workload = Workload(self) if rng.random() < self.workload_share else None
 
-    def run(self):
+    def set_up(self):
         rng, node = self.rng, self.owner
-        operations = self.create_operations()
         node.start()
         node.wait_until_ready()
         node.command("topics", "create", _CONSUMED_TOPIC)
         for _ in range(rng.randint(1, 2)):
             self.create_topic(node)
+        if self.workload:
+            self.workload.create_topics()
         node.copy()
         self.take_snapshot(node)
+
+    def run(self):
+        rng, node = self.rng, self.owner
+        operations = self.create_operations()
+        self.set_up()
         self.start_faults()
         actors = [self.repeat(rng.choice([0.3, 0.6]), self._write_with(self.produce), node)]
         actors += [self.repeat(2, self._write_with(self.transact), node)] if rng.random() < 0.4 else []
         actors += [self.repeat(10, self._write_with(self.commit), node), self.repeat(1, self.supervise)]
         actors += [self.repeat(rng.choice([2, 8, 20]), self.operate, node), self.repeat(25, self.read)]
         actors.append(self.repeat(15, operations.use_archive))
+        for action in self.workload.list_actions() if self.workload else ():
+            actors.append(self.repeat(rng.choice([1, 4]), self._write_with(action), node))
         for event in self.choose_events():
             kernel.sleep(rng.choice([3, 6, 12]) * rng.random())
             event(self, node)
@@ -63,9 +83,17 @@ class Scenario(MishapEvents, own_scenario.Scenario):
                 self.checker.check_snapshot()
         kernel.sleep(rng.uniform(0, 10))
         self._settle(actors)
+        self.finish()
+        operations.finish(node)
+
+    def finish(self):
+        if self.workload:
+            self.workload.commit_everywhere()
         self.converge(is_expected=self._is_damaged)
         self._check_ledger()
-        operations.finish(node)
+
+    def list_shared_topics(self):
+        return [topic for topic in self.ledger.topics if topic != RESULTS]
 
     def _is_damaged(self, missing):
         is_quarantined = any(entry.damaged_by for entry in self.ledger.of(missing.topic, missing.partition))
@@ -77,7 +105,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
 
     def supervise(self):
         if not self.owner.is_running and not self.owner.is_down:
-            self.owner.start()
+            self.owner.start(*self._flags)
 
     def find_owner(self):
         """No mishap needs an operator."""
@@ -116,6 +144,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
 
     # --- events ------------------------------------------------------------------------------------------------------
     def note_local_loss(self, node, paths):
+        self.mishaps.add_loss()
         lost = [log for path in paths for log in (sorted(path.glob("*.log")) if path.is_dir() else [path])]
         for log in (path for path in lost if path.suffix == ".log"):
             for entry in self._find_entries(log.read_bytes()):
@@ -142,19 +171,52 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         super().use_while_unmounted(node)
 
     def roll_back_host(self, node):
-        """The bucket has everything by then. Of anything else, only the host would have known."""
+        """The bucket has all but the open transactions. Of anything else, only the host would have known."""
         with self._quiet():
             if node.is_ready and node.copy()[0] == 0 and self._has_uploaded_groups():
-                with self.stopped(node, is_clean=False):
+                in_transactions = self.workload.in_transactions() if self.workload else nullcontext()
+                with in_transactions, self.stopped(node, is_clean=False):
+                    self._damaged |= {f"{RESULTS}-{number}" for number in range(self.ledger.topics.get(RESULTS, 0))}
                     node.forget_held()
                     node.was_rolled_back = True
                     self.restore_snapshot(node)
+
+    def restore_snapshot(self, *arguments):
+        self.mishaps.add()
+        super().restore_snapshot(*arguments)
+
+    def jump_clock(self, *arguments):
+        """Open transactions time out."""
+        with self.mishaps.lasting():
+            super().jump_clock(*arguments)
+
+    def lose_disk(self, node, directory=None, *, is_clean=None):
+        """The operator replaces it, passes `--lost` until a start succeeds, and discards the older snapshots."""
+        directory = directory or self.rng.choice(node.data_dirs)
+        with self.stopped(node, is_clean=is_clean):
+            self.note_local_loss(node, sorted(directory.glob("*-[0-9]")))
+            kernel.record(node.name, f"the disk {directory} is lost")
+            snapshots.remove(directory)
+            directory.mkdir()
+            self._flags = "--lost", directory
+        for _ in range(_START_ATTEMPTS):
+            self.supervise()
+            if node.wait_until_ready():
+                break
+            kernel.sleep(3)
+        else:
+            raise Violation(f"3: the daemon does not start with --lost: {node.daemon.err}")
+        self._flags = ()
+        self.discard_snapshots()
+        self.take_snapshot(node)
 
     @contextmanager
     def _quiet(self):
         self._is_quiet = True
         while self._writers:
             kernel.sleep(0.5)
+        if self.workload:
+            self.workload.wait_until_idle()
         kernel.sleep(6)  # for the markers and the group offsets
         yield
         self._is_quiet = False
@@ -167,9 +229,10 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         return zstandard.ZstdDecompressor().decompressobj().decompress(self.bucket.store.get(keys[-1])) if keys else b""
 
     def delete_records_for_good(self, node):
-        if not node.held:
+        held = [entry for entry in node.held.values() if entry.topic != RESULTS]
+        if not held:
             return
-        last = self.rng.choice(list(node.held.values()))
+        last = self.rng.choice(held)
         place, daemon = (last.topic, last.partition), node.daemon
         kernel.record(node.name, f"DeleteRecords {last.topic}-{last.partition} below {last.offset}")
         self.ledger.deletions[place].append((last.offset, node.started_ms))
@@ -217,6 +280,8 @@ class Scenario(MishapEvents, own_scenario.Scenario):
             is_kept = kafka_client.committed_offset(node, group, _CONSUMED_TOPIC, 0) == 0
             if not is_kept and not reports.covers(_OFFSETS_TOPIC, 0, stored_at):
                 raise Violation(f"7: {group} has lost its offset, stored at {stored_at}. tierd reports {reports}")
+        if self.workload:
+            OutcomeCheck(self, reports).run()
 
 
 _INTERNAL_TOPICS = (_OFFSETS_TOPIC, "__transaction_state")
@@ -227,6 +292,7 @@ EVENTS = (
     *[Scenario.take_snapshot] * 2,
     Scenario.remove_partition,
     Scenario.remove_segment,
+    Scenario.lose_disk,
     Scenario.unmount,
     *[Scenario.roll_back_host] * 2,
     Scenario.roll_back_state,

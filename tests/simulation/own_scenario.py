@@ -34,7 +34,7 @@ class Owner(Node):
         """Only a takeover may discard records. After an ordinary restart, those that have gone count as evicted."""
         self.crash()
         self.started_ms = kernel.now_ms
-        if flags:
+        if flags and "--lost" not in flags:
             self._held = None
             self.ledger.takeovers.append((kernel.now_ms, self.name))
             if any(self.data.glob("__consumer_offsets-*")):
@@ -172,8 +172,12 @@ class Scenario(Hosts):
         return self.rng.choice([node for node in self.nodes if (node is newest) != for_takeover])
 
     # --- clients -----------------------------------------------------------------------------------------------------
+    def list_shared_topics(self):
+        """Return the topics that any client or event may change."""
+        return list(self.ledger.topics)
+
     def _choose_partition(self):
-        topic = self.rng.choice(list(self.ledger.topics))
+        topic = self.rng.choice(self.list_shared_topics())
         return topic, self.rng.randrange(self.ledger.topics[topic])
 
     def produce(self, node, place=None, transaction=None):
@@ -328,7 +332,7 @@ class Scenario(Hosts):
 
     def delete_topic(self, node):
         topic, _ = self._choose_partition()
-        if node.is_ready and len(self.ledger.topics) - len(self.ledger.deleted_topics) > 1:
+        if node.is_ready and len(self.list_shared_topics()) - len(self.ledger.deleted_topics) > 1:
             self.ledger.deleted_topics.add(topic)
             node.command("topics", "delete", topic, "--yes")
 

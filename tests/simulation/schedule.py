@@ -23,6 +23,12 @@ _LEAST_SEED_S = 1
 """Charged when a seed starts, so that the cores do not all choose one scenario."""
 _FULL_CASES = (
     "*_has_every_mishap",
+    "producers_outlive_restarts_*_wal",
+    "producers_outlive_a_rollback_with_*",
+    "producers_outlive_a_rollback_into_*_wal",
+    "producers_outlive_the_disk_*_without_wal",
+    "producers_outlive_the_disk_with_the_groups_with_bucket_acks",
+    "producers_outlive_the_disk_with_the_coordinator_with_wal",
     "mirror-plan",
     "watch-plan*",
     "watch_has_no_false_alarm_from_*",

@@ -97,6 +97,13 @@ class Host:
             for path in directory.iterdir():  # a data directory keeps its inode, like a mount point
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
 
+    def run_without_second_disk(self, action=lambda: None):
+        unmounted = self.disks[1].rename(self.root / "unmounted")
+        self.start()
+        action()
+        assert self.daemon.stop() == 0
+        unmounted.rename(self.disks[1])
+
     def replace(self):
         self.lose(*self.disks, self.state)
         self.start("--recover", "--take-over")
@@ -239,6 +246,57 @@ def test_only_a_loss_of_logs_fences_producers(host):
     assert (host.read("a"), host.read("b"), host.list_reports()) == ([b"kept"], [b"kept"], [])
 
 
+def decide_commit_without_b(host):
+    """Leave the daemon stopped, with a decided commit whose marker is missing in `b`."""
+    producer = host.create_producer()
+    host.isolate("b")
+    begin(producer, b"decided", "a", "b")
+    assert host.daemon.stop() == 0
+    host.run_without_second_disk(lambda: producer.commit_transaction(WAIT_S))
+    return producer
+
+
+@pytest.mark.parametrize("is_offline", [pytest.param(False, marks=full), True])
+def test_recovery_completes_a_decided_commit_in_the_surviving_logs(host, is_offline):
+    producer = decide_commit_without_b(host)
+    shutil.rmtree(host.disks[0] / "in-0")
+    if is_offline:
+        host.run_without_second_disk()
+    host.start()
+    assert (host.read("a"), host.read("b")) == ([b"decided"], [b"decided"])
+    producer.begin_transaction()
+    producer.produce("a", b"fenced")
+    require_fenced(producer)
+
+
+@full
+def test_outdated_decision_does_not_commit_a_later_transaction(host):
+    producer = decide_commit_without_b(host)
+    (state_log,) = host.root.glob("*/__transaction_state-0")
+    copy_sparse([state_log], host.root / "saved")
+    host.start()
+    begin(producer, b"open", "a", "b")
+    assert host.daemon.stop() == 0
+    shutil.rmtree(state_log)
+    (host.root / "saved").rename(state_log)
+    host.start()
+    assert (host.read("a"), host.read("b")) == ([b"decided"], [b"decided"])
+    require_fenced(producer)
+
+
+@full
+def test_coordinator_that_is_offline_during_a_recovery_is_fenced_when_it_returns(host):
+    producer = host.create_producer()
+    host.isolate("__transaction_state")
+    begin(producer, b"half lost", "a", "b")
+    host.kill()
+    shutil.rmtree(host.disks[0] / "a-0")
+    host.run_without_second_disk()
+    host.start()
+    require_fenced(producer)
+    assert host.read("b") == []
+
+
 # --- running clients --------------------------------------------------------------------------------------------------
 def test_idempotent_producer_continues_after_its_last_batches_are_lost(host):
     config = {"bootstrap.servers": host.address, "enable.idempotence": True, "reconnect.backoff.max.ms": 200}
@@ -342,9 +400,7 @@ def test_input_whose_results_are_lost_is_reported(host, offline):
 def test_disk_that_returns_leaves_nothing_to_report(host):
     process_across_a_cut(host, "b")
     host.daemon.kill()
-    unmounted = host.disks[1].rename(host.root / "unmounted")
-    assert host.start().stop() == 0
-    unmounted.rename(host.disks[1])
+    host.run_without_second_disk()
     host.start()
     assert (host.read("b"), host.list_reports()) == ([b"1", b"2"], [])
     host.lose(host.disks[1])

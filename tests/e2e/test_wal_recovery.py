@@ -262,7 +262,7 @@ def test_earlier_owner_that_takes_the_bucket_back_serves_the_records_of_the_wal(
     new.kill()
     old = site.start("old", "--take-over")
     assert transactions.values(old.address, "t")[10:] == [b"vv"] * 10
-    assert unverified(old) == [(0, 5, "kept tail")]
+    assert (len(transactions.values(old.address, "other")), unverified(old)) == (5, [])
 
 
 @pytest.mark.full

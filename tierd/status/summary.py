@@ -306,14 +306,17 @@ def describe_deleted_topic(row: Row) -> str:
 
 
 def describe_unverified(rows: Iterable[Row], partitions: Iterable[PartitionRow] = ()) -> Iterator[str]:
-    """Yield a note on the entries of `unverified` for each history and reason. *partitions* show who has each name."""
+    """Yield a note on the entries of `unverified` for each history, reason and set of affected consumer groups.
+
+    *partitions* show who has each name.
+    """
     current_ids = {row["topic"]: row["topic_id"] for row in partitions}
-    groups: dict[tuple[str, str], list[Row]] = {}
+    groups: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
         is_current = not current_ids or current_ids.get(row["topic"]) == row["topic_id"]
         name = row["topic"] if is_current else f"{row['topic']}.{row['topic_id']}"
-        groups.setdefault((name, row["reason"]), []).append(row)
-    for (name, _), (first, *others) in groups.items():
+        groups.setdefault((name, row["reason"], *row.get("groups", ())), []).append(row)
+    for (name, *_), (first, *others) in groups.items():
         more = f" (and {counted(len(others), 'more range')}; see --json)" if others else ""
         remedy = f"`tierd gaps acknowledge {name} --why TEXT` ends this note"
         yield f"{name}-{first['partition']}{more}: {first['detail']}; {remedy}"

@@ -47,6 +47,32 @@ def test_sequence_gaps_and_overlaps_are_rejected(sequence: int, count: int) -> N
         producers.check(header(0, sequence, count=count))
 
 
+@pytest.mark.parametrize("epoch", [0, 1])
+def test_only_the_first_batch_after_a_loss_may_skip_sequence_numbers(epoch):
+    producers = ProducerStateManager()
+    producers.update(header(0, 0), T0)
+    producers.allow_sequence_gaps(lost_from=3)
+    assert producers.check(header(0, 9, epoch=epoch)) is None
+    with pytest.raises(OutOfOrderSequence):  # the append of the first one has failed
+        producers.check(header(0, 12, epoch=epoch))
+    assert producers.check(header(0, 9, epoch=epoch)) is None
+    producers.update(header(3, 9, epoch=epoch), T0)
+    assert not producers.allows_sequence_gaps
+
+
+@pytest.mark.parametrize(
+    ("lost_from", "is_transactional", "sequence"),
+    [(3, False, 1), (2, False, 9), (3, True, 9)],
+    ids=["an overlap", "it has written since the loss", "a transaction"],
+)
+def test_loss_excuses_no_other_sequence_error(lost_from, is_transactional, sequence):
+    producers = ProducerStateManager()
+    producers.update(header(0, 0, txn=is_transactional), T0)
+    producers.allow_sequence_gaps(lost_from)
+    with pytest.raises(OutOfOrderSequence):
+        producers.check(header(0, sequence, txn=is_transactional))
+
+
 def test_sequences_wrap() -> None:
     producers = ProducerStateManager()
     producers.update(header(0, MAX_SEQUENCE - 1), T0)

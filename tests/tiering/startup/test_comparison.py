@@ -14,6 +14,7 @@ from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart
 from tierd.remote.metadata.heads import Head
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, LogBounds
+from tierd.tiering.model.repairs import RepairKind
 from tierd.tiering.startup.comparison import NEVER, compare, correct_head
 from tierd.tiering.startup.witnesses import (
     BucketWitness,
@@ -35,6 +36,13 @@ P, G = PartitionId(T.topic_id, 0), PartitionId(Uuid(b"g" * 16), 0)
 HOLDER = ClaimHolder(directory_id="d", machine_id="m", inode=1)
 COPY, OTHER_DIRECTORY = replace(HOLDER, inode=2), replace(HOLDER, directory_id="e")
 NO_BUCKET = None
+POLICY_KINDS = (
+    RepairKind.FENCE_PRODUCERS,
+    RepairKind.CONTINUE_AFTER_LOSS,
+    RepairKind.REPORT_LOST_DIRECTORY,
+    RepairKind.REPORT_KEPT_TAIL,
+)
+"""See `test_recovery_policy.py`."""
 
 
 def deleted(topic):
@@ -188,7 +196,8 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_comparison(name):
     *witnesses, expected = CASES[name]
-    found = [f"{repair.kind.name} {repair.start} {repair.stop}".removesuffix(" 0 0") for repair in compare(*witnesses)]
+    repairs = [repair for repair in compare(*witnesses) if repair.kind not in POLICY_KINDS]
+    found = [f"{repair.kind.name} {repair.start} {repair.stop}".removesuffix(" 0 0") for repair in repairs]
     assert found == expected
 
 

@@ -55,7 +55,7 @@ from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.log_corrections import list_corrections
 from tierd.daemon.startup.promotion import Promotion
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
-from tierd.daemon.startup.repair_reports import describe_lost_end, report_notes, report_repairs
+from tierd.daemon.startup.repair_reports import describe_lost_end, report_missing_cut, report_notes, report_repairs
 from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
 from tierd.remote.status.unverified import UnverifiedOffsets
 from tierd.remote.status.views import Claim, ClaimState
@@ -274,6 +274,9 @@ class Recovery:
     async def report_kept_tails(self, repairs: Sequence[Repair]) -> None:
         """The journal has the *repairs*, and the tails from the times when a disk went offline."""
         await self._record_unverified(await describe_kept_tails(self.broker, self.journal, self._transactional_ids))
+        if self._is_compared and not self._report.has_cut and not self._is_mirror:
+            lost = self.journal.lost
+            report_missing_cut(self.partitions, [one for one in self.partitions if one.restored or one.id in lost])
 
     async def _record_unverified(self, ranges: Sequence[UnverifiedOffsets]) -> None:
         if ranges and self.tierer is not None:

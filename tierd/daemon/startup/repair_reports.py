@@ -3,7 +3,8 @@
 import logging
 from collections.abc import Iterable, Sequence
 
-from tierd.base.text import counted
+from tierd.base.text import counted, list_some
+from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, RepairLog, RepairNote, ReportedLoss
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
@@ -61,6 +62,16 @@ def report_notes(repair_log: RepairLog, notes: Sequence[str], now_ms: int, losse
     for note in notes:
         log.warning("%s", note)
     repair_log.add([RepairNote(now_ms, note) for note in notes], losses)
+
+
+def report_missing_cut(partitions: PartitionManager, recovered: Iterable[Partition]) -> None:
+    """Report that the *recovered* logs end at different times, if they have transactions."""
+    if names := sorted(str(one) for one in recovered if not one.internal and one.log.has_transactions):
+        note = (
+            f"recovered {list_some(names)} without a write-ahead log: the last transactions may be incomplete, and "
+            "their groups may skip or repeat input"
+        )
+        report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
 
 
 def describe_lost_end(partition: Partition) -> UnverifiedOffsets:

@@ -350,6 +350,7 @@ class OwnStartup:
             topics = recover_topics(context.catalog, result.reconciliation.partition_counts)
             claims = result.reconciliation.claims
         earlier_claims = [claim for claim in claims if claim.incarnation != request.identity.incarnation]
+        last_run = next((claim for claim in reversed(earlier_claims) if claim.wal_last is not None), None)
         archive_id = context.catalog.get(ARCHIVE_ID)
         return OpenReport(
             claim=result.claim,
@@ -359,6 +360,7 @@ class OwnStartup:
             repairs=(*from_catalog.repairs, *result.repairs),
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=max((claim.claimed_ms for claim in earlier_claims), default=None),
+            has_cut=last_run is not None and bool(last_run.writes_wal),
             was_mirrored=any(claim.mirror for claim in claims),
         )
 

@@ -190,6 +190,8 @@ class OpenReport:
     """The time of the latest earlier claim, by its holder's clock. None if there is none or it is unknown."""
     was_mirrored: bool = False
     """Whether a mirror has ever claimed the bucket."""
+    has_cut: bool = False
+    """Whether the last run wrote a write-ahead log, so that the bucket has all partitions as of one instant."""
 
     @property
     def diverged(self) -> set[PartitionId]:

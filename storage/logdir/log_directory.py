@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -346,9 +346,14 @@ class LogDirectory:
         self.starts.forget(tp)
         return PendingDeletion(tp, file_names.partition_directory(tp), removed.settings.file_delete_delay_ms)
 
-    def purge(self, *, without_delay: bool = False) -> int:
+    def purge(self) -> int:
         """Unlink deleted files whose delay has passed, and return their number. Any thread, one call at a time."""
-        return self.trash.empty(all_of_it=without_delay) + self.doomed.purge(without_delay=without_delay)
+        return self.trash.empty() + self.doomed.purge()
+
+    def purge_early(self, in_use: Container[str]) -> int:
+        """Like `purge`, but only the files that had a path in *in_use* keep their delay. Return their size."""
+        self.doomed.purge(without_delay=True)
+        return self.trash.empty_except(in_use)
 
     # -- moving a partition here: `copy_of`, copy rounds, `take_in`, then `let_go` on the source --
 

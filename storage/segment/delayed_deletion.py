@@ -1,8 +1,9 @@
 """Deletes segment files in two steps: rename to `.deleted` at once, and unlink after a delay. Readers keep their
-descriptors, and one that has just resolved a name can still find the data. `empty` may run in a thread."""
+descriptors, and one that has just resolved a name can still find the data. Unlinking may run in a thread."""
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from tierd.base.clock import Clock
@@ -57,3 +58,16 @@ class DelayedFileDeleter:
                 continue  # its partition was deleted meanwhile
             count += 1
         return count
+
+    def empty_except(self, in_use: Container[str]) -> int:
+        """Unlink all files now, except those that had a path in *in_use*. Return the size of these."""
+        kept_bytes = 0
+        for _ in range(len(self._waiting)):
+            due_ms, path = self._waiting.popleft()
+            with suppress(FileNotFoundError):  # its partition was deleted meanwhile
+                if str(path).removesuffix(Mark.DELETED) in in_use:
+                    self._waiting.append((due_ms, path))
+                    kept_bytes += path.stat().st_size
+                else:
+                    self._disk.unlink(path)
+        return kept_bytes

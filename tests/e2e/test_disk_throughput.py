@@ -141,6 +141,7 @@ def run_through_outage(daemon, link, size):
     started_s = time.time()
     load.run_to(size.total_bytes // 2)
     assert not daemon.list_events("append failed")
+    assert "cannot write the WAL" not in daemon.log.read_text()
 
     link.cut()
     burst_end = 0

@@ -1,6 +1,7 @@
 """Scripted runs on a disk so small that writes continue only through rolls and evictions for space."""
 
 from functools import partial
+from unittest.mock import patch
 
 from simulation import mirror_cases, own_clients_scenario, wal_cases
 from simulation.data_disk import DataDisk
@@ -9,6 +10,7 @@ from simulation.wal import recoveries
 from simulation.wal.clients import INPUT
 from tierd.broker.maintenance import space_policy
 from tierd.storage.fs import ballast
+from tierd.tiering.wal import object_uploader, range_reader
 
 _CAPACITY_BYTES = 4_000
 _RESERVE_BYTES = 1_000
@@ -68,6 +70,21 @@ def space_returns_after_an_outage(rng, root):
     assert _health(case.a) == "ok"
     assert _produce(case, 40) == 0
     _check_records(case)
+
+
+def space_spares_the_files_of_a_slow_cut(rng, root):
+    """Their segments are rolled, uploaded and evicted before the WAL has read them."""
+    case, _ = _start_own(rng, root)
+    errors = []
+
+    def read_late(ranges, chunk_bytes):
+        kernel.sleep(4)
+        errors.append(range_reader.find_read_error(ranges))
+        return range_reader.read_chunks(ranges, chunk_bytes)
+
+    with patch.object(object_uploader, "read_chunks", read_late):
+        assert _produce(case, 60, pause_s=0.6) == 0
+    assert set(errors) == {None}, errors
 
 
 def space_ends_the_wait_for_compaction(rng, root):

@@ -62,7 +62,7 @@ class Housekeeping:
         self._tier = tier
         self._clock = clock
         self._clock_guard = clock_guard
-        self._space_keeper = space_keeper
+        self.space_keeper = space_keeper
         self._retention_check_ms = retention_check_ms
         self._producer_expiry_ms = producer_expiry_ms
         self._thread = ThreadPoolExecutor(1, "flush")
@@ -112,7 +112,7 @@ class Housekeeping:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
             await self._partitions.log_starts.drain()
-            self._space_keeper.close()
+            self.space_keeper.close()
             self.flusher.close()
             self._thread.shutdown(wait=True)
         if self._fatal is not None:
@@ -129,7 +129,7 @@ class Housekeeping:
     async def step(self) -> None:
         """Do all work that is due."""
         dirty, self._dirty = self._dirty, {}
-        dirty.update(dict.fromkeys(await self._space_keeper.step()))
+        dirty.update(dict.fromkeys(await self.space_keeper.step()))
         self._rolls.mark(dirty)
         find_due = self._rolls.due if self._is_due("rolls", ROLL_CHECK_MS) else self._rolls.newly_due
         dirty.update(dict.fromkeys(await self._roll_old(await find_due())))

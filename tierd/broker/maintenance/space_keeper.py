@@ -5,7 +5,7 @@ A directory is *low* while its free space is below `tierd.disk.evict.bytes`, or 
 
 1. The tierer evicts every confirmed segment, whatever local retention says (`tiering/retention/low_disk_space.py`). If
    the segments that wait for compaction take much of the space, it uploads them at once.
-2. Deleted files do not wait for `file.delete.delay.ms`.
+2. Deleted files do not wait for `file.delete.delay.ms`, unless a cut of the write-ahead log still reads them.
 3. The largest active segments are rolled, so that step 1 can free them too (`space_policy.py`). A roll frees no inodes.
 4. If uploads do not keep up, producers are throttled (`partitions/disk_throttle.py`), and a mirror pauses fetching
    (`mirror/local_tail.py`).
@@ -59,6 +59,8 @@ class SpaceKeeper:
     def __init__(self, partitions: PartitionManager, *, evict_bytes: int | None, reserve_bytes: int) -> None:
         self.evict_bytes = evict_bytes
         """None turns the rule off."""
+        self.files_in_use: frozenset[str] = frozenset()
+        """The paths that the cut in progress reads."""
         self._partitions = partitions
         self._reserve_bytes = reserve_bytes
         self._ballasts = {data_dir: DataBallast(data_dir.path, reserve_bytes) for data_dir in partitions.data_dirs}
@@ -107,7 +109,7 @@ class SpaceKeeper:
         """The scan comes before the purge, so that a segment that is evicted meanwhile is not overlooked."""
         usage = await self._scan(directory)
         try:
-            await asyncio.to_thread(directory.purge, without_delay=True)
+            usage.closed_bytes += await asyncio.to_thread(directory.purge_early, self.files_in_use)
         except (DiskFull, OSError) as error:
             log.error("cannot remove deleted files: %s", error, extra={"directory": str(directory.path)})
         if (space := data_dir.measure()) is None:

@@ -25,6 +25,11 @@ class CutPlan:
     flush_ends: dict[Partition, int]
     """The offsets up to which logs must be durable, including internal ones."""
 
+    @property
+    def paths(self) -> frozenset[str]:
+        """The files that the cut reads."""
+        return frozenset(item.path for step in self.steps.values() for item in step.update.ranges)
+
 
 class CursorTable:
     """Valid for one tierer process. Call `plan` for each cut, and `confirm` if that has succeeded."""

@@ -65,6 +65,7 @@ class WalCutter:
         self.listeners: list[CutListener] = []
         self._partitions = partitions
         self._flusher = housekeeping.flusher
+        self._space_keeper = housekeeping.space_keeper
         self._tier = tier
         self._wal_tier = tier.connect_wal(self.log_again, self.set_barrier)
         self._interval_ms = interval_ms
@@ -206,6 +207,8 @@ class WalCutter:
                 result = await self._take_and_write_cut(needs_record=needs_record)
             except (TierdError, OSError) as error:
                 result = CutResult(error=str(error), awaits_bucket=is_unavailability(error))
+            finally:
+                self._space_keeper.files_in_use = frozenset()
             self._last_result = result
             self._failures = 0 if result.error is None else self._failures + 1
             if self._failures == _REPORT_AFTER_FAILURES and not result.is_paused:
@@ -225,6 +228,7 @@ class WalCutter:
         listener_demands = [listener.on_cut(is_full=self._needs_full_sections) for listener in self.listeners]
         demands = reduce(CutDemands.merge, listener_demands, CutDemands())
         plan = self._plan(cursors, demands)
+        self._space_keeper.files_in_use = plan.paths
 
         # Step 2. Clients may append again from here on, but the plan no longer grows.
         await self._flush(plan)

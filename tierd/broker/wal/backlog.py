@@ -154,6 +154,6 @@ def _is_worth_segments(overdue: _Overdue) -> bool:
 
 
 def _needs_roll(cursor: Cursor) -> bool:
-    """A roll does not help while a closed segment awaits its upload."""
+    """A roll does not help while a closed segment awaits its upload, or if another roll has followed the cut."""
     active = cursor.partition.log.active_view()
-    return active is not None and cursor.uploaded_end >= active.base
+    return active is not None and cursor.uploaded_end >= active.base and cursor.cut_end > active.base

@@ -100,6 +100,8 @@ class UnverifiedOffsets:
     reason: UnverifiedReason
     groups: tuple[str, ...] = ()
     transactions: tuple[str, ...] = ()
+    epoch: int | None = None
+    """The leader epoch of the run that has found it, if the same offsets can be affected again by a later loss."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

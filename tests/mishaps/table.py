@@ -139,6 +139,7 @@ _DATA_ROWS = (
         {name: Target(f"host/{name}/tierd-mirror", _EMPTY, (MIRROR,)) for name in ("data1", "state")},
     ),
     Row("clock-copy", f"{_DATA}/tierd-clock.json"),  # only a slow clock creates one
+    Row("lost-directories", f"{_DATA}/tierd-lost-directories.json"),  # only until a recovery has reached the bucket
     _single("cleaner-offsets", f"{_DATA}/cleaner-offset-checkpoint", _IMMUTABLE),
 )
 

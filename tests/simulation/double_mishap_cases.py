@@ -104,6 +104,41 @@ def state_is_rolled_back_after_a_lost_directory_is_reported(case):
     case.require_unknown_end()
 
 
+def _lose_directory_without_uploads(case):
+    assert case.node.command("topics", "alter", "t", "--partitions", 2, "--yes")[0] == 0
+    case.snapshot = Snapshot(case.node.data.parent)
+    case.produce(case.node, ("t", 1))
+    case.node.crash()
+    remove(*case.node.data.parent.glob("data*/t-1"))
+
+
+def state_is_rolled_back_before_a_directory_without_uploads_is_reported(case):
+    _lose_directory_without_uploads(case)
+    case.interrupt_startup()
+    case.roll_back_state()
+    assert case.list_unverified() == [(0, 1, "lost directory")]
+
+
+def state_is_rolled_back_before_the_bucket_has_a_lost_directory(case):
+    _lose_directory_without_uploads(case)
+    case.bucket.unreachable.add(case.node.name)
+    case.start()
+    case.produce(case.node, ("t", 1))
+    case.roll_back_state()
+    case.bucket.unreachable.clear()
+    assert case.list_unverified() == [(0, 1, "lost directory")]
+    assert not any(case.node.data.parent.glob("data*/tierd-lost-directories.json"))
+
+
+def directory_is_lost_again_after_the_acknowledgment(case):
+    for _ in range(2):
+        case.write_and_crash()
+        remove(*case.node.data.parent.glob("data*/t-0"))
+        case.start()
+        assert [row["start"] for row in case.node.observe()["unverified"]] == [case.archived_end]
+        assert case.node.command("gaps", "acknowledge", "t", "--why", "simulated")[0] == 0
+
+
 def state_is_rolled_back_after_a_tombstone_is_repaired(case):
     node, store = case.node, case.bucket.store
     (key,) = (info.key for info in store.list("tierd/topics/"))

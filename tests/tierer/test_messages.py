@@ -252,7 +252,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.GetSourceTopicId(PART.topic_id), PART.topic_id),
         (m.GetDeleteRetention(PART.topic_id, 5), 6),
         (m.FlushMetadata(), None),
-        (m.StoreFindings(), None),
+        (m.StoreFindings(), True),
         (m.GetSourcePolicies(), {PART.topic_id: SourcePolicy.COMPACT}),
         (m.ReportSource(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),
         (

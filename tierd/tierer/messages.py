@@ -588,8 +588,8 @@ class RecordUnverified(Request[None]):
 
 
 @dataclass(frozen=True)
-class StoreFindings(Request[None]):
-    """A request to write to the bucket what the startup has found. See `OwnStartup.store_findings`."""
+class StoreFindings(Request[bool]):
+    """A request to write to the bucket what the startup has found. The reply is whether no range is pending."""
 
 
 @dataclass(frozen=True)

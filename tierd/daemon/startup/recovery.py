@@ -53,9 +53,10 @@ from tierd.daemon.startup.durability_check import check_store
 from tierd.daemon.startup.kept_tails import describe_kept_tails
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.log_corrections import list_corrections
+from tierd.daemon.startup.lost_directory_files import LostDirectoryFiles
 from tierd.daemon.startup.promotion import Promotion
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
-from tierd.daemon.startup.repair_reports import describe_lost_end, report_missing_cut, report_notes, report_repairs
+from tierd.daemon.startup.repair_reports import report_missing_cut, report_notes, report_repairs
 from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
 from tierd.remote.status.unverified import UnverifiedOffsets
 from tierd.remote.status.views import Claim, ClaimState
@@ -103,6 +104,9 @@ class Recovery:
         compares_groups = not (self._is_mirror or self._is_replacement)
         self._groups = group_recovery.find_baseline(self.partitions, self.local_epoch) if compares_groups else None
         self._access = acl_recovery.find_baseline(self._registry)
+        self._lost_directories = LostDirectoryFiles(self.disk, self.partitions)
+        self.journal.add_missing(self._lost_directories.missing)
+        self._lost_directories.add_missing(self.journal.missing)
 
     async def run(self, report: OpenReport, build_broker: Callable[[], Broker]) -> None:
         """Apply the repairs of *report*. Afterwards, `broker` may be started."""
@@ -205,6 +209,7 @@ class Recovery:
         if self.lost_host is not None:
             await self.lost_host.create_topics(self.partitions, self._report, self.tierer)
         await create_missing_topics(self.partitions, repairs, self.tierer)
+        self._lost_directories.add_missing(self.journal.missing)
         if self.promotion is not None:
             await self.promotion.configure_topics(self.partitions, self.tierer)
             await self.promotion.configure_access(self.partitions, self.tierer, self.settings.access)
@@ -224,8 +229,8 @@ class Recovery:
         self.journal.update_recovered_ends(self.partitions)
 
     async def report_lost_directories(self, repairs: Sequence[Repair]) -> None:
-        lost = filter(None, (self.partitions.by_id(repair.part) for repair in repairs))
-        await self._record_unverified([describe_lost_end(partition) for partition in lost if not partition.internal])
+        self._lost_directories.record_ends(repair.part for repair in repairs)
+        await self._record_unverified(self._lost_directories.list_unverified())
         self.journal.clear_missing(self.partitions)
 
     # --- groups -------------------------------------------------------------------------------------------------------
@@ -282,9 +287,15 @@ class Recovery:
         if ranges and self.tierer is not None:
             await self.tierer.call_while_responsive(m.RecordUnverified(tuple(ranges)))
 
+    async def _store_findings(self) -> bool:
+        """Return whether the bucket has all reports."""
+        is_stored = self.tierer is None or await self.tierer.call_while_responsive(m.StoreFindings())
+        if is_stored:
+            self._lost_directories.clear()
+        return is_stored
+
     async def _record_completion(self) -> None:
-        if self.tierer is not None:
-            await self.tierer.call_while_responsive(m.StoreFindings())
+        await self._store_findings()
         self.bounds.try_save(self.bounds.capture(self.partitions))  # a discarded log may end below its recorded end
         if self._is_compared:
             self.journal.clear_loss(self.partitions)
@@ -329,7 +340,8 @@ class Recovery:
             await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
             self.journal.clear_loss(self.partitions)
             await asyncio.to_thread(acl_recovery.release_baseline, self._registry)
-            return await group_recovery.release_baseline(self.broker)
+            is_reported = not self._lost_directories.list_unverified() or await self._store_findings()
+            return await group_recovery.release_baseline(self.broker) and is_reported
         except (TierdError, OSError) as error:
             log.warning("cannot record that the startup is complete, will retry: %s", error)
             return False

@@ -7,7 +7,6 @@ from tierd.base.text import counted, list_some
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, RepairLog, RepairNote, ReportedLoss
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
 log = logging.getLogger(__name__)
@@ -72,12 +71,6 @@ def report_missing_cut(partitions: PartitionManager, recovered: Iterable[Partiti
             "their groups may skip or repeat input"
         )
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
-
-
-def describe_lost_end(partition: Partition) -> UnverifiedOffsets:
-    """The range has only the next offset, so that it expires with the first record that is newer than the lost ones."""
-    end = max(partition.log.log_end, partition.copied_to or 0)
-    return UnverifiedOffsets(partition.name.topic, partition.id, end, end + 1, UnverifiedReason.LOST_DIRECTORY)
 
 
 def _list_names(repairs: Sequence[Repair]) -> str:

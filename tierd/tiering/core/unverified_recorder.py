@@ -87,6 +87,8 @@ def _build_notice(offsets: UnverifiedOffsets, now_ms: int) -> Notice:
     """The id follows from the content, so that every node and every run creates the same object."""
     part = offsets.part
     identity = f"{part.topic_id} {part.partition} {offsets.start} {offsets.stop} {offsets.reason}"
+    if offsets.epoch is not None:
+        identity += f" {offsets.epoch}"
     return Notice(
         topic=offsets.topic,
         topic_id=part.topic_id,

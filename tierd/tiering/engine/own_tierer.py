@@ -138,9 +138,11 @@ class OwnTierer(BaseTierer):
         )
         return await self._startup.open(request)
 
-    async def store_findings(self) -> None:
+    async def store_findings(self) -> bool:
+        """Return whether the bucket has all unverified ranges. See `OwnStartup.store_findings`."""
         assert self._startup is not None
         await self._startup.store_findings()
+        return not self.context.unverified.pending
 
     async def _on_stopping(self) -> None:
         if self._startup is not None:

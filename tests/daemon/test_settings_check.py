@@ -27,7 +27,7 @@ REFUSED = {
     OWN + "--remote file:b --set remote.encryption.key.files=plain": "not an unencrypted PEM",
     OWN + "--state d/state": "must not be inside",
     OWN + "--state watched": "was used in watch mode",
-    OWN + "--state bound --remote file:other": "start with --remote",
+    OWN + "--state bound --remote file:other": "tierd serve --remote",
     OWN + "--state foreign": "pass the --state that belongs",
     "--data kafka --listen 127.0.0.1:0": "belongs to node 7",
     "--data plain/a --data plain/b --state s --listen 127.0.0.1:0": "none of the data directories",

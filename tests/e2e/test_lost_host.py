@@ -129,7 +129,7 @@ def test_new_host_continues_from_the_end_of_the_archive(
         destroy_host(first)
 
         if remote_bucket.folder is not None:
-            assert "recover from the bucket with `tierd serve --recover`" in daemon_ops.expect_startup_refused(second)
+            assert "run `tierd serve --recover " in daemon_ops.expect_startup_refused(second)
             backdate_owner(remote_bucket.folder)
             second.extra = host(tmp_path, "", remote_bucket, "--recover").extra
         else:

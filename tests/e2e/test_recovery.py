@@ -264,6 +264,7 @@ def test_recovery_completes_a_decided_commit_in_the_surviving_logs(host, is_offl
         host.run_without_second_disk()
     host.start()
     assert (host.read("a"), host.read("b")) == ([b"decided"], [b"decided"])
+    assert host.daemon.status()["problems"] == []
     producer.begin_transaction()
     producer.produce("a", b"fenced")
     require_fenced(producer)

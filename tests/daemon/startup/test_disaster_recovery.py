@@ -47,7 +47,7 @@ def test_recovery_is_refused_over_existing_partitions(registry: Registry, there:
 
 def test_recovery_is_refused_if_the_registry_has_topics(registry: Registry) -> None:
     registry.add(TopicRow(id=Uuid(b"t" * 16), name="t", partitions=1, created_ms=1))
-    with pytest.raises(StartRefused, match=r"has topics, such as t:.*--lost DIR"):
+    with pytest.raises(StartRefused, match=r"has topics, such as t:.*run `tierd serve`"):
         begin(registry, Directory())
 
 

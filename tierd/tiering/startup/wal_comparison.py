@@ -19,6 +19,7 @@ from tierd.remote.metadata.heads import Gap
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.wal.tables import PartitionState
 from tierd.storage.view import PartitionView
+from tierd.tiering.model.host_state import HostState
 from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.startup.log_divergence import local_epochs, unclaimed_first_appends
 
@@ -66,7 +67,7 @@ def compare_wal(
 
     items = plan.partitions.values()
     lacking = {item.part: item.stored for item in items if is_lacking(item)}
-    assigned = {item.part: item.unlogged[1] if item.unlogged else item.end for item in items}
+    assigned = {item.part: _find_assigned_end(item, views.get(item.part), request.host) for item in items}
     unverified = list(_find_reused(plan))
     if plan.has_unknown_end and request.role is not Role.MIRROR:  # a mirror asks its source
         known = (offline | _list_writers_logs(request, plan)) - lacking.keys()
@@ -92,6 +93,20 @@ def _describe_stored(catalog: Catalog, part: PartitionId) -> StoredLog:
         log_start=max(row.log_start or 0, catalog.erased.of(part)),
         gaps=[Gap(start=start, stop=stop, reason="") for start, stop in list_accepted_gaps(catalog, part)],
     )
+
+
+def _find_assigned_end(plan: PartitionPlan, view: PartitionView | None, host: HostState) -> int:
+    """A cut shows a COMMIT marker that could not be written as one unlogged offset (`cut_rules.py`).
+
+    A log that ends there with its transaction open has lost nothing, and is about to get the marker.
+    """
+    if plan.unlogged is None:
+        return plan.end
+    if view is not None and plan.unlogged == (view.log_end, view.log_end + 1):
+        awaits_marker = host.stable_ends.get(view.id, view.log_end) < view.log_end
+        if awaits_marker:
+            return plan.end
+    return plan.unlogged[1]
 
 
 def _is_behind(view: PartitionView, plan: PartitionPlan) -> bool:

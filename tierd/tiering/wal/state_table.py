@@ -53,7 +53,9 @@ class StateTable:
     def build_state(self, cut: Cut) -> State:
         """Return the rows to store, in which a partition that lacks a COMMIT marker is not logged to its end."""
         incomplete = filter(None, map(self.rows.get, cut.incomplete))
-        raised = {row.part: replace(row, log_end=row.log_end + 1) for row in incomplete}
+        # The row of an offline partition comes from the previous run, which may have raised it already.
+        unraised = (row for row in incomplete if row.log_end != row.logged_end + 1)
+        raised = {row.part: replace(row, log_end=row.log_end + 1) for row in unraised}
         return {**self.rows, **raised} if raised else self.rows
 
 

@@ -68,6 +68,10 @@ class OutOfOrderSequence(AppendRefused):
     """The producer's sequence numbers have a gap or overlap, or repeat a batch too old to be recognized."""
 
 
+class DuplicateSequence(OutOfOrderSequence):
+    """The batch is in the log, but a recovery has lost its offset. Producers treat this as an acknowledgment."""
+
+
 class ProducerFenced(AppendRefused):
     """The same producer id has already written with a newer epoch."""
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.errors import CoordinatorFenced, InTransaction, OutOfOrderSequence, ProducerFenced
+from tierd.storage.errors import CoordinatorFenced, DuplicateSequence, InTransaction, OutOfOrderSequence, ProducerFenced
 from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import ProducerEntry
@@ -131,7 +131,8 @@ class ProducerStateManager:
         first = header.base_sequence
         duplicate = None
         _check_epoch(producer, header.producer_epoch)
-        follows_loss = header.producer_id in self._resuming and self._follows_lost_batches(producer, header)
+        is_resuming = header.producer_id in self._resuming
+        follows_loss = is_resuming and self._follows_lost_batches(producer, header)
         if header.producer_epoch > producer.epoch:
             if first != 0 and not follows_loss:
                 raise OutOfOrderSequence(
@@ -139,6 +140,8 @@ class ProducerStateManager:
                 )
         else:
             duplicate = producer.find(first, last_sequence(header))
+            if duplicate is None and is_resuming and _precedes(last_sequence(header), producer.next_sequence):
+                raise DuplicateSequence(f"producer {header.producer_id} has already written sequence {first}")
             if duplicate is None and first != producer.next_sequence and not follows_loss:
                 raise OutOfOrderSequence(
                     f"producer {header.producer_id} sent sequence {first}, expected {producer.next_sequence}"
@@ -166,8 +169,7 @@ class ProducerStateManager:
         position = header.producer_epoch, header.base_sequence
         first_position = self._resuming[producer.producer_id] or position
         self._resuming[producer.producer_id] = first_position
-        skipped = (header.base_sequence - producer.next_sequence) % _SEQUENCES
-        is_ahead = header.producer_epoch > producer.epoch or skipped < _SEQUENCES // 2
+        is_ahead = header.producer_epoch > producer.epoch or _precedes(producer.next_sequence, header.base_sequence)
         return is_ahead and position == first_position
 
     def knows(self, producer_id: int) -> bool:
@@ -309,6 +311,11 @@ class ProducerStateManager:
 def _check_epoch(producer: ProducerState, epoch: int, *, rise: int = 0) -> None:
     if epoch < producer.epoch + rise:
         raise ProducerFenced(f"producer {producer.producer_id}: epoch {epoch} is fenced; the log has {producer.epoch}")
+
+
+def _precedes(sequence: int, other: int) -> bool:
+    """Sequence numbers wrap, so the shorter distance decides."""
+    return 0 < (other - sequence) % _SEQUENCES < _SEQUENCES // 2
 
 
 def _batch_metadata(header: BatchHeader) -> BatchMetadata:

@@ -317,6 +317,21 @@ def test_idempotent_producer_continues_after_its_last_batches_are_lost(host):
     assert host.read("a") == [b"logged", b"later"]
 
 
+def test_every_batch_in_flight_is_recognized_after_a_recovery(host):
+    """The bucket's producer snapshot has only the last one. Clients take the error for an acknowledgment."""
+
+    def send(count):
+        with connect(host.daemon) as client:
+            batches = (batch(1, producer_id=7, producer_epoch=0, base_sequence=first) for first in range(count))
+            return [client.produce("a", one).error_code for one in batches]
+
+    send(3)
+    host.cut()
+    host.replace()
+    assert send(4) == [ErrorCode.DUPLICATE_SEQUENCE_NUMBER, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, 0, 0]
+    assert len(host.read("a")) == 4
+
+
 def test_only_the_first_batch_of_a_lost_log_may_skip_sequence_numbers(host):
     def send(topic, sequence):
         with connect(host.daemon) as client:

@@ -5,6 +5,7 @@ from tierd.storage.errors import (
     BatchTooLarge,
     CoordinatorFenced,
     CorruptBatch,
+    DuplicateSequence,
     InTransaction,
     InvalidRecord,
     InvalidTimestamp,
@@ -22,6 +23,7 @@ from tierd.wire.produce import PartitionProduced, RecordError
 _CODES: dict[type[Exception], ErrorCode] = {
     CorruptBatch: ErrorCode.CORRUPT_MESSAGE,
     BatchTooLarge: ErrorCode.MESSAGE_TOO_LARGE,
+    DuplicateSequence: ErrorCode.DUPLICATE_SEQUENCE_NUMBER,
     OutOfOrderSequence: ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER,
     ProducerFenced: ErrorCode.INVALID_PRODUCER_EPOCH,
     InvalidRecord: ErrorCode.INVALID_RECORD,

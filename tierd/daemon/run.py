@@ -151,7 +151,7 @@ class _Daemon:
             broker, tierer = self._recovery.broker, self._recovery.tierer
             self._state_health.start_checking()
         notice = explain_adopted(self._settings) if mode_of(self._settings).owns_logs else None
-        if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
+        if notice is not None and any(topic.row.adopted and not topic.internal for topic in broker.partitions.topics()):
             log.info("%s", notice)
         if self._source is not None and tierer is not None:
             self._mirroring = Mirroring(broker, tierer, self._source)

@@ -87,6 +87,7 @@ def case(*expected, data=(), state=(), bucket=(), start=()):
     return *witnesses, kind, list(expected)
 
 
+RESTORED = {"earlier_groups": {3: GroupBaseline(epoch=2, ends={0: 0}, damaged=(0,))}}
 NO_GROUP_FILE = {"groups": None}
 RECORDED = {"recorded": {P: LogBounds(0, 30)}}
 CASES = {
@@ -99,6 +100,17 @@ CASES = {
     "an upgrade": case(bucket={"groups": StoredGroupBackup(3, {}), "access": StoredAccessBackup(3, 0)}),
     "the backups are older than the host": case(
         bucket={"groups": StoredGroupBackup(2, {G: 5}), "access": StoredAccessBackup(2, 1)}
+    ),
+    # groups that a recent startup has restored
+    "their backup is not stored yet": case(
+        "RESTORE_GROUPS", data=RESTORED, state={"claimed_epoch": 3}, bucket={"groups": StoredGroupBackup(2, {G: 5})}
+    ),
+    "their backup is stored": case(data=RESTORED, state={"claimed_epoch": 3}),
+    "a successor's backup is later than all their commits": case(
+        "RESTORE_GROUPS 8 0", data=RESTORED, state={"claimed_epoch": 3}, bucket={"groups": StoredGroupBackup(5, {})}
+    ),
+    "but not if that startup never held its claim": case(
+        "RESTORE_GROUPS", data=RESTORED, state={"claimed_epoch": 2}, bucket={"groups": StoredGroupBackup(5, {})}
     ),
     # logs
     "a removed directory": case("ADVANCE_LOG 0 20", "SKIP_OFFSETS 20 30", data=logs(0), state=RECORDED),

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tierd.base.ids import PartitionId
-from tierd.tiering.model.host_state import GroupBaseline, LogBounds
+from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.repairs import RULES, Phase, RepairKind
 from tierd.tiering.startup.comparison import compare
 from tierd.tiering.startup.witnesses import LocalLog, StoredGroupBackup
@@ -35,7 +35,9 @@ CASES = {
     "a crash": case(data=transactional(), bucket=WAL),
     "a crash without the bucket": case(bucket=NO_BUCKET),
     "a crash just after the claim": case(state={"claimed_epoch": 4}, bucket={"claims": (claim(4, 30),)}),
-    "a crash just after a recovery": case(data={"groups": GroupBaseline(epoch=1)}),
+    "a crash just after a recovery": case(
+        data=test_comparison.RESTORED, bucket={"groups": StoredGroupBackup(2, {G: 9})}
+    ),
     "a lost state directory": case(state={"claimed_epoch": -1, "epoch": None}),
     "a directory that was moved after a shutdown": case(data={"is_clean": True}, start={"holder": COPY}),
     "a mirror": case(data=logs(0), start={"is_mirror": True}),

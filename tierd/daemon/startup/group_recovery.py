@@ -2,8 +2,10 @@
 
 import asyncio
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
+from functools import reduce
+from typing import Any
 
 from tierd.base.clock import format_utc
 from tierd.base.ids import PartitionId
@@ -15,6 +17,7 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.registry_state import last_epoch
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.storage.log.log import Log
 from tierd.tiering.model.host_state import GroupBaseline
@@ -24,19 +27,12 @@ _KEY = "groups.baseline"
 
 
 def find_baseline(partitions: PartitionManager, local_epoch: int) -> GroupBaseline:
-    """Return the state of the logs, or the saved one if the changes since then are not in the bucket yet."""
+    """Return the state of the logs before this run changes them."""
     topic = partitions.topic(OFFSETS_TOPIC)
     logs = {} if topic is None else {number: partition.log for number, partition in topic.partitions.items()}
     ends = {number: local_log.log_end for number, local_log in logs.items()}
     damaged = {number for number, local_log in logs.items() if _is_damaged(local_log)}
-    if not (text := partitions.registry.get(_KEY)):
-        return GroupBaseline(epoch=local_epoch, ends=ends, damaged=tuple(sorted(damaged)))
-    saved = json.loads(text)
-    return GroupBaseline(
-        epoch=min(local_epoch, saved["epoch"]),
-        ends={int(number): min(end, ends.get(int(number), end)) for number, end in saved["ends"].items()},
-        damaged=tuple(sorted({*damaged, *saved["damaged"]})),
-    )
+    return GroupBaseline(epoch=local_epoch, ends=ends, damaged=tuple(sorted(damaged)))
 
 
 def _is_damaged(local_log: Log) -> bool:
@@ -44,9 +40,27 @@ def _is_damaged(local_log: Log) -> bool:
     return was_missing or local_log.log_start > 0 or bool(local_log.gaps)
 
 
-def save_baseline(registry: Registry, baseline: GroupBaseline) -> None:
+def load_baselines(registry: Registry) -> dict[int, GroupBaseline]:
+    """Return the saved baselines by the epoch of their run. Release 0.3.0 saved one for all runs since a backup."""
+    if not (text := registry.get(_KEY)):
+        return {}
+    saved = json.loads(text)
+    runs = saved.get("runs") or {last_epoch(registry) or 0: saved}
+    return {int(epoch): _parse_baseline(fields) for epoch, fields in runs.items()}
+
+
+def _parse_baseline(fields: Mapping[str, Any]) -> GroupBaseline:
+    ends = {int(number): end for number, end in fields["ends"].items()}
+    return GroupBaseline(
+        epoch=fields["epoch"], ends=ends, damaged=tuple(fields["damaged"]), is_claimed=fields.get("is_claimed", False)
+    )
+
+
+def save_baseline(registry: Registry, run_epoch: int, baseline: GroupBaseline) -> None:
     """Call this before the first commit, unless the bucket is known to have nothing later."""
-    registry.put(_KEY, json.dumps(asdict(baseline)))
+    runs = {run_epoch: baseline} | load_baselines(registry)
+    merged = reduce(GroupBaseline.merge_earlier, (runs[epoch] for epoch in sorted(runs, reverse=True)))
+    registry.put(_KEY, json.dumps({**asdict(merged), "runs": {epoch: asdict(one) for epoch, one in runs.items()}}))
 
 
 async def restore_later_groups(broker: Broker, backups: MetadataBackupClient, repairs: Sequence[Repair]) -> set[str]:
@@ -76,7 +90,7 @@ async def lower_offsets_to_log_ends(broker: Broker, lost: Iterable[PartitionId])
 
 
 async def release_baseline(broker: Broker) -> bool:
-    """Once the claim is held, back up the groups and delete the saved baseline. Return False if that must be retried.
+    """Once the claim is held, back up the groups and delete the saved baselines. Return False if that must be retried.
 
     Until then, the newest backup may still look later than the logs that it was restored to.
     """

@@ -133,6 +133,7 @@ class Recovery:
             has_inherited_logs=self._is_replacement or self.journal.must_fence,
             has_unreported_loss=bool(self.journal.lost),
             groups=self._groups,
+            earlier_groups=group_recovery.load_baselines(self._registry),
             awaits_group_reset=bool(discarded_transactions.read_producers(self._registry)),
             access=self._access.baseline,
         )
@@ -162,7 +163,8 @@ class Recovery:
             last_epoch = max(self.local_epoch, registry_state.last_epoch(self._registry) or 0)
             self.bounds.was_final = self.bounds.closed_epoch == last_epoch
         if self._groups is not None and (RepairKind.RESTORE_GROUPS in kinds or not self._is_compared):
-            group_recovery.save_baseline(self._registry, self._groups)
+            baseline = replace(self._groups, is_claimed=self._is_compared)
+            group_recovery.save_baseline(self._registry, self._report.claim.epoch, baseline)
         if RepairKind.RESTORE_ACCESS in kinds or not self._is_compared:
             acl_recovery.save_baseline(self._registry, self._access)
         if RepairKind.RESET_TRANSACTIONAL_OFFSETS in kinds:

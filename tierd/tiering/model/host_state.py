@@ -27,6 +27,15 @@ class GroupBaseline:
     """The log end offset of each partition."""
     damaged: tuple[int, ...] = ()
     """The partitions that were missing or have lost records below their end."""
+    is_claimed: bool = False
+    """Whether the run that began with this state is known to have held its claim."""
+
+    def merge_earlier(self, earlier: "GroupBaseline") -> "GroupBaseline":
+        return GroupBaseline(
+            epoch=min(self.epoch, earlier.epoch),
+            ends={number: min(end, self.ends.get(number, end)) for number, end in earlier.ends.items()},
+            damaged=tuple(sorted({*self.damaged, *earlier.damaged})),
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +67,8 @@ class HostState:
     """Whether an earlier startup has found lost logs, but has not compared the others with the cut."""
     groups: GroupBaseline | None = None
     """None if the bucket has no backups of this broker's groups."""
+    earlier_groups: Mapping[int, GroupBaseline] = field(default_factory=dict)
+    """By epoch, the baselines of the earlier runs that have not stored a backup since."""
     awaits_group_reset: bool = False
     """Whether an interrupted startup has discarded transactions, but not reset their groups."""
     access: AccessBaseline | None = None

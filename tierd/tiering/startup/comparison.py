@@ -17,7 +17,7 @@ from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
-from tierd.tiering.model.host_state import LogBounds
+from tierd.tiering.model.host_state import GroupBaseline, LogBounds
 from tierd.tiering.model.repairs import Repair, RepairKind, list_added_logs
 from tierd.tiering.startup.recovery_policy import RecoveryPolicy
 from tierd.tiering.startup.topic_merge import merge_topic
@@ -296,17 +296,26 @@ class _Comparison:
                 kind = RepairKind.REPORT_GROUPS_LOST
         yield Repair(kind, local.topic, part.topic_id, part.partition, local.bounds.end, assigned)
 
-    @property
-    def _has_groups_of_later_run(self) -> bool:
-        baseline = self.data.groups
-        backup = None if self.bucket is None else self.bucket.groups
-        return baseline is not None and backup is not None and backup.epoch > baseline.epoch
+    def _choose_baseline(self, current: GroupBaseline, backup: StoredGroupBackup) -> GroupBaseline:
+        """Return the state before the runs whose commits are later than *backup*.
+
+        Those of a run that held its claim are not, once that run or a successor has written the backup.
+        """
+        runs = self.data.earlier_groups
+        claimed = [self.state.claimed_epoch, *(epoch for epoch, earlier in runs.items() if earlier.is_claimed)]
+        backed_up_epoch = max((epoch for epoch in claimed if epoch <= backup.epoch), default=-1)
+        baseline = current
+        for epoch, earlier in sorted(runs.items(), reverse=True):
+            had_offline_logs = bool(earlier.ends and current.ends.keys() - earlier.ends.keys())
+            if epoch > backed_up_epoch or had_offline_logs:
+                baseline = baseline.merge_earlier(earlier)
+        return baseline
 
     def _compare_groups(self) -> Iterator[Repair]:
-        baseline = self.data.groups
         backup = None if self.bucket is None else self.bucket.groups
-        if baseline is None or backup is None:
+        if self.data.groups is None or backup is None:
             return
+        baseline = self._choose_baseline(self.data.groups, backup)
         logs = {part: local for part, local in self.data.logs.items() if local.topic == OFFSETS_TOPIC}
         if not logs and backup.has_offsets:
             yield Repair(RepairKind.RESTORE_GROUPS, OFFSETS_TOPIC)
@@ -314,7 +323,7 @@ class _Comparison:
             end = min(baseline.ends.get(part.partition, 0), local.bounds.end)
             backed_up = backup.log_ends.get(part)
             shared: int | None
-            if self._has_groups_of_later_run:
+            if backup.epoch > baseline.epoch:
                 shared = end
             elif backed_up is None:  # from an earlier release, or another `__consumer_offsets`
                 shared = end if part.partition in baseline.damaged or not baseline.ends else None

@@ -110,8 +110,8 @@ class RecoveryPolicy:
         awaits_bucket = self.bucket is None and self.start.holder is not None
         if self.state.closed_epoch is None or awaits_bucket:
             return False
-        epochs = [self.data.epoch, self.state.epoch or 0, *(run.epoch for run in self._earlier_runs)]
-        return self.state.closed_epoch >= max(epochs)
+        epochs = [self.data.epoch, self.state.epoch, *(run.epoch for run in self._earlier_runs)]
+        return self.state.closed_epoch == max(epoch for epoch in epochs if epoch is not None)
 
     @cached_property
     def _may_any_log_be_outdated(self) -> bool:

@@ -37,6 +37,7 @@ class DataWitness:
     """A partition whose directory was missing has an empty log."""
     unidentified: Collection[str] = ()
     groups: GroupBaseline | None = None
+    earlier_groups: Mapping[int, GroupBaseline] = field(default_factory=dict)
     epoch: int = -1
     """The highest leader epoch in the logs."""
     is_clean: bool = False
@@ -58,6 +59,7 @@ def describe_data(
         logs=logs,
         unidentified=host.unidentified,
         groups=host.groups,
+        earlier_groups=host.earlier_groups,
         epoch=epoch,
         is_clean=host.is_clean,
         missing=host.missing,

@@ -46,12 +46,11 @@ def send_signal(daemon, number):
         os.kill(pid, number)
 
 
-def create_ledger_topics(daemon, durability):
-    """Only one topic has the *durability*. Both roll often, so that segments are uploaded between the cuts."""
+def create_ledger_topics(daemon):
+    """They roll often, so that segments are uploaded between the cuts."""
     with connect(daemon) as client:
-        for topic, value in zip(ledger.TOPICS, (durability, "cache"), strict=True):
-            config = {"tierd_acks_durability": value, "tierd_archive_max_age_ms": "1500"}
-            assert client.create(topic, ledger.PARTITIONS, **config).error_code == 0
+        for topic in ledger.TOPICS:
+            assert client.create(topic, ledger.PARTITIONS, tierd_archive_max_age_ms="1500").error_code == 0
         client.create(ledger.SOURCE)
         assert client.produce(ledger.SOURCE, batch(ledger.MAX_TRANSACTIONS)).error_code == 0
     copy(daemon)
@@ -75,13 +74,12 @@ def lose_host_under_load(daemon, load_s):
     return producers, lost_s
 
 
-@pytest.mark.parametrize("durability", ["bucket", "cache"])
 @pytest.mark.parametrize(("rounds", "max_load_s"), [(2, 2), pytest.param(20, 9, marks=pytest.mark.full)])
-def test_lost_host_under_transactional_load(host, start, durability, rounds, max_load_s):
+def test_lost_host_loses_only_the_transactions_after_the_last_cut(host, start, rounds, max_load_s):
     interval_ms = 1_000
     rng = random.Random(rounds)
     daemon = start(host("host0", interval_ms=interval_ms))
-    create_ledger_topics(daemon, durability)
+    create_ledger_topics(daemon)
     earlier = {}
     for number in range(1, rounds + 1):
         producers, lost_s = lose_host_under_load(daemon, rng.uniform(1.5, max_load_s))
@@ -99,7 +97,6 @@ def test_lost_host_under_transactional_load(host, start, durability, rounds, max
                 lost_s - (first_lost_s or lost_s),
             )
             if first_lost_s is not None:
-                assert durability == "cache"
                 assert lost_s - first_lost_s <= interval_ms / 1000 + 5
         earlier = found
     copy(daemon, roll=True)

@@ -64,6 +64,7 @@ class RequestInfo:
     method: str
     path: str
     body_bytes: int
+    body: bytes = b""
 
     @property
     def targets_object(self) -> bool:
@@ -81,7 +82,7 @@ class RequestInfo:
 
 def describe_request(request: Message) -> RequestInfo:
     method, path, _ = request.first.split(b" ", 2)
-    return RequestInfo(method.decode(), path.decode(), len(request.body))
+    return RequestInfo(method.decode(), path.decode(), len(request.body), request.body)
 
 
 class FaultPlan:

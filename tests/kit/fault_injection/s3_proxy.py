@@ -7,7 +7,7 @@ It accepts only the access key from the latest `rotate`, and re-signs requests f
 import re
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
@@ -19,7 +19,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from kit.fault_injection.http_message import Message, read_request, read_response
-from kit.fault_injection.s3_fault_plan import ERRORS, Fault, FaultPlan, describe_request
+from kit.fault_injection.s3_fault_plan import ERRORS, Fault, FaultPlan, RequestInfo, describe_request
 from kit.fault_injection.s3_providers import ErrorResponse, Provider
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY
 
@@ -45,6 +45,8 @@ class S3FaultProxy:
         """An offset that is added to the `Date` header of responses."""
         self.delay_s = 0.0
         """The time for which each request is held."""
+        self.withholds_response: Callable[[RequestInfo], bool] = lambda request: False
+        """Decides whether a request that the server has executed stays unanswered."""
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self._threads: list[threading.Thread] = []
@@ -140,6 +142,8 @@ class S3FaultProxy:
         server.sendall(forwarded.head(len(forwarded.body) if forwarded.body or forwarded.first[:3] == b"PUT" else None))
         server.sendall(forwarded.body)
         response = read_response(responses, request.first.split(b" ", 1)[0])
+        if self.withholds_response(describe_request(request)):
+            return self._stall(client)
         if provider is not None:
             response = provider.on_response(request, response)
         return self._send_response(fault, request, response, client)

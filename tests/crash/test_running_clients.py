@@ -1,0 +1,42 @@
+"""Java and librdkafka clients keep running through the mishaps of a host, and are told nothing that is untrue."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from kit.fault_injection.s3_proxy import s3_fault_proxy
+from kit.workloads.random_mishaps import MISHAPS, MishapRun
+
+pytestmark = [pytest.mark.e2e, pytest.mark.s3, pytest.mark.kafka, pytest.mark.run_first]
+
+
+@pytest.fixture
+def check_mishaps(tmp_path, minio_server, minio_bucket):
+    def check(mishaps, seed):
+        with s3_fault_proxy(minio_server.endpoint) as proxy:
+            anomalies = MishapRun(tmp_path, minio_bucket.with_prefix(tmp_path.name), proxy, seed).run(mishaps)
+        for anomaly in anomalies:
+            print(*anomaly, sep=": ")
+        counts = Counter(str(anomaly.kind) for anomaly in anomalies)
+        assert not counts, f"the histories and logs are in {tmp_path}"
+
+    return check
+
+
+@pytest.mark.timeout(600)
+def test_clients_continue_through_each_mishap(check_mishaps):
+    check_mishaps(MISHAPS, seed=0)
+
+
+@pytest.mark.chaos
+@pytest.mark.timeout(0)
+@pytest.mark.parametrize("seed", range(1, 6))
+def test_clients_continue_through_twenty_random_mishaps(check_mishaps, seed):
+    random = Random(seed)
+    single = [mishap for mishap in MISHAPS if mishap is not MishapRun.fail_back]
+    partial_losses = (MishapRun.lose_one_disk, MishapRun.roll_back)
+    mishaps = [*single, *2 * [MishapRun.fail_back]]  # twelve, because a failback follows a lost host
+    mishaps += random.choices([*single, MishapRun.lose_host, *2 * partial_losses], k=8)
+    random.shuffle(mishaps)
+    check_mishaps(mishaps, seed)

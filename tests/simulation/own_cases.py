@@ -235,7 +235,7 @@ def another_owner_records_a_marker_as_lost(case):
     case.converge(is_expected=lambda missing: (missing.start, missing.stop) == (marker, marker + 1))
 
 
-def later_transaction_commits_after_its_log_has_diverged(case):
+def later_transaction_cannot_commit_after_its_log_has_diverged(case):
     """The bucket ends in an aborted transaction of the same producer."""
     case.produce(case.a, ("t", 0), aborted := Transaction(case.a))
     case.copy_disk(case.a, case.b)
@@ -251,7 +251,9 @@ def later_transaction_commits_after_its_log_has_diverged(case):
     assert case.b.command("copy", "--wait")[0] == 0
     case.b.crash()
     case.start(case.a, "--take-over")
-    later.end(commit=True)
+    with suppress(kafka_client.KafkaError):
+        later.end(commit=True)
+    assert not later.entries[0].is_committed
     case.converge()
 
 

@@ -195,6 +195,7 @@ def test_lost_directory_without_a_bucket_is_a_note(tmp_path):
         shutil.rmtree(daemon.data / "t-0")
         daemon.start()
         assert "the directory of t-0 was missing" in daemon.run_command("status").stdout
+        assert daemon.status()["epoch"] == 2
 
 
 def test_transaction_is_aborted_if_its_coordinator_is_lost_before_any_checkpoint(tmp_path):

@@ -14,6 +14,7 @@ from tierd.storage.logdir.log_directory import LogDirectory
 _REMOTE, _NO_REMOTE = "remote.url", ""
 _HOLDER = "holder"
 _EPOCH = "tier.epoch"
+_LOCAL_EPOCH = "local.epoch"
 _ARCHIVE = "archive_id"
 _SOURCE_CLUSTER, _PROMOTION = "mirror.cluster.id", "promotion"
 _PROMOTED_GROUPS = "promotion.groups"
@@ -132,6 +133,14 @@ def last_epoch(registry: Registry) -> int | None:
 def record_epoch(registry: Registry, epoch: int) -> None:
     """Record the leader epoch of this run. Call this before clients can change anything."""
     registry.put(_EPOCH, str(epoch))
+
+
+def take_local_epoch(registry: Registry, logs_epoch: int, *, has_lost_logs: bool) -> int:
+    """Return the leader epoch of a run without a bucket. Running clients would ignore one below that of a lost log."""
+    lost_epoch = int(registry.get(_LOCAL_EPOCH) or -1) if has_lost_logs else -1
+    epoch = max(logs_epoch, lost_epoch) + 1
+    registry.put(_LOCAL_EPOCH, str(epoch))
+    return epoch
 
 
 def archive_id(registry: Registry) -> Uuid | None:

@@ -143,7 +143,8 @@ class Recovery:
         data = describe_data((partition.view() for partition in self.partitions), host, self.local_epoch)
         state = StateWitness(recorded=host.recorded, closed_epoch=host.closed_epoch)
         repairs = compare(data, state, None, StartKind(defaults=self.partitions.defaults))
-        claim = Claim(state=ClaimState.HELD, epoch=self.local_epoch + 1)
+        epoch = registry_state.take_local_epoch(self._registry, self.local_epoch, has_lost_logs=bool(repairs))
+        claim = Claim(state=ClaimState.HELD, epoch=epoch)
         return OpenReport(claim=claim, remotes={}, topics=(), repairs=tuple(repairs))
 
     @property

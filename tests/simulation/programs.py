@@ -93,7 +93,7 @@ def _listen(acceptor, host, port):
 
 
 def refuse_connections_during_shutdown():
-    """Simulated listeners otherwise stay open, which matters only if a shutdown waits for the last cut of a WAL."""
+    """Simulated listeners otherwise stay open, so clients would reach a broker whose coordinators have stopped."""
 
     def refuse(sock):
         sock.close()

@@ -15,7 +15,6 @@ class Case(own_mishaps_scenario.Scenario):
     def __init__(self, rng, root, durability):
         if durability is not None:
             programs.common_settings[INTERVAL] = 5_000
-            programs.refuse_connections_during_shutdown()
         super().__init__(rng, root)
         self.workload.waits_for_bucket = durability == "bucket"
         self.set_up()

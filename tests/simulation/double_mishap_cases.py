@@ -4,7 +4,7 @@ from pathlib import Path
 
 from simulation import readers
 from simulation.kernel import kernel
-from simulation.own_scenario import Scenario
+from simulation.own_scenario import Scenario, Transaction
 from simulation.snapshots import Snapshot, remove
 
 _PLACE = "t", 0
@@ -150,6 +150,18 @@ def state_is_rolled_back_after_a_tombstone_is_repaired(case):
     case.roll_back_state()
     case.start()
     assert node.observe()["partitions"] == []
+
+
+def coordinator_is_lost_before_an_offline_partition_has_its_marker(case):
+    node, disk = case.node, case.directory.parent
+    case.produce(node, _PLACE, transaction := Transaction(node))
+    node.unmounted[disk] = disk.rename(disk.with_name("unmounted"))
+    kernel.sleep(7)
+    transaction.end(commit=True)
+    node.crash()
+    node.unmounted.pop(disk).rename(disk)
+    remove(*disk.parent.glob("data*/__transaction_state-0"))
+    assert case.list_unverified() == [(case.archived_end, len(case.ledger.entries), "transaction outcome")]
 
 
 def rolled_back_host_takes_writes_without_the_bucket(case):

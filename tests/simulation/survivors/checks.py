@@ -48,6 +48,8 @@ class OutcomeCheck:
             return False
         if transaction.commit_ms > self._scenario.mishaps.last_loss_ms and entry.damaged_by != "its quarantine":
             return False
+        if self._is_named("transaction outcome", entry.topic, entry.partition, entry.offset, None):
+            return True
         return self._is_in_kept_tail(transaction) or self._is_loss_reported(entry, application)
 
     def _is_loss_reported(self, entry, application):

@@ -18,7 +18,7 @@ from tierd.broker.groups.transactional_commits import OffsetAdvance, read_offset
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.log_scan import find_committed
-from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.storage.state.producer_state import CompletedTxn
@@ -52,6 +52,22 @@ async def describe_kept_tails(
             in_tail = (advance for advance in advances.get(partition, ()) if advance.is_selected)
             ranges += _describe_groups_ahead(partitions, in_tail, transactional_ids)
     return ranges
+
+
+def describe_unknown_outcomes(partitions: PartitionManager, journal: RecoveryJournal) -> list[UnverifiedOffsets]:
+    """Return the open transactions whose commit only a lost coordinator log may have had. Call it before their abort.
+
+    A commit can be acknowledged before its markers are written, unless its topic waits for the bucket.
+    """
+    lost = filter(None, map(partitions.by_id, journal.lost))
+    if not any(partition.name.topic == TRANSACTIONS_TOPIC for partition in lost):
+        return []
+    reason = UnverifiedReason.TRANSACTION_OUTCOME
+    return [
+        UnverifiedOffsets(partition.name.topic, partition.id, partition.log.decided_end, partition.log.log_end, reason)
+        for partition in partitions
+        if partition.log.first_open is not None and not (partition.internal or partition.log.settings.waits_for_bucket)
+    ]
 
 
 async def _read_tails(partitions: PartitionManager, journal: RecoveryJournal) -> dict[Partition, list[CompletedTxn]]:

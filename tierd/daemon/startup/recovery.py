@@ -50,7 +50,7 @@ from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, discarded_transactions, group_recovery
 from tierd.daemon.startup.disaster_recovery import DisasterRecovery, create_missing_topics
 from tierd.daemon.startup.durability_check import check_store
-from tierd.daemon.startup.kept_tails import describe_kept_tails
+from tierd.daemon.startup.kept_tails import describe_kept_tails, describe_unknown_outcomes
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.log_corrections import list_corrections
 from tierd.daemon.startup.lost_directory_files import LostDirectoryFiles
@@ -265,6 +265,7 @@ class Recovery:
             unfenced = transactions.list_state_partitions()
         result = await transactions.remove_transactional_ids(unfenced, self._list_replaced_logs())
         self._transactional_ids = result.transactional_ids
+        await self._record_unverified(describe_unknown_outcomes(self.partitions, self.journal) if repairs else ())
         await transactions.abort_orphaned()
         self.journal.record_fenced(result.unavailable)
 

@@ -117,8 +117,8 @@ def test_only_a_recovery_may_fence_and_only_earlier_producers():
 
 def test_each_client_must_progress_before_the_next_mishap():
     operator = (Event("ready", 5), RECOVERY)
-    assert find(write(A, time_ms=6), [A], *operator) == set()
-    for time_ms in (4, 10):
+    assert find(write(A, time_ms=10), [A], *operator) == set()
+    for time_ms in (4, 11):
         assert find(write(A, time_ms=time_ms), [A], *operator) == {Kind.STUCK_CLIENT}
     assert find([], [], *operator) == {Kind.STUCK_CLIENT}
     assert find([Event("started"), Event("committed", 6, transaction=1)], [], *operator) == {Kind.STUCK_CLIENT}

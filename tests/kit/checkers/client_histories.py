@@ -87,9 +87,9 @@ def find_anomalies(histories: Mapping[str, History], volatile: Collection[str] =
     return found
 
 
-def has_progressed(history: History, start_ms: int, stop_ms: float = math.inf) -> bool:
+def has_progressed(history: History, start_ms: int, last_ms: float = math.inf) -> bool:
     """Return whether a client has begun and completed work in this time, in each of its partitions."""
-    recent = [event for event in history if start_ms <= event.time_ms < stop_ms]
+    recent = [event for event in history if start_ms <= event.time_ms <= last_ms]
     if _select(history, "started"):
         return len(_select(recent, "committed", "copied")) >= 2  # the first may have begun earlier
     sent = {event.value for event in _select(recent, "sent")}

@@ -74,8 +74,8 @@ def test_only_the_listing_of_its_own_folder_proves_that_an_object_is_missing(
     assert importer.run()[0] == 0
     real = FileStore.list
 
-    def list_whole_folders(store: FileStore, prefix: str, **kwargs: Any) -> Any:
-        return iter(()) if prefix.endswith("/1") else real(store, prefix, **kwargs)
+    def list_whole_folders(store: FileStore, prefix: str, start_after=None) -> Any:
+        return iter(()) if prefix.endswith("/1") else real(store, prefix, start_after)
 
     monkeypatch.setattr(FileStore, "list", list_whole_folders)
     code, report = importer.run()

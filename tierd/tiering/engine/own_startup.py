@@ -118,7 +118,8 @@ class OwnStartup:
         finished = asyncio.Event()
         self.spawn(self._publish(finished))  # the timeout must not cancel a write, which holds its object's lock
         with suppress(TimeoutError):
-            await asyncio.wait_for(finished.wait(), context.options.startup_timeout_ms / 1000)
+            async with asyncio.timeout(context.options.startup_timeout_ms / 1000):
+                await finished.wait()
 
     async def _publish(self, finished: asyncio.Event) -> None:
         with suppress(DiskFull, *BUCKET_ERRORS):

@@ -30,6 +30,9 @@ class UnverifiedReason(StrEnum):
     GROUP_AHEAD = "group ahead"
 
 
+_UNKNOWN_EXTENT = (UnverifiedReason.LOST_DIRECTORY, UnverifiedReason.WAL_END)
+"""Such a range has only the first of the offsets that may be lost."""
+
 _DESCRIPTIONS: dict[str, str] = {
     UnverifiedReason.UNKNOWN_START: (
         "the log lacked them when tierd first saw the partition, but Kafka may have had them after archiving began"
@@ -76,7 +79,7 @@ _DESCRIPTIONS: dict[str, str] = {
     ),
     UnverifiedReason.GROUP_AHEAD: (
         "a group processed them in transactions whose results a recovery may have lost; to process them again, "
-        "reset the group to the first of these offsets"
+        "reset the group to the first of these offsets, which also repeats the results that survived"
     ),
     UnverifiedReason.WAL_END: (
         "the last object of the write-ahead log was missing or corrupt at a recovery, so records from there on may "
@@ -137,7 +140,8 @@ class UnverifiedRange:
         return {**asdict(self), "detail": str(self)}
 
     def __str__(self) -> str:
-        offsets = f"from {self.start} on" if self.stop is None else f"{self.start} to {self.stop - 1}"
+        stop = None if self.reason in _UNKNOWN_EXTENT else self.stop
+        offsets = f"from {self.start} on" if stop is None else f"{self.start} to {stop - 1}"
         text = f"offsets {offsets} are unverified: {_DESCRIPTIONS.get(self.reason, self.reason)}"
         affected = {"groups": self.groups, "transactions": self.transactions}
         names = "; ".join(f"{kind}: {printable(list_some(found))}" for kind, found in affected.items() if found)

@@ -179,6 +179,12 @@ class Summary:
         return f"uploads paused since {format_timestamp(pause['since_ms'])}{pause['why'] and ': '}{pause['why']}"
 
     @property
+    def transaction_notes(self) -> list[str]:
+        """The notes that name the transactions which a recovery has affected. The operator must check each of them."""
+        rows = [row for row in self.document["unverified"] or () if row.get("transactions")]
+        return list(describe_unverified(rows, self.document["partitions"])) if rows else []
+
+    @property
     def fleet_error(self) -> str | None:
         error = self.document["fleet_error"]
         return None if self._is_announced(error) else error

@@ -62,12 +62,18 @@ def format_overview(summary: Summary, layout: Layout) -> list[str]:
     max_lines = max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines) - len(commands))
     is_grouped = any(cause.count for cause in (*summary.problems.values(), *summary.blocked.values()))
     lines += _format_deleted_records(summary, width)  # not counted, so that routine retention displaces no problem
+    lines += _format_transaction_notes(summary, width)
     return lines + _fit_sections(sections, max_lines, width, is_grouped=is_grouped) + commands
 
 
 def _format_deleted_records(summary: Summary, width: int) -> Iterator[str]:
     messages = list(summarize_deleted_records(summary.document["deleted_records"] or ()))
     return _format_section(_Section(_DELETED_RECORDS, messages), width)
+
+
+def _format_transaction_notes(summary: Summary, width: int | None) -> Iterator[str]:
+    """They are never omitted or shortened, because acknowledging any other note of their topic ends them too."""
+    return _format_section(_Section("Transactions to check", summary.transaction_notes), width)
 
 
 def _format_section(section: _Section, width: int | None) -> Iterator[str]:
@@ -93,6 +99,7 @@ def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
         row for row in summary.document["deleted_records"] or () if not layout.topics or row["topic"] in layout.topics
     )
     deleted_records = _Section(_DELETED_RECORDS, list(map(describe_deleted_records, records)))
+    yield from _format_transaction_notes(summary, layout.width)
     for section in (pending, deleted_records, *_list_sections(summary, problems, blocked)):
         yield from _format_section(section, layout.width)
     yield from format_commands(
@@ -204,7 +211,8 @@ def _list_sections(summary: Summary, problems: Iterable[str], blocked: Iterable[
     document = summary.document
     excluded = (ExcludedTopic(**row) for row in document["excluded_topics"] or () if row["reason"] != "internal")
     problems, blocked = list(problems), list(blocked)
-    notes = [*omit_repeated(summary.notes, [*problems, *blocked]), *summarize_exclusions(excluded)]
+    shown = [*problems, *blocked, *summary.transaction_notes]
+    notes = [*omit_repeated(summary.notes, shown), *summarize_exclusions(excluded)]
     return [
         _Section(_PROBLEMS, problems),
         _Section("Blocked uploads", blocked),

@@ -5,6 +5,8 @@ have had records or offsets in a lost log. Two kinds of unverified range report 
 
 - A *kept tail* has their records. They may be incomplete, or a group that returned to the cut may write them again.
 - A *group ahead* has the input whose offsets they committed. Its results may be lost, and the group does not repeat it.
+
+If the coordinator's log is lost too, an open transaction has an unknown *transaction outcome*.
 """
 
 import logging

@@ -9,11 +9,13 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from kit.ports import free_ports
+from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.server_process import ServerStartFailed, start_daemon
 from tierd.cli.main import group
 from tierd.config.load import CommandLineOptions, load
 from tierd.daemon import registry_state, remote_binding
+from tierd.daemon.startup.data_directories import require_known_directory
 
 OWN = "--data d --listen 127.0.0.1:0 "
 S3 = OWN + "--remote s3://bucket/ --set "
@@ -156,3 +158,19 @@ def test_startup_logs_the_cautions_and_keeps_a_literal_path(capsys, monkeypatch)
     assert "is not expanded" in logged
     assert "TIERD_NUM_PARTITION is ignored" in logged
     assert "settings from the environment: TIERD_RETENTION_MS\n" in logged
+
+
+def test_directory_that_is_intact_is_not_proposed_as_lost(tmp_path):
+    state = tmp_path / "foreign"
+    first, second = (load(CommandLineOptions(state=state, data=(tmp_path / name,))) for name in ("kafka", "d"))
+    directory_id = "MkU3OEVBNTcwNTJENDM2Qg"
+    meta = first.data_dirs[0] / "meta.properties"
+    meta.write_text(f"{meta.read_text()}directory.id={directory_id}\n")
+    with closing(Registry.open(state / "registry.sqlite")) as registry:
+        registry.put("directory.paths", json.dumps({directory_id: str(meta.parent)}))
+        with pytest.raises(StartRefused) as intact:
+            require_known_directory(registry, second)
+        meta.unlink()
+        with pytest.raises(WrongStartOptions):
+            require_known_directory(registry, second)
+    assert not isinstance(intact.value, WrongStartOptions)

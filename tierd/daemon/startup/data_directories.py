@@ -65,11 +65,13 @@ def require_known_directory(registry: Registry, settings: Settings) -> None:
         raise _explain_unknown_data(settings.state_dir, known.values(), settings.data_dirs)
 
 
-def _explain_unknown_data(state_dir: Path, expected: Collection[Path | None], given: Iterable[Path]) -> StartRefused:
+def _explain_unknown_data(state_dir: Path, expected: Collection[Path | None], given: Sequence[Path]) -> StartRefused:
     """Return the error for a state directory that was used with none of the *given* data directories."""
     places = ", ".join(str(path or "another directory") for path in expected)
     problem = f"{state_dir} belongs to the data that was last in {places}"
-    if any(map(_has_partitions, given)):
+    others = set(expected).difference(given)
+    is_data_elsewhere = any(path is not None and _probe(path).meta is not None for path in others)
+    if is_data_elsewhere or any(map(_has_partitions, given)):
         return StartRefused(f"{problem}: pass the --state that belongs to this --data")
     return advise_lost(f"{problem}: mount its disk, or pass the --state that belongs to this --data", expected)
 

@@ -1,4 +1,4 @@
-"""Java and librdkafka clients keep running through the mishaps of a host, and are told nothing that is untrue."""
+"""Java and librdkafka clients keep running through the mishaps of a host, and receive no incorrect response."""
 
 from collections import Counter
 from random import Random

@@ -1,4 +1,4 @@
-"""One recovery after any loss: what running producers and groups see, and what the operator is told."""
+"""One recovery after any loss: what running producers and groups see, and what tierd reports."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Finds anomalies in what clients were told. It reads only their histories, and shares no code with tierd.
+"""Finds anomalies in the responses to clients. It reads only their histories, and shares no code with tierd.
 
 A history is the list of one client's events, in order. Every value that a producer sends is unique.
 

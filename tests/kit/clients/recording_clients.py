@@ -1,4 +1,4 @@
-"""Java and librdkafka clients that record what they are told, until they are killed.
+"""Java and librdkafka clients that record every response, until they are killed.
 
 Each library runs in one process. `java/RecordingClients.java` has the same clients as this module, and Kafka's
 TransactionalMessageCopier. Their timeouts outlast any mishap, so that no timeout hides a stuck client.

@@ -1,4 +1,4 @@
-"""A read-process-write loop that handles errors as real clients do, and records what it was told."""
+"""A read-process-write loop that handles errors as real clients do, and records every response."""
 
 from collections import Counter
 from contextlib import suppress
@@ -40,8 +40,8 @@ _ABORTABLE_BY_VERSION = {
 class Outcome(Enum):
     OPEN = "never asked to commit"
     UNKNOWN = "asked to commit"
-    COMMITTED = "told that it is committed"
-    ABORTED = "told that it is aborted"
+    COMMITTED = "notified that it is committed"
+    ABORTED = "notified that it is aborted"
 
 
 @dataclass(eq=False)

@@ -1,4 +1,4 @@
-"""Compares what the applications were told with what a consumer gets in the end."""
+"""Compares the acknowledged outcomes of transactions with the records that a consumer finally reads."""
 
 import math
 from collections import defaultdict

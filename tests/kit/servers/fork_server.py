@@ -10,11 +10,9 @@ import ctypes
 import fcntl
 import functools
 import gc
-import importlib
 import itertools
 import json
 import os
-import pkgutil
 import resource
 import runpy
 import select
@@ -29,31 +27,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
-from kio.index import load_request_schema, load_response_schema
-from kio.schema.index import api_key_map, schema_name_map
-
-from kit.document_schemas import build_document_schemas
 from kit.paths import KIT, REPOSITORY, TESTS
 
-_PRELOADED_MODULES = (
-    "kio.static.primitive",
-    "tierd.cli.main",
-    "tierd.daemon.offline.status",
-    "tierd.daemon.run",
-    "tierd.mirror.service",
-    "tierd.remote.s3.capability_probe",
-    "tierd.remote.s3.client",
-    "tierd.remote.s3.store",
-    "tierd.remote.segment.ciphers",
-    "tierd.tierer.modes.own",
-    "tierd.tierer.modes.watch",
-    "tierd.watch.cluster.cluster_client",
-    "tierd.web.http_server",
-    "tierd.worker.handlers",
-)
-"""The modules of all commands are imported too."""
-_PRELOADED_APIS = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22, 24, 25, 26, 28, 32)
-"""The APIs that clients use after every start. Their message classes are otherwise created on first use."""
 _SUBREAPER = 36
 """PR_SET_CHILD_SUBREAPER of prctl(2)."""
 _LINE_BYTES = 8_000
@@ -280,8 +255,22 @@ def _run(program: Sequence[str], env: Mapping[str, str]) -> NoReturn:
     if program[0] == "tierd":
         children = forked()
         patch_subprocess_exec({module: (module,) for module in _CHILD_MODULES}, lambda: children)
-    runpy.run_module(program[0], run_name="__main__", alter_sys=True)
-    sys.exit()
+    try:
+        runpy.run_module(program[0], run_name="__main__", alter_sys=True)
+    except SystemExit as ended:
+        if not isinstance(ended.code, int):
+            raise
+        _exit(ended.code)
+    _exit(0)
+
+
+def _exit(code: int) -> NoReturn:
+    """Exit as the interpreter does, but without freeing the modules, which would copy most of the inherited memory."""
+    threading._shutdown()  # waits for the threads that are not daemons
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
 
 
 def _set_command_line(words: Sequence[str]) -> None:
@@ -294,14 +283,10 @@ def _set_command_line(words: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    for known in _PRELOADED_MODULES:
-        importlib.import_module(known)
-    commands = importlib.import_module("tierd.cli.commands")
-    for found in pkgutil.walk_packages(commands.__path__, f"{commands.__name__}."):
-        importlib.import_module(found.name)
-    build_document_schemas()
-    for api_key in _PRELOADED_APIS:
-        for version in schema_name_map[api_key_map[api_key]]:
-            load_request_schema(api_key, version)
-            load_response_schema(api_key, version)
+    from kit.servers.preload import preload
+
+    gc.disable()
+    preload()
+    gc.freeze()
+    gc.enable()
     _serve(socket.socket(fileno=int(sys.argv[1])))

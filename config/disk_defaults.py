@@ -24,8 +24,8 @@ def apply_disk_defaults(settings: Settings, given: Container[str]) -> Settings:
         lower_bytes = max(settings.disk_reserve_bytes, settings.disk_slow_bytes or 0, settings.disk_drop_bytes or 0)
         settings = settings.model_copy(update={"disk_evict_bytes": lower_bytes + margin_bytes})
     margin_bytes = min(margin_bytes, (settings.disk_evict_bytes or 0) - settings.disk_reserve_bytes)
-    producers_can_wait = not mode.mirrors_cluster and settings.disk_drop_bytes is None
-    if "tierd.disk.slow.bytes" not in given and margin_bytes > 0 and producers_can_wait:
+    writes_can_wait = mode.mirrors_cluster or settings.disk_drop_bytes is None
+    if "tierd.disk.slow.bytes" not in given and margin_bytes > 0 and writes_can_wait:
         slow_bytes = settings.disk_reserve_bytes + margin_bytes // 2
         settings = settings.model_copy(update={"disk_slow_bytes": slow_bytes, "is_disk_slow_default": True})
     return settings

@@ -36,12 +36,12 @@ _DAEMON_SETTINGS: Final = (
             "num.partitions",
             "remote.wal.acks.interval.ms",
             "tierd.accept.any.replication.factor",
-            "tierd.disk.slow.bytes",
             "transaction.*",
             "transactional.id.expiration.ms",
             "tierd.transactions.memory.bytes",
         ),
     ),
+    ((WATCH, ARCHIVE), "clients cannot create topics or produce", ("tierd.disk.slow.bytes",)),
     ((WATCH,), "Kafka deletes its own segments; watch.pin.max.bytes limits the pins", ("tierd.disk.evict.bytes",)),
     ((ARCHIVE,), "there are no local segments", ("tierd.disk.evict.bytes", "tierd.disk.drop.bytes")),
     (

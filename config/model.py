@@ -359,7 +359,7 @@ class Settings(Section):
         Setting(
             "tierd.disk.slow.bytes",
             Number(0, unit=BYTES, none=0),
-            "Free disk space below which producers are throttled, by up to one second per request at "
+            "Free disk space below which producers or a mirror are throttled, by up to one second per request at "
             "tierd.disk.reserve.bytes. Not set: halfway between that and tierd.disk.evict.bytes, at most 1GiB above "
             "the reserve, and only while uploads do not keep up; off with tierd.disk.drop.bytes.",
         ),

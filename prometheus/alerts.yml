@@ -136,16 +136,22 @@ groups:
           summary: "tierd status reports a problem ({{ $labels.kind }})"
           runbook: docs/troubleshooting.md#tierdproblem
 
+      # Early eviction keeps a busy disk near its threshold. That needs no action, unless writes are throttled.
       - alert: TierdDiskLow
-        expr: tierd_disk_free_bytes < 2 * 1024 ^ 3
+        expr: >-
+          tierd_disk_free_bytes < 2 * 1024 ^ 3
+          unless (tierd_disk_free_after_eviction_bytes > tierd_disk_evict_threshold_bytes unless tierd_disk_pause_seconds > 0)
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.directory }} has less than 2 GiB of free space"
           runbook: docs/troubleshooting.md#tierddisklow
 
+      # While tierd can evict, only the growth of what it cannot evict counts.
       - alert: TierdDiskFilling
-        expr: predict_linear(tierd_disk_free_bytes[1h], 6 * 3600) < 0
+        expr: >-
+          ((predict_linear(tierd_disk_free_after_eviction_bytes[1h], 6 * 3600) and tierd_disk_free_after_eviction_bytes)
+          or predict_linear(tierd_disk_free_bytes[1h], 6 * 3600)) < 0
         for: 30m
         labels: {severity: warning}
         annotations:

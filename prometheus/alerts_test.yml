@@ -200,6 +200,49 @@ tests:
         eval_time: 2h30m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: TierdDiskLow with early eviction
+    interval: 1m
+    input_series:
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="healthy"}', values: 7e8x210}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="healthy"}', values: 2e9x210}
+      - {series: 'tierd_disk_evict_threshold_bytes{directory="/d",instance="healthy"}', values: 8e8x210}
+      - {series: 'tierd_disk_pause_seconds{directory="/d",instance="healthy"}', values: 0x60 1x2 0x150}
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="outage"}', values: 7e8x210}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="outage"}', values: 2e9x60 stale}
+      - {series: 'tierd_disk_evict_threshold_bytes{directory="/d",instance="outage"}', values: 8e8x210}
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="other files"}', values: 5e8x210}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="other files"}', values: 6e8x210}
+      - {series: 'tierd_disk_evict_threshold_bytes{directory="/d",instance="other files"}', values: 8e8x210}
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="slow uploads"}', values: 3e8x210}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="slow uploads"}', values: 2e9x210}
+      - {series: 'tierd_disk_evict_threshold_bytes{directory="/d",instance="slow uploads"}', values: 8e8x210}
+      - {series: 'tierd_disk_pause_seconds{directory="/d",instance="slow uploads"}', values: 1x210}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdDiskLow",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples:
+          - {labels: '{instance="outage"}', value: 1}
+          - {labels: '{instance="other files"}', value: 1}
+          - {labels: '{instance="slow uploads"}', value: 1}
+
+  - name: TierdDiskFilling with early eviction
+    interval: 1m
+    input_series:
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="healthy"}', values: 300000000000-2000000000x148 2e9x60}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="healthy"}', values: 3e11x210}
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="short outage"}', values: 300000000000-2000000000x148 2e9x60}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="short outage"}', values: 3e11x60 stale _x10 3e11x140}
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="outage"}', values: 300000000000-2000000000x148 2e9x60}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="outage"}', values: 3e11x100 stale}
+      - {series: 'tierd_disk_free_bytes{directory="/d",instance="other files"}', values: 2e9x210}
+      - {series: 'tierd_disk_free_after_eviction_bytes{directory="/d",instance="other files"}', values: 300000000000-2000000000x148 2e9x60}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdDiskFilling",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples:
+          - {labels: '{instance="outage"}', value: 1}
+          - {labels: '{instance="other files"}', value: 1}
+
   - name: TierdPinSpaceLow
     interval: 1m
     input_series:

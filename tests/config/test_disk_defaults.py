@@ -25,7 +25,7 @@ def load_on_disk(tmp_path, monkeypatch):
     [
         (2048, [BUCKET], 768, 512),
         (10**6, [BUCKET], 2304, 1280),
-        (2048, [BUCKET, "mode=mirror", "mirror.bootstrap=127.0.0.1:9"], 768, None),
+        (2048, [BUCKET, "mode=mirror", "mirror.bootstrap=127.0.0.1:9"], 768, 512),
         (2048, [], None, None),
         (2048, [BUCKET, "tierd.disk.reserve.bytes=0"], 512, 256),
         (2048, [BUCKET, "tierd.disk.evict.bytes=0"], None, None),

@@ -18,12 +18,16 @@ from tierd.archive.verify.last_failure import VerifyFailure, record_failure
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.broker.monitoring.status import build_status
+from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
 from tierd.daemon.status.health_monitor import HealthMonitor
+from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.status.outage import Outage
 from tierd.storage.fs import ballast
+from tierd.storage.fs.disk_reserve import WriteRefusal
+from tierd.storage.fs.disk_space import DiskSpace
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tierer import messages
 from tierd.tierer.counters import TiererCounters
@@ -255,3 +259,28 @@ def test_changes_are_logged_without_a_request(broker, client, caplog, monkeypatc
         f"health changed from ok to degraded: {failure}",
     ]
     broker.call(task.cancel)
+
+
+@pytest.mark.parametrize(("missing_bytes", "advice"), [(10, "`tierd evict`"), (10_000, "so delete other files")])
+def test_advice_on_a_full_disk_can_free_enough(broker, client, monkeypatch, missing_bytes, advice):
+    client.create("t")
+    client.produce("t", batch(1))
+    space = DiskSpace(total_bytes=2**30, free_bytes=broker.broker.settings.disk_reserve_bytes - missing_bytes)
+    monkeypatch.setattr(DataDir, "measure", lambda _: space)
+    monkeypatch.setattr(DataDir, "find_refusal", lambda _: WriteRefusal("why"))
+    (reason,) = broker.call(HealthMonitor(broker.broker, None).health).reasons
+    assert advice in reason
+
+
+@pytest.mark.parametrize("obstacle", [None, "outage", "pause", "failure", "setting"])
+def test_free_space_after_eviction_is_exported_only_while_tierd_can_evict(broker, client, monkeypatch, obstacle):
+    for topic, is_tiered in (("t", "true"), ("untiered", "false")):
+        client.create(topic, remote_storage_enable=is_tiered)
+        client.produce(topic, batch(1))
+    monkeypatch.setattr(DataDir, "measure", lambda _: DiskSpace(total_bytes=2**30, free_bytes=1000))
+    broker.broker.components.space_keeper.evict_bytes = None if obstacle == "setting" else 1
+    health = messages.Health(**{name: Mock() for name in ("outage", "pause") if name == obstacle})
+    tierer = Mock(heartbeat=Mock(health=health), claim=Mock(state=ClaimState.HELD), problem=None)
+    failures = [Mock(operation=Operation.UPLOAD if obstacle == "failure" else Operation.SWEEP)]
+    _, sample = broker.run(HealthMonitor(broker.broker, tierer)._eviction_samples(failures))
+    assert sample.value == (None if obstacle else 1000 + broker.log("t").size_bytes)

@@ -74,7 +74,9 @@ class Archive:
 
 class RunningMirror(RunningBroker):
     def __init__(self, root, source, **options):
-        config = settings(root, remote=True, mode="mirror", mirror=MirrorSettings(refresh_ms=1000, **options))
+        config = settings(
+            root, remote=True, mode="mirror", disk_reserve_bytes=0, mirror=MirrorSettings(refresh_ms=1000, **options)
+        )
         super().__init__(config, Tier(root / "tier"), FakeClock())
         self._loop.close()
         self._loop = _VirtualLoop(self.clock)

@@ -84,7 +84,7 @@ def test_lanes_open_slowly_share_the_backlog_and_close_afterwards(start):
     mirror.advance(4)
     limits = mirror.mirror._source.limits
     assert len(source.lanes) == 8
-    assert limits.max_bytes * (limits.brokers + 7) <= fetch_limits._TOTAL_BYTES
+    assert limits.choose_max_bytes() * (limits.brokers + 7) <= fetch_limits._TOTAL_BYTES
     assert min(later - earlier for earlier, later in pairwise(source.opened_s)) > 0.25
     mirror.advance(4.5)  # one lane takes 48 s
     assert list_positions(mirror) == [30, 0] * 8

@@ -3,11 +3,10 @@
 import asyncio
 from types import SimpleNamespace as Stub
 
-from tierd.broker.partitions.data_dirs import LowSpace
+from tierd.broker.partitions.disk_throttle import DiskThrottle
 from tierd.config.topic_settings import GIB, TopicSettings
 from tierd.mirror.fetch_limits import FetchLimits
 from tierd.mirror.local_tail import STALLED_MS, LocalTail
-from tierd.storage.fs.disk_space import DiskSpace
 
 
 class Partitions(list):
@@ -16,7 +15,6 @@ class Partitions(list):
     def __init__(self, *partitions):
         super().__init__(partitions)
         self.clock = Stub(monotonic_ms=lambda: self.now_ms)
-        self.data_dirs = [Stub(low_space=None)]
 
 
 def partition(name, *, closed=0, last_stable=None):
@@ -30,9 +28,8 @@ def partition(name, *, closed=0, last_stable=None):
 
 
 def build(partitions):
-    settings = Stub(disk_reserve_bytes=GIB // 2)
-    limits = FetchLimits(partitions.clock, lambda: None)
-    tail = LocalTail(Stub(partitions=partitions, settings=settings), limits)
+    limits = FetchLimits(partitions.clock, lambda: None, DiskThrottle((), partitions.clock, None, 0))
+    tail = LocalTail(Stub(partitions=partitions), limits)
 
     async def may_fetch():
         limits.fetched_bytes += GIB
@@ -65,12 +62,3 @@ def test_fetching_resumes_when_the_backlog_is_uploaded():
 def test_open_transaction_does_not_hold_up_the_fetching_of_its_marker():
     may_fetch = build(Partitions(partition("a", closed=3, last_stable=0)))
     assert may_fetch()
-
-
-def test_fetching_waits_for_a_backlog_that_exceeds_the_space_left():
-    partitions = Partitions(partition("a", closed=1))
-    may_fetch = build(partitions)
-    partitions.data_dirs[0].low_space = LowSpace(DiskSpace(total_bytes=9 * GIB, free_bytes=2 * GIB), GIB, 1)
-    assert may_fetch()
-    partitions.data_dirs[0].low_space = LowSpace(DiskSpace(total_bytes=9 * GIB, free_bytes=GIB), GIB, 1)
-    assert not may_fetch()

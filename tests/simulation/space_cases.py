@@ -65,6 +65,7 @@ def space_returns_after_an_outage(rng, root):
     case.bucket.unreachable.add(case.a.name)
     assert _produce(case, 60) > 0
     assert _health(case.a) == "failing"
+    assert "eviction waits for the bucket" in str(case.a.command("status")[1]["bucket"]["notes"])
     case.bucket.unreachable.clear()
     kernel.sleep(40)
     assert _health(case.a) == "ok"

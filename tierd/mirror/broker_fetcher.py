@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.kafka_client.source_cluster import (
     FetchedPartition,
@@ -120,6 +121,8 @@ class BrokerFetcher:
         """Whether the last request has failed."""
         self._max_bytes: int | None = MIN_RESPONSE_BYTES
         """Small at first, so that a slow connection shows soon."""
+        self._data_dirs: set[DataDir] = set()
+        """Those of the last response that had records. A low disk slows down only the sessions that write to it."""
         self._is_stopping = False
         self._client, self._limits, self._logs, self._clock = client, limits, logs, clock
         self._assignments: dict[SourcePartition, Assignment] = {}
@@ -237,6 +240,8 @@ class BrokerFetcher:
                 if result.partitions or not result.throttle_ms:  # Kafka empties the response that it throttles.
                     appending = tasks.create_task(self._append(self._accept(result, request), request))
                 del result
+                if size_bytes:
+                    await self._limits.wait_for_disk(self._data_dirs)
                 if size_bytes < min(_SMALL_RESPONSE_BYTES, request.max_bytes // 2) or not self._has_backlog:
                     await asyncio.sleep((request.started_ms + _MIN_INTERVAL_MS - self._clock.monotonic_ms()) / 1000)
 
@@ -246,7 +251,8 @@ class BrokerFetcher:
             changes, self._changes = self._changes, {}
             self._requests += 1
             sent_ms, started_ms = clock.now_ms(), clock.monotonic_ms()
-            max_bytes = min(self._max_bytes or limits.max_bytes, limits.max_bytes)
+            limit_bytes = limits.choose_max_bytes(self._data_dirs)
+            max_bytes = min(self._max_bytes or limit_bytes, limit_bytes)
             wait_ms = self._choose_wait_ms()
             result = await self._client.fetch(self.broker_id, changes, wait_ms, max_bytes, self.lane)
         answered_ms = min(clock.monotonic_ms(), started_ms + wait_ms)
@@ -330,6 +336,8 @@ class BrokerFetcher:
                     epoch = last.leader_epoch if last.leader_epoch >= 0 else None
                     position = FetchPosition(last.next_offset, position.current_leader_epoch, epoch)
                     assignment.position = self._changes[key] = position
+        written = (response.assignment.partition.local for response in responses if response.last_batch)
+        self._data_dirs = self._limits.disk_throttle.find_data_dirs(written) or self._data_dirs
         candidates = chain(self.behind, (response.assignment for response in responses))
         self._has_backlog = any(assignment.has_backlog for assignment in candidates)
         if self._may_pause:

@@ -1,13 +1,15 @@
-"""The limits that all Fetch requests share: memory, bandwidth and the event loop."""
+"""The limits that all Fetch requests share: memory, bandwidth, disk space and the event loop."""
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
+from tierd.broker.partitions.data_dirs import DataDir
+from tierd.broker.partitions.disk_throttle import DiskThrottle
 from tierd.broker.quotas.rates import TokenBucket
 from tierd.kafka_client.source_cluster import FetchResult
 
@@ -43,7 +45,10 @@ def _read_cpu_ms() -> float:
 
 
 class FetchLimits:
-    def __init__(self, clock: Clock, get_bytes_per_second: Callable[[], int | None]) -> None:
+    def __init__(
+        self, clock: Clock, get_bytes_per_second: Callable[[], int | None], disk_throttle: DiskThrottle
+    ) -> None:
+        self.disk_throttle = disk_throttle
         self._clock = clock
         self._get_rate = get_bytes_per_second
         self._bucket = TokenBucket(0, clock.monotonic_ms())
@@ -67,7 +72,7 @@ class FetchLimits:
 
     @property
     def allows_another_lane(self) -> bool:
-        """False while a quota, the bandwidth limit or the uploads hold fetching back."""
+        """False while a quota, the bandwidth limit, the disk or the uploads hold fetching back."""
         is_rate_limited = self._clock.monotonic_ms() < self._rate_limited_until_ms
         return self.extra_lanes < _MAX_EXTRA_LANES and self.is_allowed.is_set() and not is_rate_limited
 
@@ -90,10 +95,16 @@ class FetchLimits:
     def _note_rate_limit(self, delay_ms: int) -> None:
         self._rate_limited_until_ms = self._clock.monotonic_ms() + delay_ms + _RATE_LIMITED_MS
 
-    @property
-    def max_bytes(self) -> int:
-        """The size of one response. Under a bandwidth limit, all responses together take one second."""
-        total_bytes = min(_TOTAL_BYTES, self._get_rate() or _TOTAL_BYTES)
+    async def wait_for_disk(self, data_dirs: Iterable[DataDir]) -> None:
+        """Wait as long as a producer that has written to these directories."""
+        if delay_ms := max(map(self.disk_throttle.measure_delay_ms, data_dirs), default=0):
+            self._note_rate_limit(delay_ms)
+            await asyncio.sleep(delay_ms / 1000)
+
+    def choose_max_bytes(self, data_dirs: Iterable[DataDir] = ()) -> int:
+        """Return the size of one response. Under a bandwidth limit, all responses together take one second."""
+        limits = (_TOTAL_BYTES, self._get_rate(), self.disk_throttle.choose_fetch_bytes(data_dirs))
+        total_bytes = min(filter(None, limits))
         return max(min(total_bytes // min(self._sessions, _MAX_REQUESTS), _MAX_RESPONSE_BYTES), 1)
 
     @property

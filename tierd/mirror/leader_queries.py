@@ -163,7 +163,7 @@ class LeaderQueries:
     ) -> Mapping[SourcePartition, FetchedPartition]:
         """Send one Fetch request, and keep the first *kept_bytes* of each partition's records, or all if None."""
         async with self._limits.request():
-            result = await self._client.probe(self._broker_id, queries, MAX_WAIT_MS, self._limits.max_bytes)
+            result = await self._client.probe(self._broker_id, queries, MAX_WAIT_MS, self._limits.choose_max_bytes())
         self.checks_epochs = result.checks_epochs
         has_records = self._limits.charge(result) > 0
         if not result.partitions:

@@ -3,6 +3,8 @@
 The *local tail* is the part of the logs that is not uploaded yet, and so cannot be evicted. Limiting it must not lose
 records that the source deletes meanwhile. So fetching pauses only while uploads make progress, and continues if they
 stall or this check fails. It has no part in the rule of continuity.py, whose "tail" is a single batch header.
+
+This limit does not depend on the free space. `broker/maintenance/space_keeper.py` has the rule for a low disk.
 """
 
 import asyncio
@@ -11,7 +13,6 @@ from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
 from tierd.broker.broker import Broker
-from tierd.broker.partitions.disk_throttle import backlog_limit_bytes
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_settings import GIB, MIB
 from tierd.mirror.fetch_limits import FetchLimits
@@ -62,8 +63,7 @@ class LocalTail:
     def _pause_or_resume_fetching(self) -> None:
         partitions = self._list_partitions()
         now_ms = self.broker.partitions.clock.monotonic_ms()
-        limit_bytes = 0 if self._is_disk_filling() else MAX_BACKLOG_BYTES
-        is_over_limit = sum(map(_measure_backlog, partitions)) > limit_bytes
+        is_over_limit = sum(map(_measure_backlog, partitions)) > MAX_BACKLOG_BYTES
         uploaded_offsets = sum(partition.copied_to or 0 for partition in partitions)
         has_uploaded_since = uploaded_offsets != self._uploaded_offsets
         if has_uploaded_since or not is_over_limit:
@@ -74,11 +74,6 @@ class LocalTail:
             self.limits.is_allowed.clear()
         else:
             self.limits.is_allowed.set()
-
-    def _is_disk_filling(self) -> bool:
-        reserve_bytes = self.broker.settings.disk_reserve_bytes
-        scans = filter(None, (data_dir.low_space for data_dir in self.broker.partitions.data_dirs))
-        return any(scan.space.free_bytes < backlog_limit_bytes(scan, reserve_bytes) for scan in scans)
 
 
 def _measure_backlog(partition: Partition) -> int:

@@ -51,6 +51,7 @@ _LASTING_STALLS = 2
 _LEADER_CHANGE_MS = 10_000
 """A shorter interruption does not degrade the health."""
 _REMOTE_BACKOFF = Backoff(1000, 10_000)
+_SPACE_POLL_MS = 1000
 
 
 class _Session(NamedTuple):
@@ -257,7 +258,7 @@ class PartitionTask:
         while True:
             try:
                 if partition.failures and pause is None:
-                    await asyncio.sleep(BACKOFF.delay_ms(partition.failures) / 1000)
+                    await self._back_off()
                     await self.source.refresh()
                 if isinstance(pause, Stalled):
                     await self._yield_if_remote()
@@ -270,6 +271,20 @@ class PartitionTask:
                 await self._handle_failure(error)
                 if partition.is_stopped:
                     return
+
+    async def _back_off(self) -> None:
+        """Wait before a retry. If the disk is full, the wait and the failures end as soon as it has space."""
+        partition = self.partition
+        logs = self.broker.components.mirrored_logs
+        delay_ms = BACKOFF.delay_ms(partition.failures)
+        if self._is_source_failure or logs.has_space(partition.local):
+            await asyncio.sleep(delay_ms / 1000)
+            return
+        for left_ms in range(delay_ms, 0, -_SPACE_POLL_MS):
+            await asyncio.sleep(min(left_ms, _SPACE_POLL_MS) / 1000)
+            if logs.has_space(partition.local):
+                partition.failures = 0
+                return
 
     async def _yield_if_remote(self) -> None:
         """Stay out of the session for a while. A broker reserves the response for reads of its tiered storage."""

@@ -47,7 +47,9 @@ class Source:
         self._clock = broker.partitions.clock
         self.tasks = asyncio.TaskGroup()
         """All tasks of the mirror. `Mirror.run` enters it."""
-        self.limits = FetchLimits(self._clock, lambda: broker.settings.mirror.bytes_per_second)
+        self.limits = FetchLimits(
+            self._clock, lambda: broker.settings.mirror.bytes_per_second, broker.components.disk_throttle
+        )
         self.metadata: ClusterMetadata | None = None
         """The last metadata of the accepted cluster."""
         self.listed_ms: int | None = None

@@ -161,7 +161,19 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_fetch_session_evictions", _COUNTER, "Fetch sessions evicted because the cache was full."),
     MetricRule("tierd_remote_read_failures", _COUNTER, "Failed reads from the bucket."),
     MetricRule("tierd_disk_free_bytes", _GAUGE, "Free space on a data directory's file system.", _DIRECTORY),
-    *_duration("tierd_disk_pause", "Throttle delay after each Produce because disk space is low.", _DIRECTORY),
+    MetricRule(
+        "tierd_disk_free_after_eviction_bytes",
+        _GAUGE,
+        "Free space plus the segments that tierd would upload and evict on a low disk. Absent if that is turned off, "
+        "paused or failing.",
+        _DIRECTORY,
+    ),
+    MetricRule("tierd_disk_evict_threshold_bytes", _GAUGE, "The effective `tierd.disk.evict.bytes`.", _DIRECTORY),
+    *_duration(
+        "tierd_disk_pause",
+        "Throttle delay after each Produce, or a mirror's Fetch, because disk space is low.",
+        _DIRECTORY,
+    ),
     MetricRule("tierd_directory_offline", _GAUGE, "1 for a data directory whose disk has failed.", _DIRECTORY),
     MetricRule("tierd_problems", _GAUGE, _PROBLEMS_DOC, ("kind",)),
     MetricRule("tierd_archiving_failures", _GAUGE, _FAILURES_DOC, ("operation",)),

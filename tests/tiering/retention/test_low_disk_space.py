@@ -72,12 +72,12 @@ def test_measurement_error_keeps_the_previous_state() -> None:
 
 def test_status_note_names_the_largest_backlog() -> None:
     monitor = create_monitor(FakeClock(), {A: 0, B: LIMIT}.__getitem__)
-    assert monitor.status_note(B, []) is None
+    assert monitor.status_note(B, [], can_evict=True) is None
     text = f"{A}: 0.0 MiB free, below tierd.disk.evict.bytes; evicting uploaded segments early; "
-    assert monitor.status_note(A, []) == text + "no closed segment awaits upload"
+    assert monitor.status_note(A, [], can_evict=True) == text + "no closed segment awaits upload"
     segment = SegmentView(base=0, next_base=1, size_bytes=1024 * 1024, largest_timestamp_ms=None, append_ms=0)
     backlog = [("t-0", segment), ("u-1", segment), ("u-1", segment)]
-    assert monitor.status_note(A, backlog) == (
+    assert monitor.status_note(A, backlog, can_evict=True) == (
         text + "3.0 MiB in 2 partitions await upload, the most in u-1: 2.0 MiB (see `tierd why u-1`)"
     )
 

@@ -7,8 +7,7 @@ A directory is *low* while its free space is below `tierd.disk.evict.bytes`, or 
    the segments that wait for compaction take much of the space, it uploads them at once.
 2. Deleted files do not wait for `file.delete.delay.ms`, unless a cut of the write-ahead log still reads them.
 3. The largest active segments are rolled, so that step 1 can free them too (`space_policy.py`). A roll frees no inodes.
-4. If uploads do not keep up, producers are throttled (`partitions/disk_throttle.py`), and a mirror pauses fetching
-   (`mirror/local_tail.py`).
+4. If uploads do not keep up, producers or a mirror's fetches are throttled (`partitions/disk_throttle.py`).
 
 Only at `tierd.disk.reserve.bytes` are writes refused (`storage/fs/disk_reserve.py`). The steps continue there, so
 writes resume after an outage. If the reserve is used up too, the ballast is released (`storage/fs/data_ballast.py`).
@@ -77,6 +76,14 @@ class SpaceKeeper:
         for data_dir in self._partitions.data_dirs:
             rolled += await self._check(data_dir)
         return rolled
+
+    async def predict_free_bytes(self, data_dir: DataDir) -> int | None:
+        """Return the free space after all uploads and evictions. None if the rule is off or the disk is offline."""
+        if not self.evict_bytes or data_dir.directory is None or not data_dir.online:
+            return None
+        usage = await self._scan(data_dir.directory)
+        space = data_dir.measure()
+        return None if space is None else space.free_bytes + usage.closed_bytes + sum(usage.active_sizes.values())
 
     async def _check(self, data_dir: DataDir) -> list[Partition]:
         evict_bytes = self.evict_bytes

@@ -45,14 +45,25 @@ def _describe_directories(partitions: PartitionManager, settings: Settings, effe
         if (refusal := data_dir.find_refusal()) is None:
             continue
         if refusal.is_full:
-            yield f"{data_dir.path} is full: {effect}: {refusal.detail}; {_advise_on_space(data_dir, settings)}"
+            advice = _advise_on_space(data_dir, settings)
+            yield f"{data_dir.path} is full: {effect}: {refusal.detail}; {advice}"
         else:
             yield f"{data_dir.path} refuses writes: {effect}: {refusal.detail}"
 
 
+def describe_throttling(settings: Settings) -> str:
+    return "fetching is throttled" if mode_of(settings).mirrors_cluster else "producers are throttled"
+
+
 def _advise_on_space(data_dir: DataDir, settings: Settings) -> str:
-    if (low_space := data_dir.low_space) is not None and low_space.pending_bytes:
+    """Name only a remedy that can free enough."""
+    space = data_dir.measure()
+    missing_bytes = 0 if space is None else max(settings.disk_reserve_bytes - space.free_bytes, 0)
+    if (low_space := data_dir.low_space) is not None and low_space.pending_bytes > missing_bytes:
         return f"tierd frees {size(low_space.pending_bytes)} as soon as the bucket has confirmed those segments"
+    logs = [] if data_dir.directory is None else list(data_dir.directory.logs.values())
+    if (local_bytes := sum(local_log.size_bytes for local_log in logs)) <= missing_bytes:
+        return f"records take only {size(local_bytes)}, so delete other files or add space"
     can_evict = mode_of(settings).owns_logs and settings.remote.url is not None
     if can_evict and (settings.disk_evict_bytes or 0) <= settings.disk_reserve_bytes:
         return "run `tierd copy --wait --roll` and `tierd evict`, or raise tierd.disk.evict.bytes"

@@ -1,10 +1,10 @@
-"""Throttles producers, as a quota does, when a data directory is low on space. The fuller it is, the longer the delay.
+"""Throttles writes, as a quota does, when a data directory is low on space. The fuller it is, the longer the delay.
 
-This gives uploads, or the operator, more time before Produce is rejected. See `maintenance/space_keeper.py` for the
-whole rule. Event loop thread only.
+A producer waits after each Produce request, and a mirror after each Fetch request. This gives uploads, or the operator,
+more time before writes are refused. See `maintenance/space_keeper.py` for the whole rule. Event loop thread only.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from tierd.base.clock import Clock
@@ -16,6 +16,8 @@ from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace
 MAX_DELAY_MS: Final = 1000
 MIN_DELAY_MS: Final = 20
 _POLL_MS: Final = 100
+_FETCH_DIVISOR: Final = 16
+_MIN_FETCH_BYTES: Final = 64 * 1024
 
 
 def throttle_delay_ms(free_bytes: int, limit_bytes: int, reserve_bytes: int) -> int:
@@ -26,7 +28,7 @@ def throttle_delay_ms(free_bytes: int, limit_bytes: int, reserve_bytes: int) -> 
     return max(MIN_DELAY_MS, int(MAX_DELAY_MS * share))
 
 
-def backlog_limit_bytes(low_space: LowSpace, reserve_bytes: int) -> int:
+def _backlog_limit_bytes(low_space: LowSpace, reserve_bytes: int) -> int:
     """Return the free space below which uploads do not keep up: their backlog then exceeds what is left for writes."""
     return (low_space.space.free_bytes + low_space.pending_bytes + reserve_bytes) // 2
 
@@ -38,7 +40,7 @@ def _inode_delay_ms(space: DiskSpace, low_space: LowSpace) -> int:
 
 
 class DiskThrottle:
-    """Computes how long to delay producers, separately for each data directory that is low on space."""
+    """Computes how long to delay writes, separately for each data directory that is low on space."""
 
     def __init__(
         self,
@@ -58,7 +60,7 @@ class DiskThrottle:
         self.set_limit(limit_bytes, is_default=is_default)
 
     def set_limit(self, limit_bytes: int | None, *, is_default: bool = False) -> None:
-        """Set the free space below which producers are throttled. None disables throttling.
+        """Set the free space below which writes are throttled. None disables throttling.
 
         A default limit applies only while uploads do not keep up, because waiting frees no other space.
         """
@@ -90,24 +92,39 @@ class DiskThrottle:
         self._poll_if_due()
         return self.delays_ms.get(data_dir, 0)
 
+    def choose_fetch_bytes(self, data_dirs: Iterable[DataDir]) -> int | None:
+        """Return how much a mirror may request at once for these directories, or None for no limit.
+
+        Responses are far larger than Produce requests, so a few could fill a small disk before any delay applies.
+        """
+        if not self.enabled:
+            return None
+        spaces = filter(None, (data_dir.measure() for data_dir in data_dirs))
+        shares = ((space.free_bytes - self._reserve_bytes) // _FETCH_DIVISOR for space in spaces)
+        return min((max(share, _MIN_FETCH_BYTES) for share in shares), default=None)
+
+    def find_data_dirs(self, partitions: Iterable[Partition]) -> set[DataDir]:
+        return {self._data_dirs.of(partition.log) for partition in partitions}
+
     def throttled_dirs(self) -> list[DataDir]:
-        """Return the directories whose producers are being throttled."""
+        """Return the directories whose writes are throttled, but not refused."""
         self._poll_if_due()
-        return list(self.delays_ms)
+        return [data_dir for data_dir in self.delays_ms if data_dir.find_refusal() is None]
 
     def _poll_if_due(self) -> None:
         if self.enabled and (now_ms := self._clock.monotonic_ms()) >= self._next_poll_ms:
             self._next_poll_ms = now_ms + _POLL_MS
-            delays_ms = {data_dir: self._measure_delay_ms(data_dir) for data_dir in self._data_dirs}
+            delays_ms = {data_dir: self.measure_delay_ms(data_dir) for data_dir in self._data_dirs}
             self.delays_ms = {data_dir: delay_ms for data_dir, delay_ms in delays_ms.items() if delay_ms}
 
-    def _measure_delay_ms(self, data_dir: DataDir) -> int:
-        if (space := data_dir.measure()) is None:
+    def measure_delay_ms(self, data_dir: DataDir) -> int:
+        """Like `delay_for`, but by the current free space instead of the last poll."""
+        if not self.enabled or (space := data_dir.measure()) is None:
             return 0
         low_space = data_dir.low_space
         limit_bytes = self._limit_bytes
         if self._is_default and low_space is not None:
-            limit_bytes = min(limit_bytes, backlog_limit_bytes(low_space, self._reserve_bytes))
+            limit_bytes = min(limit_bytes, _backlog_limit_bytes(low_space, self._reserve_bytes))
         # The default limit follows the free space, which might therefore never get far enough above it.
         has_hysteresis = data_dir in self.delays_ms and not self._is_default
         delay_ms = 0

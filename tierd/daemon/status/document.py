@@ -8,6 +8,7 @@ from typing import TypeVar
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
+from tierd.broker.monitoring.refused_writes import describe_throttling
 from tierd.broker.monitoring.status import build_status
 from tierd.config.modes import mode_of
 from tierd.daemon.status.archiving_failures import all_failures, list_notice_problems, query_outage
@@ -103,7 +104,7 @@ async def _build_rows(items: Sequence[Item], build: Callable[[Item], Built]) -> 
 
 def _describe_trouble(broker: Broker, tierer: TiererClient | None, warnings: Sequence[str]) -> str | None:
     throttled = (
-        f"{directory.path} is low on space: producers are throttled (tierd.disk.slow.bytes)"
+        f"{directory.path} is low on space: {describe_throttling(broker.settings)} (tierd.disk.slow.bytes)"
         for directory in broker.components.disk_throttle.throttled_dirs()
     )
     return "; ".join(filter(None, (None if tierer is None else tierer.problem, *throttled, *warnings))) or None

@@ -13,7 +13,7 @@ from tierd.archive.verify.last_success import read_last_success_ms
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
 from tierd.broker.monitoring.problems import list_problems, scan_problems
-from tierd.broker.monitoring.refused_writes import list_refusal_conditions
+from tierd.broker.monitoring.refused_writes import describe_throttling, list_refusal_conditions
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
@@ -94,7 +94,7 @@ class HealthMonitor:
         if self._broker.source is not None:
             claim += ", mirror mode" if self._broker.source.error is None else ", the source cluster is unavailable"
         if self._throttled_directories():
-            claim += ", low on disk space: producers are throttled"
+            claim += f", low on disk space: {describe_throttling(self._broker.settings)}"
         connections = counted(self._broker.server.connections, "connection")
         return f"{counted(self._partition_count, 'partition')}, {connections}, {claim}"
 
@@ -142,7 +142,8 @@ class HealthMonitor:
         if not any(directory.find_refusal() for directory in directories):
             degraded += _describe_full_state_directory(self._broker.settings.state_dir)
         degraded += [
-            f"{directory.path} is low on space: producers are throttled" for directory in self._throttled_directories()
+            f"{directory.path} is low on space: {describe_throttling(self._broker.settings)}"
+            for directory in self._throttled_directories()
         ]
         degraded += [
             f"the certificate of listener {name} has expired"
@@ -189,8 +190,28 @@ class HealthMonitor:
             *self._failure_samples(failures),
             *await self._bucket_samples(),
             *await self._archiving_samples(),
+            *await self._eviction_samples(failures),
             *per_partition,
         ]
+
+    async def _eviction_samples(self, failures: Sequence[Failure]) -> list[Sample]:
+        """The prediction is absent while tierd cannot free space, so that alerts then go by the free space."""
+        keeper = self._broker.components.space_keeper
+        can_free_space = self._can_free_space(failures)
+        samples = []
+        for directory in self._broker.partitions.data_dirs:
+            label = (str(directory.path),)
+            free_bytes = await keeper.predict_free_bytes(directory) if can_free_space else None
+            samples.append(Sample("tierd_disk_evict_threshold_bytes", keeper.evict_bytes, label))
+            samples.append(Sample("tierd_disk_free_after_eviction_bytes", free_bytes, label))
+        return samples
+
+    def _can_free_space(self, failures: Sequence[Failure]) -> bool:
+        tierer = self._tierer
+        if tierer is None or tierer.claim.state is not ClaimState.HELD or self._list_bucket_conditions(tierer):
+            return False
+        is_failing = any(failure.operation in (Operation.UPLOAD, Operation.RETENTION) for failure in failures)
+        return not is_failing and tierer.heartbeat.health.pause is None
 
     async def _recovery_samples(self) -> Iterable[Sample]:
         """Archive mode has none, because the bucket that it serves may have ended long ago."""

@@ -73,7 +73,8 @@ def status_notes(context: TiererContext, scheduler: UploadScheduler, disk_space:
         segments = waiting.setdefault(view.directory.parent, [])
         if view.settings.remote_storage_enable and disk_space.is_low(view.directory.parent):
             segments += [(str(view.name), entry) for entry in scheduler.uncopied(part)]
-    disk_notes = [disk_space.status_note(path, backlog) for path, backlog in waiting.items()]
+    can_evict = context.held and not context.outages.is_active
+    disk_notes = [disk_space.status_note(path, backlog, can_evict=can_evict) for path, backlog in waiting.items()]
     paused = None if context.paused is None else str(context.paused)
     return [
         *list_probe_notes(context),

@@ -59,7 +59,7 @@ class DiskSpaceMonitor:
         is_low = space.is_low(self.limit_bytes, before=was_low)
         self._measurements[directory] = _Measurement(now_ms, space, is_low)
         if is_low != was_low:
-            message = "low disk space: evicting uploaded segments early" if is_low else "disk space has recovered"
+            message = "low disk space" if is_low else "disk space has recovered"
             fields = {"directory": str(directory), "free_bytes": space.free_bytes, "free_inodes": space.free_inodes}
             log.warning(message, extra=fields)
         return is_low
@@ -72,7 +72,9 @@ class DiskSpaceMonitor:
             reserve_bytes + _URGENT_FACTOR * backlog_bytes, _URGENT_FACTOR * FILES_PER_SEGMENT * len(backlog)
         )
 
-    def status_note(self, directory: Path, backlog: Iterable[tuple[str, SegmentView]]) -> str | None:
+    def status_note(
+        self, directory: Path, backlog: Iterable[tuple[str, SegmentView]], *, can_evict: bool
+    ) -> str | None:
         """Return a status line if *directory* is low on space. *backlog* has its segments that await upload."""
         if not self.is_low(directory):
             return None
@@ -83,7 +85,8 @@ class DiskSpaceMonitor:
         free_space = f"{_mib(space.free_bytes)} free, below tierd.disk.evict.bytes"
         if space.is_low_on_inodes(before=True):
             free_space = f"{_mib(space.free_bytes)} and only {counted(space.free_inodes, 'inode')} free"
-        text = f"{directory}: {free_space}; evicting uploaded segments early"
+        action = "evicting uploaded segments early" if can_evict else "eviction waits for the bucket"
+        text = f"{directory}: {free_space}; {action}"
         if not by_name:
             return f"{text}; no closed segment awaits upload"
         largest = max(by_name, key=lambda name: by_name[name])

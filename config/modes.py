@@ -10,6 +10,8 @@ from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, MIRROR_MARKE
 from tierd.config.watch import Watch
 
 KafkaSource = Watch | Mirror
+MIRROR_OPTIONS = ("--bootstrap", "--client-config", "--promote")
+"""The options of `tierd serve` that own mode accepts only for a former mirror."""
 """The settings that name a Kafka cluster and select its topics."""
 
 

@@ -35,7 +35,8 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "lost": "see `tierd gaps list`: restore the object, or accept the loss with `tierd gaps accept`; data that is "
         "still on the local disk is uploaded again automatically",
         "dropped": "these records cannot be recovered (see `tierd gaps list`); add disk space to prevent further loss",
-        "offline": "repair the disk and restart tierd; if the disk is permanently lost, run `tierd serve --lost DIR`",
+        "offline": "mount or repair the disk and restart tierd; if it is permanently lost, start once with --lost DIR, "
+        "as `tierd status` shows",
         "unarchived": "correct the cause that is named; uploads resume without a restart unless stated otherwise",
         "excluded": "change the setting that is named and restart tierd, if the topic should be archived",
         "not leader": "run `tierd why` on the partition's leader; `tierd status` shows the archive lag of every node",

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
-from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.errors import CorruptFile, StartRefused, WrongStartOptions
 from tierd.base.ids import ID_BYTES, NO_ID, Uuid
 from tierd.storage.format.file_names import META_PROPERTIES, PARTITION_METADATA, TIERD_PROPERTIES
 from tierd.storage.format.metadata_files import (
@@ -60,8 +60,10 @@ def read_matching_identity(directory: Path, node_id: int, cluster_id: str | None
     if found is None:
         return None
     if found.node_id is not None and found.node_id != node_id:
-        raise StartRefused(
-            f"{path} belongs to node {found.node_id}, but this is node {node_id}; set node.id = {found.node_id}"
+        raise WrongStartOptions(
+            f"{path} belongs to node {found.node_id}, but this is node {node_id}; set node.id = {found.node_id}. "
+            "For a single start",
+            ["--node-id", str(found.node_id)],
         )
     if cluster_id is not None and found.cluster_id is not None and found.cluster_id != cluster_id:
         raise StartRefused(

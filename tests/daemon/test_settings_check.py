@@ -173,4 +173,4 @@ def test_directory_that_is_intact_is_not_proposed_as_lost(tmp_path):
         meta.unlink()
         with pytest.raises(WrongStartOptions):
             require_known_directory(registry, second)
-    assert not isinstance(intact.value, WrongStartOptions)
+    assert intact.value.add == ("--data", str(meta.parent), "--state", str(state))

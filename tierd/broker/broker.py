@@ -64,6 +64,8 @@ class Broker:
         """Ends when the broker stops, or with an error that must terminate the daemon."""
         self.source: SourceMonitor | None = None
         """In mirror mode, the daemon sets it before the broker starts."""
+        self.serve_options: tuple[str, ...] = ()
+        """The words with which `tierd serve` starts this daemon again. The daemon sets them."""
         self.on_directory_failed: Callable[[], None] = lambda: None
         self._background: dict[_Service, asyncio.Task[None]] = {}
         control = build_handlers(parts, cluster_id, self.listeners.advertised)

@@ -8,7 +8,7 @@ from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
 from tierd.config.model import MIRROR, OWN
-from tierd.config.modes import describe_mode
+from tierd.config.modes import MIRROR_OPTIONS, describe_mode
 from tierd.storage.logdir.log_directory import LogDirectory
 
 _REMOTE, _NO_REMOTE = "remote.url", ""
@@ -66,12 +66,22 @@ def require_mode(registry: Registry, mode: str, state_dir: Path) -> None:
         raise WrongStartOptions(f"the promotion of {state_dir} is unfinished. To complete it", ["--promote"])
     if known in (None, mode):
         return
-    remedy = "pass another --state"
-    if was_mirror:
-        remedy = "pass --mode mirror, or --promote to end the mirroring and accept writes"
-    elif registry.get(_PROMOTION):
-        remedy = "it was promoted, so start it with --mode own; a new mirror needs its own --data and --remote"
-    raise StartRefused(f"{state_dir} was used in {known} mode, not in {mode} mode: {remedy}")
+    problem = f"{state_dir} was used in {known} mode, not in {mode} mode"
+    if was_mirror and mode == OWN:
+        remedy = "pass --mode mirror and --bootstrap. To end the mirroring permanently and accept writes"
+        raise WrongStartOptions(f"{problem}: {remedy}", ["--promote"])
+    remedy = "pass --mode mirror" if was_mirror else "pass another --state"
+    if registry.get(_PROMOTION):
+        remedy = "it was promoted, and a new mirror needs its own --data and --remote"
+    if known == OWN and mode == MIRROR:
+        raise WrongStartOptions(f"{problem}: {remedy}. To continue in own mode", ["--mode", OWN], MIRROR_OPTIONS)
+    raise StartRefused(f"{problem}: {remedy}")
+
+
+def forget_mode(registry: Registry) -> None:
+    """Undo `check_mode` after a first startup that was refused."""
+    registry.put(_KNOWN_DIRECTORIES, "")
+    registry.put(_MODE, "")
 
 
 def needs_promotion(registry: Registry, state_dir: Path, *, recover: bool) -> bool:
@@ -83,12 +93,14 @@ def needs_promotion(registry: Registry, state_dir: Path, *, recover: bool) -> bo
         registry.put(_MODE, MIRROR)
     if describe_mode(stored_mode(registry)).mirrors_cluster:
         return True
-    if not registry.get(_PROMOTION):
-        raise StartRefused(
-            f"--promote needs the directories of a mirror, and {state_dir} is not one: check --data and --state; if "
-            "the mirror's disk is lost, use --recover --promote"
-        )
-    return False
+    if registry.get(_PROMOTION):
+        return False
+    problem = f"--promote needs the directories of a mirror, and {state_dir} is not one: check --data and --state"
+    if stored_mode(registry) is None:
+        raise WrongStartOptions(f"{problem}. If the mirror's disks are lost", ["--recover", "--promote"])
+    if stored_mode(registry) == OWN:
+        raise WrongStartOptions(f"{problem}. To continue in own mode", ["--mode", OWN], MIRROR_OPTIONS)
+    raise StartRefused(problem)
 
 
 def begin_promotion(registry: Registry) -> None:

@@ -6,7 +6,7 @@ import os
 import signal
 from typing import TYPE_CHECKING, Any
 
-from tierd.base.errors import TierdError
+from tierd.base.errors import TierdError, WrongStartOptions
 from tierd.base.exit_codes import Exit
 from tierd.base.loading import loading_modules
 from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
@@ -27,7 +27,7 @@ from tierd.daemon.stall_detector import EventLoopStallDetector
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
 from tierd.daemon.startup.data_directories import with_adopted_node_id
 from tierd.daemon.startup.early_start import EarlyStart
-from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
+from tierd.daemon.startup.flags import StartFlags
 from tierd.daemon.startup.progress import StartupProgress
 from tierd.daemon.startup.recovery import Recovery
 from tierd.daemon.status.excluded_topics import find_excluded_topics
@@ -71,7 +71,7 @@ def run(settings: Settings, load_settings: SettingsLoader, early_start: EarlySta
     daemon = _Daemon(with_adopted_node_id(settings), reload, flags)
     code = early_start.run(daemon.main)
     while daemon.restart_settings is not None:
-        daemon = _Daemon(daemon.restart_settings, reload, NO_FLAGS)
+        daemon = _Daemon(daemon.restart_settings, reload, StartFlags(other_options=flags.other_options))
         code = asyncio.run(daemon.main())
     return code
 
@@ -117,6 +117,12 @@ class _Daemon:
         except LoadCancelled as stopped:
             log.info("%s", stopped)
             clean = clean and self._storage.is_clean  # the logs have not been compared with the bucket
+        except WrongStartOptions as refusal:
+            if not mode_of(self._settings).owns_logs:
+                raise
+            from tierd.daemon.startup.refusal_advice import complete_advice  # imports the bucket's code
+
+            raise await asyncio.to_thread(complete_advice, refusal, self._storage) from None
         finally:
             await loop.run_in_executor(None, lambda: self._storage.close(clean=clean))
             self._notifier.close()
@@ -149,6 +155,7 @@ class _Daemon:
         else:
             self._recovery = await self._assemble_broker()
             broker, tierer = self._recovery.broker, self._recovery.tierer
+            broker.serve_options = self._storage.flags.other_options
             self._state_health.start_checking()
         notice = explain_adopted(self._settings) if mode_of(self._settings).owns_logs else None
         if notice is not None and any(topic.row.adopted and not topic.internal for topic in broker.partitions.topics()):

@@ -146,6 +146,8 @@ class StatusDocument(BrokerStatus, FleetStatus):
     deleted_topics: Sequence[Row] | None
     deleted_records: Sequence[Row] | None
     excluded_topics: Sequence[Row] | None
+    lost_command: str | None
+    """The command that starts the daemon with all offline data directories declared lost."""
     pin_space: Sequence[Row] | None
     unverified: Sequence[Row] | None
     """The unverified ranges that are not acknowledged."""
@@ -207,6 +209,7 @@ def create_document(version: str, *, running: bool) -> StatusDocument:
         "deleted_topics": None,
         "deleted_records": None,
         "excluded_topics": None,
+        "lost_command": None,
         "pin_space": None,
         "unverified": None,
         "fleet": None,

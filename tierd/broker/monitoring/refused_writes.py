@@ -36,7 +36,10 @@ def list_refusal_conditions(
         failing += _describe_directories(partitions, settings, "Produce requests are rejected")
     if tier is not None and is_fenced(tier):
         failing.append(f"the bucket has another owner: {tier.claim.detail}")
-    degraded += [f"{data_dir.path} is offline: {data_dir.reason}" for data_dir in partitions.data_dirs.offline]
+    degraded += [
+        f"{data_dir.path} is offline: {data_dir.reason}; mount or repair its disk, and restart tierd"
+        for data_dir in partitions.data_dirs.offline
+    ]
     return failing, degraded
 
 

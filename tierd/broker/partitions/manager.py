@@ -235,9 +235,15 @@ class PartitionManager:
             )
         if row is None:
             row = TopicRow(
-                id=ids.pop(), name=name, partitions=max(logs) + 1, created_ms=self.clock.now_ms(), adopted=True
+                id=ids.pop(),
+                name=name,
+                partitions=max(logs) + 1,
+                created_ms=self.clock.now_ms(),
+                adopted=not is_internal(name),
             )
             self.registry.add(row)
+            if not row.adopted:  # An internal topic is the same whether tierd or Kafka has created it.
+                return row
             log.info("topic adopted", extra={"topic": name, "topic_id": str(row.id), "partitions": sorted(logs)})
             if not self.defaults.tiering:
                 log_nonzero_starts(name, logs)

@@ -14,7 +14,7 @@ from tierd.cli.common.damage_advice import advising_on_damage
 from tierd.cli.common.file_ownership import act_as_daemon_user
 from tierd.cli.common.options import PATH, daemon_options
 from tierd.cli.common.parameter_types import PathListType, flatten
-from tierd.cli.common.serve_command import completing_serve_command
+from tierd.cli.common.serve_command import completing_serve_command, list_lasting_options
 from tierd.config.load import CommandLineOptions, SettingsReport, load_report
 from tierd.config.model import OWN, Settings
 from tierd.config.modes import describe_mode, mode_of
@@ -99,6 +99,7 @@ def serve(
         promote=promote,
         apply_retention=apply_retention,
         lost=tuple(path.absolute() for path in lost),
+        other_options=list_lasting_options(click.get_current_context()),
     )
     with completing_serve_command(click.get_current_context()):
         return run_until_stopped(report, options, flags)

@@ -58,7 +58,7 @@ def format_overview(summary: Summary, layout: Layout) -> list[str]:
     width = layout.width or _SCREEN_COLUMNS
     lines = [*_format_banner(summary, width), "", *_format_topics(summary, layout, width)]
     sections = _list_sections(summary, map(str, summary.problems.values()), map(str, summary.blocked.values()))
-    commands = format_commands(summary.document["problems"], _MAX_COMMANDS)
+    commands = format_commands(summary.document["problems"], _MAX_COMMANDS) + _format_lost_command(summary)
     max_lines = max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines) - len(commands))
     is_grouped = any(cause.count for cause in (*summary.problems.values(), *summary.blocked.values()))
     lines += _format_deleted_records(summary, width)  # not counted, so that routine retention displaces no problem
@@ -105,6 +105,18 @@ def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
     yield from format_commands(
         row for row in summary.document["problems"] if not layout.topics or row["topic"] in layout.topics
     )
+    yield from _format_lost_command(summary)
+
+
+def _format_lost_command(summary: Summary) -> list[str]:
+    if (command := summary.document["lost_command"]) is None:
+        return []
+    return [
+        "",
+        "Mount or repair each offline disk, and restart tierd.",
+        "If they are permanently lost, stop tierd and start it once with:",
+        f"  {sanitize(command)}",
+    ]
 
 
 def format_commands(problems: Iterable[ProblemRow], limit: int | None = None) -> list[str]:

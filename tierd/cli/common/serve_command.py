@@ -1,13 +1,14 @@
 """Completes the `tierd serve` command that a refused startup advises, with the options of the refused one."""
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import click
 
 from tierd.base.errors import WrongStartOptions
 
-_EXCLUDED_BY = {"--recover": ("--lost",), "--lost": ("--recover",)}
+_ONE_TIME_OPTIONS = ("--lost", "--recover", "--take-over", "--apply-retention")
 
 
 @contextmanager
@@ -20,15 +21,28 @@ def completing_serve_command(context: click.Context) -> Iterator[None]:
         raise
 
 
+def list_lasting_options(context: click.Context) -> tuple[str, ...]:
+    """Return the words for a later startup. `--promote` stays, because the others may be those of the mirror."""
+    return tuple(_list_words(context, _ONE_TIME_OPTIONS))
+
+
 def _list_kept_words(context: click.Context, error: WrongStartOptions) -> Iterator[str]:
-    removed = {*error.remove, *(name for word in error.add for name in _EXCLUDED_BY.get(word, ()))}
-    if "--recover" in removed and not context.params["promote"]:
+    removed = set(error.remove)
+    if "--recover" in error.add:
+        removed.add("--lost")
+    if {"--recover", "--promote"}.isdisjoint([*error.add, *_list_words(context, removed)]):
         removed.add("--apply-retention")
+    return _list_words(context, removed, error.add)
+
+
+def _list_words(context: click.Context, removed: Container[str], added: Container[str] = ()) -> Iterator[str]:
     for option in context.command.params:
         name = max(option.opts, key=len)
         given = context.params.get(option.name or "")
-        is_replaced = name in error.add and not option.multiple
+        is_replaced = name in added and not option.multiple
         if given is None or given is False or is_replaced or name in removed:
             continue
         for value in given if option.multiple else [given]:
-            yield from [name] if value is True else [name, str(value)]
+            yield name
+            if value is not True:
+                yield str(value.absolute() if isinstance(value, Path) else value)

@@ -89,6 +89,8 @@ class LocalStorage:
     flags: StartFlags = NO_FLAGS
     needs_promotion: bool = field(default=False, init=False)
     """Whether `open` found that `--promote` has work left. It has none if the directories are promoted already."""
+    is_first_start: bool = field(default=False, init=False)
+    """Whether `open` found that the state directory had no mode yet."""
     startup_marker: ExitStack = field(default_factory=ExitStack, init=False)
     """From `open` until this is closed, `tierd status` reports that the daemon is starting."""
     is_clean: bool = field(default=False, init=False)
@@ -99,7 +101,9 @@ class LocalStorage:
     _registry: Registry | None = None
 
     def __post_init__(self) -> None:
-        self._directories = DataDirectories(self.settings.data_dirs, frozenset(self.flags.lost))
+        self._directories = DataDirectories(
+            self.settings.data_dirs, self.settings.state_dir, frozenset(self.flags.lost)
+        )
 
     @property
     def directories(self) -> list[LogDirectory]:
@@ -140,7 +144,7 @@ class LocalStorage:
         self._registry = open_registry(self.settings.state_dir / REGISTRY)
         self._directories.lock(self._lock, self._registry)
         self._check_mode()
-        self._directories.check(self.registry, self.settings.state_dir)
+        self._directories.check(self.registry)
         remote_binding.check_remote(self.registry, self.settings)
         remote_binding.bind_as_of(self.registry, self.settings)
         check_stored_topics(self.registry, self.settings)
@@ -172,6 +176,9 @@ class LocalStorage:
 
     def _check_mode(self) -> None:
         settings, registry, paths = self.settings, self.registry, [directory.path for directory in self.directories]
+        self.is_first_start = registry_state.stored_mode(registry) is None
+        if self.flags.promote and self.is_first_start and not self.flags.recover:
+            mirror_marker.check_markers(settings, paths)
         if self.flags.promote:
             recover = self.flags.recover
             self.needs_promotion = registry_state.needs_promotion(registry, settings.state_dir, recover=recover)

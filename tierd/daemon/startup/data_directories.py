@@ -6,7 +6,7 @@ disk, so nothing is written to it.
 
 import json
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -62,18 +62,33 @@ def require_known_directory(registry: Registry, settings: Settings) -> None:
     known, probes = known_directories(registry), [_probe(path) for path in settings.data_dirs]
     ids = {str(probe.meta.directory_id) for probe in probes if probe.meta is not None}
     if known and not ids & known.keys() and not any(probe.problem for probe in probes):
-        raise _explain_unknown_data(settings.state_dir, known.values(), settings.data_dirs)
+        raise _explain_unknown_data(settings.state_dir, known, settings.data_dirs)
 
 
-def _explain_unknown_data(state_dir: Path, expected: Collection[Path | None], given: Sequence[Path]) -> StartRefused:
+def _explain_unknown_data(state_dir: Path, expected: Mapping[str, Path | None], given: Sequence[Path]) -> StartRefused:
     """Return the error for a state directory that was used with none of the *given* data directories."""
-    places = ", ".join(str(path or "another directory") for path in expected)
+    places = ", ".join(str(path or "another directory") for path in expected.values())
     problem = f"{state_dir} belongs to the data that was last in {places}"
-    others = set(expected).difference(given)
-    is_data_elsewhere = any(path is not None and _probe(path).meta is not None for path in others)
-    if is_data_elsewhere or any(map(_has_partitions, given)):
-        return StartRefused(f"{problem}: pass the --state that belongs to this --data")
-    return advise_lost(f"{problem}: mount its disk, or pass the --state that belongs to this --data", expected)
+    remedy = "pass the --state that belongs to this --data"
+    if _is_any_omitted(expected, given):
+        return _advise_data(f"{problem}: {remedy}", state_dir, expected.values())
+    if any(map(has_partitions, given)):
+        return StartRefused(f"{problem}: {remedy}, or an empty one if that is lost")
+    return advise_lost(f"{problem}: mount its disk, or {remedy}", expected.values())
+
+
+def _is_any_omitted(known: Mapping[str, Path | None], given: Collection[Path]) -> bool:
+    """Return whether a directory that is not *given* is intact at its last path, and so must not be declared lost."""
+    found = {known_id: _probe(path).meta for known_id, path in known.items() if path is not None and path not in given}
+    return any(meta is not None and str(meta.directory_id) == known_id for known_id, meta in found.items())
+
+
+def _advise_data(problem: str, state_dir: Path, paths: Iterable[Path | None]) -> StartRefused:
+    """The command names the state directory too, because its default follows from the first data directory."""
+    words = [word for path in dict.fromkeys(filter(None, paths)) for word in ("--data", str(path))]
+    return WrongStartOptions(
+        f"{problem}. To start with all data directories of this state", [*words, "--state", str(state_dir)], ["--data"]
+    )
 
 
 def advise_lost(problem: str, paths: Collection[Path | None]) -> StartRefused:
@@ -81,10 +96,10 @@ def advise_lost(problem: str, paths: Collection[Path | None]) -> StartRefused:
     if not paths or None in paths:
         return StartRefused(problem)
     words = [word for path in paths for word in ("--lost", str(path))]
-    return WrongStartOptions(f"{problem}. If the data there is permanently lost", words)
+    return WrongStartOptions(f"{problem}. If the data there is permanently lost", words, ["--recover"])
 
 
-def _has_partitions(path: Path) -> bool:
+def has_partitions(path: Path) -> bool:
     return any(path.glob(f"*/*{Suffix.LOG}"))
 
 
@@ -93,6 +108,7 @@ class DataDirectories:
     """The data directories during startup. Call `lock`, `check` and `load` in this order."""
 
     paths: Sequence[Path]
+    state_dir: Path
     lost: frozenset[Path] = frozenset()
     """Directories that the operator declared lost. Their partitions continue from the bucket, or start empty."""
     usable: list[LogDirectory] = field(default_factory=list)
@@ -101,6 +117,8 @@ class DataDirectories:
     """Whether a directory failed because its disk is full, in which case a restart may succeed."""
     _has_empty_path: bool = False
     """Whether a known path is now empty, so that a new directory could be created there."""
+    _replaced: frozenset[Path] = frozenset()
+    """The lost directories that get a new id. Partitions that are left in them belong to this state directory."""
     _known: dict[str, Path | None] = field(default_factory=dict)
 
     def lock(self, lock: Lock, registry: Registry | None) -> None:
@@ -110,6 +128,10 @@ class DataDirectories:
         present_ids = {str(probe.meta.directory_id) for probe in probes.values() if probe.meta is not None}
         clusters = [probe.meta.cluster_id for probe in probes.values() if probe.meta is not None]
         cluster = next((known_id for known_id in clusters if known_id is not None), None)
+        self._replaced = self.lost.intersection(path for path, probe in probes.items() if probe.meta is None)
+        if self._replaced and not present_ids and self._select_undeclared(self._known):
+            # A new cluster id would keep the other disks from joining once they are mounted.
+            raise self._explain_missing("no data directory can be used: mount the other disks", self._known)
         for path, probe in probes.items():
             previous_id = self._id_at(path, present_ids)
             reason = probe.problem
@@ -147,13 +169,21 @@ class DataDirectories:
         message = f"no data directory can be used: {reasons or 'pass a writable --data in place of the lost one'}"
         if self._disk_full:
             raise DiskFull(message)
-        raise advise_lost(message, self._list_undeclared(self._known) if self._has_empty_path else ())
+        if self._has_empty_path:
+            raise self._explain_missing(message, self._known)
+        raise StartRefused(f"{message}; repair or replace the disk" if reasons and self._known else message)
 
-    def _list_undeclared(self, ids: Iterable[str]) -> list[Path | None]:
+    def _select_undeclared(self, ids: Iterable[str]) -> dict[str, Path | None]:
         """Return the last paths of these directories, except those that the operator has declared lost."""
-        return [self._known[known_id] for known_id in ids if self._known[known_id] not in self.lost]
+        return {known_id: self._known[known_id] for known_id in ids if self._known[known_id] not in self.lost}
 
-    def check(self, registry: Registry, state_dir: Path) -> None:
+    def _explain_missing(self, problem: str, ids: Iterable[str]) -> StartRefused:
+        undeclared = self._select_undeclared(ids)
+        if _is_any_omitted(undeclared, self.paths):
+            return _advise_data(problem, self.state_dir, [*self.paths, *undeclared.values()])
+        return advise_lost(problem, undeclared.values())
+
+    def check(self, registry: Registry) -> None:
         """Raise StartRefused unless every data directory of this state directory is accounted for."""
         ids = {str(directory.directory_id) for directory in self.usable}
         if not self._known:
@@ -163,31 +193,31 @@ class DataDirectories:
         present = ids | {offline.id for offline in self.unusable}
         missing = [known_id for known_id in self._known if known_id not in present]
         if has_survivor:
-            self._require_lost(registry, state_dir, missing)
+            self._require_lost(registry, missing)
         else:
-            self._require_all_lost(state_dir)
+            self._require_all_lost()
         for known_id in missing:
             if self._known[known_id] in self.lost:
                 self._forget(registry, known_id)
         if not has_survivor:  # once they have partitions, the new directories would look like another daemon's
             self.record(registry)
 
-    def _require_all_lost(self, state_dir: Path) -> None:
+    def _require_all_lost(self) -> None:
         """New directories get a new cluster id, so none of the known ones could join them later."""
         paths = [directory.path for directory in self.usable]
-        undeclared = self._list_undeclared(self._known)
-        if undeclared or any(map(_has_partitions, paths)):
-            raise _explain_unknown_data(state_dir, undeclared or self._known.values(), paths)
+        undeclared = self._select_undeclared(self._known)
+        if undeclared or any(has_partitions(path) for path in paths if path not in self._replaced):
+            raise _explain_unknown_data(self.state_dir, undeclared or self._known, paths)
 
-    def _require_lost(self, registry: Registry, state_dir: Path, missing: Sequence[str]) -> None:
+    def _require_lost(self, registry: Registry, missing: Sequence[str]) -> None:
         """Raise StartRefused if one of the *missing* directories had partitions and is not declared lost."""
         if not missing or any(offline.id is None for offline in self.unusable):
             return  # an unusable directory without an id may be the missing one
         with_partitions = set(registry.placements().values())
         needed = [known_id for known_id in missing if known_id in with_partitions or self._known[known_id] is None]
-        if undeclared := self._list_undeclared(needed):
-            problem = f"{state_dir} was last used with {self._describe(self._known)}"
-            raise advise_lost(f"{problem}: {self._describe(needed)} is missing; pass every --data", undeclared)
+        if self._select_undeclared(needed):
+            problem = f"{self.state_dir} was last used with {self._describe(self._known)}"
+            raise self._explain_missing(f"{problem}: {self._describe(needed)} is missing; pass every --data", needed)
 
     def _forget(self, registry: Registry, lost_id: str) -> None:
         partitions = [partition for partition, directory_id in registry.placements().items() if directory_id == lost_id]

@@ -112,19 +112,23 @@ def begin_recovery(
     Call this before any partition is loaded or created. Raise StartRefused if there is no bucket *url*, or if a
     recovery is requested although local data exists.
     """
-    unfinished = registry.get(_MARKER) == _IN_PROGRESS
+    unfinished = is_unfinished(registry)
     if not requested and not unfinished:
         return None
     if url is None:
         raise StartRefused("an unfinished recovery must complete before clients are served: start with --remote")
     if not unfinished:
-        _require_empty(registry, directories)
+        require_empty(registry, directories)
         registry.put(_MARKER, _IN_PROGRESS)
     log.warning("resuming the recovery from the bucket" if unfinished else "recovering from the bucket")
     return DisasterRecovery(registry, apply_retention, is_mirror)
 
 
-def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:
+def is_unfinished(registry: Registry) -> bool:
+    return registry.get(_MARKER) == _IN_PROGRESS
+
+
+def require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:
     for directory in directories:
         if directory.logs or directory.read_only:
             raise WrongStartOptions(

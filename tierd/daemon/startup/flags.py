@@ -16,6 +16,8 @@ class StartFlags:
     """In a recovery or promotion, give topics from Kafka its retention limits."""
     lost: tuple[Path, ...] = ()
     """The absolute paths of the data directories that are permanently lost."""
+    other_options: tuple[str, ...] = ()
+    """The words of the command line that the next startup needs too."""
 
 
 NO_FLAGS = StartFlags()

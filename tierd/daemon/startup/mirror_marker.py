@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
-from tierd.base.errors import StartRefused
-from tierd.config.model import Settings
+from tierd.base.errors import StartRefused, WrongStartOptions
+from tierd.config.model import MIRROR, Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import MIRROR_MARKER
 from tierd.storage.format.file_names import parse_partition_directory
@@ -17,9 +17,12 @@ def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
     for path in filter(Path.is_dir, paths):
         is_marked = (path / MIRROR_MARKER).exists()
         if is_marked and not is_mirror:
-            raise StartRefused(
+            raise WrongStartOptions(
                 f"{path} is the data directory of a mirror: start it with its own --state, and with --mode mirror "
-                "or --promote"
+                "or --promote. If that state is lost, start it as a mirror first, even if the source is gone. With the "
+                "source's address in --bootstrap or mirror.bootstrap",
+                ["--mode", MIRROR],
+                ["--promote", "--recover"],
             )
         if is_mirror and not is_marked and any(parse_partition_directory(entry.name) for entry in path.iterdir()):
             raise StartRefused(

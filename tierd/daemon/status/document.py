@@ -1,6 +1,7 @@
 """The status document of a running daemon, for `tierd status` and the status page. Event loop thread only."""
 
 import asyncio
+import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from typing import TypeVar
@@ -93,6 +94,7 @@ async def collect_status(
             *filter(None, [clock_note]),
             *broker.partitions.repair_log.list_notes(broker.partitions.clock.now_ms()),
         ],
+        "lost_command": _format_lost_command(broker),
         "trouble": _describe_trouble(broker, tierer, warnings),
         "pin_space": [] if tierer is None else [space.row() for space in tierer.heartbeat.health.pin_space],
     }
@@ -100,6 +102,11 @@ async def collect_status(
 
 async def _build_rows(items: Sequence[Item], build: Callable[[Item], Built]) -> list[Built]:
     return [build(item) async for item in iter_yielding(items, PARTITIONS_PER_TURN)]
+
+
+def _format_lost_command(broker: Broker) -> str | None:
+    words = [word for data_dir in broker.partitions.data_dirs.offline for word in ("--lost", str(data_dir.path))]
+    return shlex.join(["tierd", "serve", *broker.serve_options, *words]) if words else None
 
 
 def _describe_trouble(broker: Broker, tierer: TiererClient | None, warnings: Sequence[str]) -> str | None:

@@ -21,6 +21,8 @@ from dataclasses import replace
 from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import ArchiveNotFound, StartRefused, WrongStartOptions
 from tierd.base.text import printable
+from tierd.config.model import OWN
+from tierd.config.modes import MIRROR_OPTIONS
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
@@ -54,14 +56,19 @@ def check_mode(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim]
 def _require_promotable(bucket: Bucket, made: Sequence[OwnerClaim], holder: ClaimHolder) -> None:
     """An own-mode claim of *holder* itself is no obstacle, so that an interrupted promotion can be repeated."""
     if not any(claim.mirror for claim in made):
-        raise StartRefused(f"no mirror has claimed {bucket.url}, so there is nothing to promote; check --remote")
+        problem = f"no mirror has claimed {bucket.url}, so there is nothing to promote; check --remote"
+        raise _advise_own_mode(problem) if made else StartRefused(problem)
     for claim in made:
         is_promoted_elsewhere = not claim.mirror and claims.is_foreign(claim, holder)
         if is_promoted_elsewhere:
-            raise StartRefused(
-                f"{bucket.url} is already in own mode ({claim.describe()}), so there is nothing to promote; to "
-                "continue it here, use `tierd serve --recover` with empty data and state directories"
+            raise _advise_own_mode(
+                f"{bucket.url} is already in own mode ({claim.describe()}), so there is nothing to promote"
             )
+
+
+def _advise_own_mode(problem: str) -> WrongStartOptions:
+    reason = f"{problem}. To continue that archive here in own mode, with empty data and state directories"
+    return WrongStartOptions(reason, ["--recover", "--mode", OWN], MIRROR_OPTIONS)
 
 
 def require_mirror_archive(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim]) -> None:
@@ -82,9 +89,11 @@ def require_mirror_archive(bucket: Bucket, found: Archive | None, made: Sequence
 
 def require_no_mirror(bucket: Bucket, made: Sequence[OwnerClaim]) -> None:
     if made and made[-1].mirror:
-        raise StartRefused(
-            f"{bucket.url} is claimed by a mirror ({made[-1].describe()}); check --remote and --mode, or add "
-            "--promote to end the mirroring and accept writes"
+        raise WrongStartOptions(
+            f"{bucket.url} is claimed by a mirror ({made[-1].describe()}); check --remote, or pass --mode mirror and "
+            "--bootstrap. To end the mirroring permanently and accept writes, with the mirror's directories or empty "
+            "ones",
+            ["--promote"],
         )
 
 
@@ -113,7 +122,7 @@ def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest,
     if not request.may_take_over:
         raise _explain_refusal(bucket, newest, request, server_ms)
     if request.other_owner is OtherOwnerPolicy.TAKE_OVER_IF_IDLE:
-        _refuse_if_alive(bucket, newest, server_ms)
+        refuse_if_alive(bucket, newest, server_ms)
     log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
 
 
@@ -164,7 +173,7 @@ def _choose_recovery_flags(bucket: Bucket, server_ms: Callable[[], int]) -> list
     return ["--recover", "--take-over"] if _measure_idle_ms(bucket, server_ms) < ALIVE_MS else ["--recover"]
 
 
-def _refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
+def refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
     """Raise StartRefused if the owner wrote metadata so recently that it may still be running."""
     idle_ms = _measure_idle_ms(bucket, server_ms)
     if idle_ms < ALIVE_MS:

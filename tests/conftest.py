@@ -80,6 +80,11 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.fixture(scope="module", autouse=True)
+def _isolate_runtime_directory(tmp_path_factory: pytest.TempPathFactory) -> None:
+    os.environ["RUNTIME_DIRECTORY"] = str(tmp_path_factory.mktemp("run"))
+
+
+@pytest.fixture(scope="module", autouse=True)
 def _freeze_heap() -> None:
     """Keep each full garbage collection from visiting all test modules and items, which takes about a second."""
     gc.collect()

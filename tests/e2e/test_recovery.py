@@ -1,5 +1,6 @@
 """One recovery after any loss: what running producers and groups see, and what tierd reports."""
 
+import json
 import os
 import re
 import shlex
@@ -7,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import uuid
 from contextlib import ExitStack, suppress
 from unittest.mock import patch
 
@@ -21,6 +23,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.kafka_metadata import commit
 from kit.servers.daemon import Daemon, run_tierd
+from kit.servers.host import frozen
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -30,11 +33,19 @@ full = pytest.mark.full
 SETTINGS = sets(
     remote_wal_interval_ms="1h",
     remote_groups_interval_ms="1h",
+    group_initial_rebalance_delay_ms="0",
     offsets_topic_num_partitions="1",
     transaction_state_log_num_partitions="1",
 )
 """There is a cut only at a start, at a shutdown, and when a test asks for one."""
 OFFSETS = "__consumer_offsets"
+WITHOUT_MARKERS_IN_B = """
+import runpy
+from tierd.broker.transactions.marker_writer import ErrorCode, MarkerWriter
+append, failure = MarkerWriter._append, (ErrorCode.KAFKA_STORAGE_ERROR, None)
+MarkerWriter._append = lambda self, name, marker: failure if name.topic == "b" else append(self, name, marker)
+runpy.run_module("tierd", run_name="__main__")
+"""
 
 
 def copy_sparse(sources, target):
@@ -49,7 +60,9 @@ class Host:
         self.disks = [root / "first disk", root / "second"]
         self.state = root / "state"
         self._options = [*SETTINGS, "--data", str(self.disks[1])]
+        self._runtime = root / "run"
         self.daemon = Daemon(self.disks[0], f"file:{self.bucket}", self.state)
+        self.daemon.env["RUNTIME_DIRECTORY"] = str(self._runtime)
         stack.callback(self.daemon.kill)
         self.address = self.start().address
         with connect(self.daemon) as client:
@@ -97,6 +110,11 @@ class Host:
             for path in directory.iterdir():  # a data directory keeps its inode, like a mount point
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
 
+    def reboot(self):
+        self.kill()
+        shutil.rmtree(self._runtime, ignore_errors=True)
+        self.daemon.env["BOOT_ID"] = uuid.uuid4().hex
+
     def run_without_second_disk(self, action=lambda: None):
         unmounted = self.disks[1].rename(self.root / "unmounted")
         self.start()
@@ -110,9 +128,16 @@ class Host:
 
     def take_snapshot(self):
         self.kill()
+        self._copy_to_snapshot()
+        self.start()
+
+    def take_live_snapshot(self):
+        with frozen(self.daemon):
+            self._copy_to_snapshot()
+
+    def _copy_to_snapshot(self):
         (self.root / "snapshot").mkdir()
         copy_sparse([*self.disks, self.state], self.root / "snapshot")
-        self.start()
 
     def roll_back(self):
         self.lose(*self.disks, self.state)
@@ -124,8 +149,14 @@ class Host:
         config = {"reconnect.backoff.max.ms": 200, "metadata.recovery.strategy": "none"}
         return transactions.producer(self.address, "app", **config)
 
+    def list_gaps(self):
+        rows = json.loads(self.daemon.run_command("gaps", "list", "--json", expect=None).stdout)
+        return [(row["topic"], row["start"], row["stop"]) for row in rows]
+
     def read(self, topic):
         self.cut()
+        if any(row["kind"] == "lost" and row["topic"] == topic for row in self.daemon.status()["problems"]):
+            self.daemon.run_command("gaps", "accept", topic, "--why", "lost")
         return transactions.values(self.address, topic)
 
     def list_reports(self):
@@ -159,6 +190,16 @@ def commit_input(host, producer, offset):
 def describe_transaction(host):
     with connect(host.daemon) as client:
         return client.call(ApiKey.DESCRIBE_TRANSACTIONS, 0, transactional_ids=["app"]).transaction_states[0]
+
+
+def identify_producer(host):
+    txn = describe_transaction(host)
+    return {"transactional_id": "app", "producer_id": txn.producer_id, "producer_epoch": txn.producer_epoch}
+
+
+def end_transaction(host, identity):
+    with connect(host.daemon) as client:
+        return client.call(ApiKey.END_TXN, 3, committed=True, **identity).error_code
 
 
 def wait_for_markers(host):
@@ -200,6 +241,23 @@ def test_transaction_that_spans_a_rollback_cannot_commit(host, is_logged):
     assert (host.read("a"), host.read("b")) == ([], [])
 
 
+@pytest.mark.parametrize("reboots", [False, True])
+def test_rollback_that_the_bucket_does_not_show_is_a_recovery(host, reboots):
+    """With a reboot, it is the same as a power failure."""
+    producer = host.create_producer()
+    begin(producer, b"first part", "a")
+    host.take_live_snapshot()
+    producer.produce("b", b"second part")
+    assert producer.flush(WAIT_S) == 0
+    if reboots:
+        host.reboot()
+    host.roll_back()
+    require_fenced(producer)
+    assert host.list_gaps() == ([] if reboots else [("b", 0, 1)])
+    assert ("power failure" in str(host.daemon.status())) is reboots
+    assert host.read("a") == []
+
+
 @full
 def test_open_transaction_of_a_later_epoch_is_aborted_after_a_rollback(host):
     begin(host.create_producer(), b"in the snapshot", "a")
@@ -215,10 +273,8 @@ def test_open_transaction_of_a_later_epoch_is_aborted_after_a_rollback(host):
 def test_commit_whose_response_is_lost_with_the_host_cannot_be_aborted(host):
     producer = host.create_producer()
     begin(producer, b"committed", "a")
-    txn = describe_transaction(host)
-    identity = {"transactional_id": "app", "producer_id": txn.producer_id, "producer_epoch": txn.producer_epoch}
-    with connect(host.daemon) as client:
-        assert client.call(ApiKey.END_TXN, 3, committed=True, **identity).error_code == 0
+    identity = identify_producer(host)
+    assert end_transaction(host, identity) == 0
     wait_for_markers(host)
     host.cut()
     host.replace()
@@ -238,6 +294,8 @@ def test_only_a_loss_of_logs_fences_producers(host):
     begin(producer, b"kept", "a", "b")
     host.daemon.kill()
     assert host.start().stop() == 0
+    host.reboot()
+    host.start().kill()
     host.start()
     host.lose(host.state)
     host.start()
@@ -246,13 +304,51 @@ def test_only_a_loss_of_logs_fences_producers(host):
     assert (host.read("a"), host.read("b"), host.list_reports()) == ([b"kept"], [b"kept"], [])
 
 
+@full
+def test_power_failure_fences_no_producer_if_all_topics_are_flushed(host):
+    for topic in ("in", "a", "b"):
+        host.daemon.run_command("topics", "alter", topic, "--set", "tierd.acks.durability=disk")
+    producer = host.create_producer()
+    begin(producer, b"kept", "a")
+    host.reboot()
+    host.start()
+    producer.commit_transaction(WAIT_S)
+    wait_for_markers(host)
+    assert host.read("a") == [b"kept"]
+
+
+@pytest.mark.parametrize("is_lost", [True, pytest.param(False, marks=full)])
+def test_commit_waits_for_an_offline_partition(host, is_lost):
+    def try_commit():
+        assert end_transaction(host, identify_producer(host)) == ErrorCode.COORDINATOR_NOT_AVAILABLE
+
+    producer = host.create_producer()
+    host.isolate("b")
+    begin(producer, b"both", "a", "b")
+    assert host.daemon.stop() == 0
+    host.run_without_second_disk(try_commit)
+    if is_lost:
+        host.lose(host.disks[1])
+        host.start("--lost", str(host.disks[1]))
+        require_fenced(producer)
+    else:
+        host.start()
+        producer.commit_transaction(WAIT_S)
+        wait_for_markers(host)
+    assert (host.list_gaps(), host.list_reports()) == ([], [])
+    assert host.read("a") == host.read("b") == ([] if is_lost else [b"both"])
+
+
 def decide_commit_without_b(host):
     """Leave the daemon stopped, with a decided commit whose marker is missing in `b`."""
     producer = host.create_producer()
     host.isolate("b")
     begin(producer, b"decided", "a", "b")
     assert host.daemon.stop() == 0
-    host.run_without_second_disk(lambda: producer.commit_transaction(WAIT_S))
+    with patch.object(host.daemon, "program", ("-c", WITHOUT_MARKERS_IN_B)):
+        host.start()
+    producer.commit_transaction(WAIT_S)
+    assert host.daemon.stop() == 0
     return producer
 
 
@@ -348,16 +444,37 @@ def test_only_the_first_batch_of_a_lost_log_may_skip_sequence_numbers(host):
     assert [send("a", 9), send("a", 6)] == [refused, 0]
 
 
-@full
-def test_group_does_not_skip_the_next_records_of_a_lost_log(host):
+@pytest.mark.parametrize("reboots", [False, pytest.param(True, marks=full)])
+def test_group_does_not_skip_the_next_records_of_a_lost_log(host, reboots):
     commit(host.address, "g", {"in": 100})
     host.isolate("in")
     with connect(host.daemon) as client:
         client.produce("in", batch(10))
     commit(host.address, "g", {"in": 110})
+    if reboots:
+        host.reboot()
     host.lose(host.disks[1])
     host.start("--lost", str(host.disks[1]))
     assert transactions.committed_offset(host.address, "in", "g") == host.daemon.partition("in")["log_end"]
+    if not reboots:
+        assert host.list_gaps() == [("in", 100, 110)]
+
+
+def test_groups_do_not_wait_for_the_members_of_a_snapshot(host):
+    protocols = "classic", "consumer"
+    with ExitStack() as members:
+        for protocol in protocols:
+            config = {"bootstrap.servers": host.address, "group.id": protocol, "group.protocol": protocol}
+            consumer = confluent_kafka.Consumer(config | {"auto.offset.reset": "earliest"})
+            members.callback(consumer.close)
+            consumer.subscribe(["in"])
+            assert consumer.poll(WAIT_S).offset() == 0
+        host.take_live_snapshot()
+    host.cut()
+    host.roll_back()
+    with connect(host.daemon) as client:
+        states = {group.group_id: group.group_state for group in client.call(ApiKey.LIST_GROUPS, 4).groups}
+    assert states == dict.fromkeys(protocols, "Empty")
 
 
 # --- partitions and groups agree --------------------------------------------------------------------------------------

@@ -175,6 +175,7 @@ _STATE_ROWS = (
     _single("ballast", f"{_STATE}/ballast", _EMPTY),
     _single("tierer-lock", f"{_STATE}/tierer.lock", _EMPTY),
     _single("control-socket", f"{_STATE}/control.sock", (Remove(),), times=(RUNNING,)),
+    Row("runtime-file", "run/*/*"),  # each start lacks it, as in a new container
 )
 
 

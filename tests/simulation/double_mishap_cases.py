@@ -1,11 +1,14 @@
 """Scripted runs of own mode in which a second mishap could hide the first."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 from simulation import readers
 from simulation.kernel import kernel
 from simulation.own_scenario import Scenario, Transaction
 from simulation.snapshots import Snapshot, remove
+from tierd.broker.transactions.marker_writer import MarkerWriter
+from tierd.wire.errors import ErrorCode
 
 _PLACE = "t", 0
 
@@ -152,14 +155,12 @@ def state_is_rolled_back_after_a_tombstone_is_repaired(case):
     assert node.observe()["partitions"] == []
 
 
-def coordinator_is_lost_before_an_offline_partition_has_its_marker(case):
+def coordinator_is_lost_before_a_partition_has_its_marker(case):
     node, disk = case.node, case.directory.parent
     case.produce(node, _PLACE, transaction := Transaction(node))
-    node.unmounted[disk] = disk.rename(disk.with_name("unmounted"))
-    kernel.sleep(7)
-    transaction.end(commit=True)
-    node.crash()
-    node.unmounted.pop(disk).rename(disk)
+    with patch.object(MarkerWriter, "_append", lambda *_: (ErrorCode.KAFKA_STORAGE_ERROR, None)):
+        transaction.end(commit=True)
+        node.crash()
     remove(*disk.parent.glob("data*/__transaction_state-0"))
     assert case.list_unverified() == [(case.archived_end, len(case.ledger.entries), "transaction outcome")]
 

@@ -127,6 +127,7 @@ class Scenario:
         self.node.crash()
         if self._durability == "disk" and self.rng.random() < 0.7:
             kernel.record(self.node.name, "loses power")
+            self.node.reboot()
             self._disk.cut_power(self.rng)
             self._disk.lose_new_segments()
         self._start()

@@ -67,6 +67,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
 
     def run(self):
         rng, node = self.rng, self.owner
+        node.keeps_runtime_files = rng.random() < 0.6
         operations = self.create_operations()
         self.set_up()
         self.start_faults()
@@ -182,6 +183,28 @@ class Scenario(MishapEvents, own_scenario.Scenario):
                     node.was_rolled_back = True
                     self.restore_snapshot(node)
 
+    def roll_back_last_seconds(self, node):
+        """Only the runtime directory may know what was written after the snapshot."""
+        if not node.keeps_runtime_files:
+            return
+        with self._quiet():
+            daemon, was_ready = node.daemon, node.is_ready
+            snapshot = snapshots.Snapshot(node.data.parent)
+            with self.workload.in_transactions(duration_s=0.3) if self.workload else nullcontext():
+                self._is_quiet = False
+                kernel.sleep(0.5)
+                if was_ready and node.daemon is daemon:
+                    self._return_to(node, snapshot)
+
+    def _return_to(self, node, snapshot):
+        with self.stopped(node, is_clean=False):
+            kernel.record(node.name, "returns to the snapshot that was just taken")
+            logs = sorted(snapshot.root.glob("data*/*/*.log"))
+            grown = [log for log in logs if log.read_bytes() != snapshot.files.get(log.relative_to(snapshot.root))]
+            self.note_local_loss(node, [log.parent for log in grown])
+            node.was_rolled_back = True
+            snapshot.restore()
+
     def restore_snapshot(self, *arguments):
         self.mishaps.add()
         super().restore_snapshot(*arguments)
@@ -296,6 +319,7 @@ EVENTS = (
     Scenario.lose_disk,
     Scenario.unmount,
     *[Scenario.roll_back_host] * 2,
+    Scenario.roll_back_last_seconds,
     Scenario.roll_back_state,
     Scenario.damage_manifest,
     Scenario.put_back_topic_file,

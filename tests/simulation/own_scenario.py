@@ -72,9 +72,11 @@ class Owner(Node):
             self.ledger.report_archived(evicted, f"an eviction on {self.name}")
 
     def _note_quarantine(self):
-        for value in self._list_quarantined() if self._held and self.was_rolled_back else ():
-            if value in self._held and self._held[value].archived_by is None:
-                self._held.pop(value).damaged_by = "its quarantine"
+        for value in self._list_quarantined() if self.was_rolled_back else ():
+            entry = self.ledger.entries.get(value)
+            if entry is not None and entry.archived_by is None:
+                entry.damaged_by = "its quarantine"
+                (self._held or {}).pop(value, None)
 
     def _list_quarantined(self):
         logs = sorted((self.state / "set-aside").rglob("*.log"))

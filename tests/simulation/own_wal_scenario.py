@@ -230,7 +230,7 @@ class Scenario(Hosts):
         process.kill()
 
     def cut_power(self, node):
-        node.crash()
+        node.reboot()
         self.ledger.waive_atomicity()
         checks.require_flushed(node, lambda: self._disks[node].cut_power(self.rng))
         if self.rng.random() < 0.3:

@@ -6,6 +6,7 @@ import importlib.util
 import json
 import os
 import pkgutil
+import shutil
 import signal
 import socket
 import sys
@@ -25,10 +26,12 @@ from tierd.archive.records import batch_decoder
 from tierd.archive.wal.view import builder as wal_view
 from tierd.broker.network.acceptor import Acceptor
 from tierd.cli.main import run
+from tierd.daemon.startup import power_failure
 from tierd.kafka_client import admin
 from tierd.kafka_client.cluster_requests import ClusterRequests, GroupListing
 from tierd.kafka_client.group_offset_client import GroupOffsetClient, OffsetFetchEntry
 from tierd.remote import store_factory
+from tierd.storage.fs import runtime_directory
 
 _EXIT_FATAL = 70
 _KAFKA_APIS = (
@@ -41,6 +44,8 @@ allows_fatal_exits = False
 """Whether a child process may exit after an unexpected error, as it may when its files are damaged while it runs."""
 common_settings = {}
 """Those of every `Node`."""
+_hosts = {}
+"""The `Node` of each daemon's process."""
 
 
 def install():
@@ -57,6 +62,8 @@ def install():
     ClusterRequests.list_groups = lambda _: GroupListing({})
     ClusterRequests.describe_acls = ClusterRequests.describe_quotas = ClusterRequests.describe_users = lambda _: []
     store_factory.FileStore = Client
+    runtime_directory.open_runtime_directory = lambda: _hosts[kernel.task.process].runtime
+    power_failure.read_boot_id = lambda: _hosts[kernel.task.process].boot_id
     Acceptor.open = _listen
     asyncio.create_subprocess_exec = _start_child
     # Locks have no effect here, so a command would remove the scratch directories of all others in a shared parent.
@@ -174,6 +181,10 @@ class Node:
         self.name = name
         self.bucket = bucket
         self.data, self.state = root / name / "data", root / name / "state"
+        self.runtime = root / "run" / name
+        self.keeps_runtime_files = False
+        """Otherwise each start has an empty runtime directory, as in a new container."""
+        self.boot_id = "0"
         self.further_data_dirs = []
         self.unmounted = {}
         """Where the files of a data directory are while its mount point is empty."""
@@ -221,7 +232,11 @@ class Node:
         kernel.record(self.name, f"tierd serve {' '.join(map(str, flags))}")
         settings = [word for key, value in self.settings.items() for word in ("--set", f"{key}={value}")]
         where = *self._location, "--remote", self.bucket.url
+        if not self.keeps_runtime_files:
+            shutil.rmtree(self.runtime, ignore_errors=True)
+        self.runtime.mkdir(parents=True, exist_ok=True)
         daemon = self.daemon = start(self.name, "serve", *where, *settings, *flags)
+        _hosts[daemon] = self
         daemon.on_exit.append(lambda: kernel.record(self.name, f"exited with {daemon.exit_code} {daemon.err}".strip()))
 
     def wait_until_ready(self, timeout_s=120):
@@ -234,6 +249,11 @@ class Node:
     def crash(self):
         for process in self.processes:
             process.kill()
+
+    def reboot(self):
+        self.crash()
+        self.boot_id = str(int(self.boot_id) + 1)
+        shutil.rmtree(self.runtime, ignore_errors=True)
 
     def stop(self):
         """Send SIGTERM, and kill the daemon if it has not exited after a minute."""

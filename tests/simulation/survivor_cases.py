@@ -48,6 +48,12 @@ def _roll_back(case, *, is_snapshot_open=False):
     assert case.owner.was_rolled_back
 
 
+def _roll_back_last_seconds(case):
+    case.owner.keeps_runtime_files = True
+    case.roll_back_last_seconds(case.owner)
+    assert case.owner.was_rolled_back
+
+
 def _lose_disk(case, partition):
     """Transactions have committed since the last cut, and others are open."""
     case.workload.commit_everywhere()
@@ -65,6 +71,7 @@ _MISHAPS = {
     "restarts": _restart,
     "a_rollback": _roll_back,
     "a_rollback_into_a_transaction": partial(_roll_back, is_snapshot_open=True),
+    "a_rollback_of_seconds": _roll_back_last_seconds,
     "the_disk_with_the_groups": partial(_lose_disk, partition="__consumer_offsets-0"),
     "the_disk_with_the_coordinator": partial(_lose_disk, partition="__transaction_state-0"),
 }

@@ -11,6 +11,7 @@ from kit.harnesses import daemon_ops
 from kit.ports import free_ports
 from kit.servers import systemd
 from kit.servers.systemd import Systemd
+from tierd.daemon.startup.power_failure import read_boot_id
 
 UNIT = Path(__file__).resolve().parents[2] / "systemd" / "tierd.service"
 NAME = "tierd.service"
@@ -69,6 +70,12 @@ def test_service_reports_readiness_and_status_and_restarts(host: Systemd, addres
     traffic.produce_confluent(address, "kept", sent)
     host.call("systemctl", "restart", NAME)
     assert traffic.consume_confluent(address, "kept", 0, MESSAGES) == sent
+
+
+def test_sandbox_keeps_the_evidence_of_a_rollback_or_power_failure(host: Systemd, address: str) -> None:
+    host.call("systemctl", "stop", NAME)
+    assert {path.suffix for path in (host.root / "run/tierd").iterdir()} == {"", ".state"}
+    assert read_boot_id().encode() in (host.root / "var/lib/tierd/data.tierd/registry.sqlite").read_bytes()
 
 
 def test_stop_is_a_clean_shutdown(host: Systemd, address: str) -> None:

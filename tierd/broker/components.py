@@ -268,6 +268,7 @@ class BrokerComponents:
             clock_guard=self.clock_guard,
             epoch=lambda: self.partitions.epoch,
             on_disk=self._on_disk,
+            is_offline=self.partitions.is_offline,
             fenced_below=lambda: self.producer_ids.fenced_below,
             bucket=None if bucket is None else BucketTransactions(self.partitions, self.commits, bucket),
             limits=TransactionLimits(

@@ -321,8 +321,8 @@ class _Daemon:
         await self._stop_broker(broker)
         if tierer is not None:
             await tierer.close()
-        if mode_of(self._settings).owns_logs:
-            await self._storage.log_bounds.save_final(broker.partitions)
+        if self._recovery is not None:
+            await self._recovery.record_shutdown()
         await control.stop()
         if http is not None:
             await http.stop()

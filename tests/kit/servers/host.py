@@ -6,8 +6,8 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from kit.harnesses.bucket import BucketFixture
@@ -50,7 +50,7 @@ class Host(Daemon):
 
     def crash(self) -> None:
         """Kill all processes at the same moment."""
-        pids = self._freeze()
+        pids = _freeze(self)
         for pid in reversed(pids):
             os.kill(pid, signal.SIGKILL)
         self.kill()
@@ -63,13 +63,9 @@ class Host(Daemon):
     def take_snapshot(self) -> None:
         """Copy the directories of the running daemon as they are at one moment."""
         shutil.rmtree(self._snapshot, ignore_errors=True)
-        pids = self._freeze()
-        try:
+        with frozen(self):
             for path in (*self.disks, self.state):
                 shutil.copytree(path, self._snapshot / path.name, ignore=shutil.ignore_patterns("*.sock", "ballast"))
-        finally:
-            for pid in pids:
-                os.kill(pid, signal.SIGCONT)
 
     def roll_back(self, *, in_place: bool) -> None:
         """Put the snapshot back. Unless that is *in_place*, the directories get new inodes, as from a backup."""
@@ -81,12 +77,24 @@ class Host(Daemon):
                 replace_with_empty(path)
             shutil.copytree(self._snapshot / path.name, path, dirs_exist_ok=True)
 
-    def _freeze(self) -> list[int]:
-        pids = [self.pid, *self._children()]
+
+@contextmanager
+def frozen(daemon: Daemon) -> Iterator[None]:
+    """Stop all processes of *daemon* during the block."""
+    pids = _freeze(daemon)
+    try:
+        yield
+    finally:
         for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
-        until("the processes have stopped", lambda: _list_thread_states(pids) <= set("TZX"))
-        return pids
+            os.kill(pid, signal.SIGCONT)
+
+
+def _freeze(daemon: Daemon) -> list[int]:
+    pids = [daemon.pid, *daemon.tierer_pids(), *daemon.worker_pids()]
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    until("the processes have stopped", lambda: _list_thread_states(pids) <= set("TZX"))
+    return pids
 
 
 def replace_with_empty(directory: Path) -> None:

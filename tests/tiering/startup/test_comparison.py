@@ -40,6 +40,7 @@ POLICY_KINDS = (
     RepairKind.FENCE_PRODUCERS,
     RepairKind.CONTINUE_AFTER_LOSS,
     RepairKind.REPORT_LOST_DIRECTORY,
+    RepairKind.REPORT_POWER_FAILURE,
     RepairKind.REPORT_KEPT_TAIL,
 )
 """See `test_recovery_policy.py`."""

@@ -51,6 +51,21 @@ CASES = {
         FENCE, ANY_LOG, "CONTINUE_AFTER_LOSS __consumer_offsets", bucket={"groups": StoredGroupBackup(3, {G: 9})}
     ),
     "a power failure that has lost records": case(FENCE, ANY_LOG, "CONTINUE_AFTER_LOSS t", data=logs(28, reserved=30)),
+    "a power failure without evidence of a loss": case(
+        FENCE,
+        ANY_LOG,
+        "CONTINUE_AFTER_LOSS t",
+        "REPORT_POWER_FAILURE t",
+        "REPORT_KEPT_TAIL t 27 30",
+        data={**transactional(), "unflushed": [P]},
+        bucket=WAL,
+    ),
+    "a lost log that waits for the bucket": case(
+        FENCE,
+        "CONTINUE_AFTER_LOSS t",
+        data={"logs": logs()["logs"] | {P: LocalLog("t", LogBounds(), waits_for_bucket=True)}, "missing": [P]},
+        bucket=WAL,
+    ),
     "a disk that is lost after a crash": case(
         FENCE, "CONTINUE_AFTER_LOSS t", "REPORT_LOST_DIRECTORY t", data={**logs(0), "missing": [P]}
     ),

@@ -77,6 +77,12 @@ class ConsumerGroupManager:
             return error.code
         return ErrorCode.NONE
 
+    def remove_all_members(self, shard: Shard) -> None:
+        """Remove the members of all KIP-848 groups, as if they had left. May raise CoordinatorNotAvailable."""
+        for group in list(shard.consumers.values()):
+            if group.state.members:
+                self._apply(shard, group, remove_members(group.state, set(group.state.members)))
+
     def apply_heartbeat(
         self, shard: Shard, group: ConsumerGroup, beat: Heartbeat, is_visible: Callable[[str], bool]
     ) -> HeartbeatResult:

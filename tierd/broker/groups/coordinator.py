@@ -214,6 +214,13 @@ class GroupCoordinator:
             to_delete = list(itertools.islice((group for group in idle if group.id != keep_id), _IDLE_SWEEP_MAX_GROUPS))
             self.delete(shard, (), [group.id for group in to_delete])
 
+    def remove_all_members(self, shard: Shard) -> None:
+        """Remove the members of all classic groups, as if they had left."""
+        for group in shard.groups.values():
+            for member in list(group.members.values()):
+                _, actions = group.leave(member.id, member.instance_id, self.now_ms())
+                self.execute(shard, group, actions)
+
     def consumer_group(self, group_id: str, state: ConsumerState) -> ConsumerGroup:
         """Create a KIP-848 group object without persisting it."""
         session_ms = self.limits.consumer_session_ms

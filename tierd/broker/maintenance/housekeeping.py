@@ -78,9 +78,11 @@ class Housekeeping:
         self._rolls = DuePartitions(partitions, clock, partial(roll_deadline_ms, has_tier=tier is not None))
         self._expiries = DuePartitions(partitions, clock, partial(retention_deadline_ms, has_tier=tier is not None))
         self._fatal: BaseException | None = None
+        self.on_append: Callable[[Partition], None] = lambda partition: None
 
     def appended(self, partition: Partition) -> None:
         """Called after every append: wake waiting fetches and mark the partition for the next step."""
+        self.on_append(partition)
         if not self._dirty:
             self._wakeup.set()
         self._dirty[partition] = None

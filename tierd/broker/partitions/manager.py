@@ -184,10 +184,14 @@ class PartitionManager:
         """Return the leader's node id, or None if the partition is missing or offline."""
         return self._node_id if partition in topic.partitions else None
 
+    def is_offline(self, name: TopicPartition) -> bool:
+        """Return whether the partition exists, but its data directory is offline."""
+        topic = self.topic(name.topic)
+        return topic is not None and name.partition in topic.offline
+
     def missing_error(self, topic: str, partition: int) -> ErrorCode:
         """Return the error code for a partition that `get` does not find."""
-        known = self._topics.get(topic)
-        if known is not None and partition in known.offline:
+        if self.is_offline(TopicPartition(topic, partition)):
             return ErrorCode.KAFKA_STORAGE_ERROR
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 

@@ -73,6 +73,7 @@ class TransactionCoordinator:
         legacy_values: bool = False,
         bucket: BucketGate | None = None,
         fenced_below: Callable[[], int] = lambda: 0,
+        is_offline: Callable[[TopicPartition], bool] = lambda name: False,
     ) -> None:
         """*epoch* returns the coordinator epoch, which increases at each startup.
 
@@ -98,6 +99,7 @@ class TransactionCoordinator:
         self._clock_guard = clock_guard
         self._fresh_id = fresh_id
         self._fenced_below = fenced_below
+        self._is_offline = is_offline
         self._epoch = epoch
         self._ongoing: dict[Entry, None] = {}
         self._failures = FailureLogThrottle()
@@ -135,9 +137,12 @@ class TransactionCoordinator:
         """Commit or abort, and return the producer id and epoch to use next. May raise TransactionError."""
 
         def decide(old: TransactionMetadata | None, now_ms: int) -> TransactionMetadata:
-            return state_machine.end(
+            new = state_machine.end(
                 old, producer, commit=commit, version=version, fresh_id=self._fresh_id, now_ms=now_ms
             )
+            if new.state is State.PREPARE_COMMIT:
+                self._require_online(new.partitions)
+            return new
 
         if commit and self._bucket is not None:
             await self._prepare_commit(transactional_id, producer)
@@ -149,6 +154,11 @@ class TransactionCoordinator:
             if waits_for_bucket and entry.value is value:
                 raise TransactionError(ErrorCode.CONCURRENT_TRANSACTIONS, "the outcome is not in the bucket yet")
         return value.client_identity
+
+    def _require_online(self, participants: Iterable[TopicPartition]) -> None:
+        """A decision to commit is irrevocable, but the disk of an offline partition may turn out to be lost."""
+        if offline := min(filter(self._is_offline, participants), default=None):
+            raise TransactionError(ErrorCode.COORDINATOR_NOT_AVAILABLE, f"{offline} is offline")
 
     async def _find(self, transactional_id: str, producer: Producer) -> TransactionMetadata | None:
         value = await self._store.find(transactional_id)

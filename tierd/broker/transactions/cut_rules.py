@@ -178,7 +178,7 @@ class BucketTransactions:
         for name in sorted(names):
             if (partition := self._partitions.get(name.topic, name.partition)) is not None:
                 found.append(partition)
-            elif self._partitions.missing_error(name.topic, name.partition) is ErrorCode.KAFKA_STORAGE_ERROR:
+            elif self._partitions.is_offline(name):
                 raise TransactionError(ErrorCode.COORDINATOR_NOT_AVAILABLE, f"{name} is offline")
         return found
 

@@ -29,7 +29,7 @@ from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.clock_files import restore_slow_periods
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup import disaster_recovery, mirror_marker
+from tierd.daemon.startup import disaster_recovery, mirror_marker, power_failure
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
 from tierd.daemon.startup.durability_check import check_stored_topics
 from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
@@ -155,6 +155,7 @@ class LocalStorage:
             directory.load(settings_for=settings_of, topic_id_for=topic_ids, on_progress=self.on_progress)
 
         self.is_clean = all((directory.path / CLEAN_SHUTDOWN).exists() for directory in self.directories)
+        power_failure.record_boot(self.registry, [directory.path for directory in self.directories])
         self.log_bounds = LogBoundsRecord(self.registry)
         if self.is_clean and mode_of(self.settings).owns_logs:
             repairs = self.log_bounds.correct_log_starts(self.disk, self.directories)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from functools import reduce
 from typing import Any
@@ -12,6 +13,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.text import counted, list_some, printable
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import lower_group_offsets, merge_groups
+from tierd.broker.groups.errors import CoordinatorNotAvailable
 from tierd.broker.groups.offset_backup import OffsetBackup
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
@@ -87,6 +89,17 @@ async def lower_offsets_to_log_ends(broker: Broker, lost: Iterable[PartitionId])
         names = printable(list_some(sorted(groups)))
         note = f"these groups had read records that are lost, and continue at the end of the log: {names}"
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
+
+
+async def remove_outdated_members(broker: Broker, lost: Iterable[PartitionId]) -> None:
+    """Empty the groups in the *lost* logs. A rebalance would wait a session timeout for members that have left."""
+    parts = broker.components
+    logs = filter(None, map(broker.partitions.by_id, lost))
+    for index in sorted(partition.id.partition for partition in logs if partition.name.topic == OFFSETS_TOPIC):
+        with suppress(CoordinatorNotAvailable):  # `tierd status` reports it
+            shard = await parts.coordinator.load(index)
+            parts.consumer_groups.remove_all_members(shard)
+            parts.coordinator.remove_all_members(shard)
 
 
 async def release_baseline(broker: Broker) -> bool:

@@ -92,6 +92,15 @@ class LogBoundsRecord:
         self.save({**self.bounds, **found})
         self._registry.place(dict.fromkeys(found, NO_DIRECTORY))  # it was not moved to another Kafka broker
 
+    def add_ends(self, ends: Mapping[PartitionId, int], partitions: PartitionManager) -> None:
+        """Record those of the *ends* that the local logs do not reach."""
+        beyond = {
+            part: self.bounds.get(part, _EMPTY).merge(LogBounds(end=end))
+            for part, end in ends.items()
+            if (partition := partitions.by_id(part)) is None or end > partition.log.log_end
+        }
+        self.save({**self.bounds, **beyond})
+
     def find_beyond_logs(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
         """Return the recorded bounds that the local logs do not reach."""
         return {
@@ -110,7 +119,11 @@ class LogBoundsRecord:
             for partition in partitions
             if (partition.log.log_end or partition.fetched_end) and partition.id not in partitions.waiting
         }
-        return current | {part: self.bounds[part] for part in unavailable if part in self.bounds}
+        current |= {part: self.bounds[part] for part in unavailable if part in self.bounds}
+        for part, offline in partitions.offline_partitions:
+            if offline.log is not None:  # its disk has failed during this run
+                current[part] = current.get(part, _EMPTY).merge(LogBounds(end=offline.log.high_watermark))
+        return current
 
     def save(self, bounds: Mapping[PartitionId, LogBounds]) -> None:
         if bounds != self.bounds:

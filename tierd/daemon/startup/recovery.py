@@ -3,7 +3,8 @@
 A lost host, a lost disk, a rollback and a takeover differ only in which local logs are missing or outdated. The flags
 of `tierd serve` decide whether a startup may proceed; they select no other procedure. Every startup compares the data
 directories, the state directory and the bucket (`tiering/startup/comparison.py`), and applies the resulting repairs.
-After a restart or a crash there are none, and no producer is fenced.
+After a restart or a crash there are none, and no producer is fenced. `runtime_ends.py` and `power_failure.py` cover the
+last seconds, which the state directory and the bucket do not know.
 
 The *cut* is the last instant of which the bucket has all partitions and group offsets. Lost logs return to it, but a
 surviving log keeps its *tail*, the records after the cut. `tiering/startup/recovery_policy.py` applies these rules:
@@ -13,7 +14,7 @@ surviving log keeps its *tail*, the records after the cut. `tiering/startup/reco
 - No surviving record is discarded to make partitions and groups agree. Transactions that committed in a tail are
   reported with their groups, until the operator acknowledges them (`kept_tails.py`).
 - Running clients continue. An idempotent producer's first batch may skip the sequence numbers of lost batches, and the
-  new leader epoch shows consumers where a log was cut.
+  new leader epoch shows consumers where a log was cut. Groups with an outdated log lose their members, who join again.
 
 `tiering/model/repairs.py` gives each kind of repair its phase and its handler. The phases run in this order:
 
@@ -47,7 +48,7 @@ from tierd.config.state_files import ERASURES
 from tierd.daemon import registry_state
 from tierd.daemon.erase_journal import EraseJournal
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup import acl_recovery, discarded_transactions, group_recovery
+from tierd.daemon.startup import acl_recovery, discarded_transactions, group_recovery, power_failure
 from tierd.daemon.startup.disaster_recovery import DisasterRecovery, create_missing_topics
 from tierd.daemon.startup.durability_check import check_store
 from tierd.daemon.startup.kept_tails import describe_kept_tails, describe_unknown_outcomes
@@ -58,8 +59,10 @@ from tierd.daemon.startup.promotion import Promotion
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
 from tierd.daemon.startup.repair_reports import report_missing_cut, report_notes, report_repairs
 from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
+from tierd.daemon.startup.runtime_ends import RuntimeEnds
 from tierd.remote.status.unverified import UnverifiedOffsets
 from tierd.remote.status.views import Claim, ClaimState
+from tierd.storage.fs.runtime_directory import remove_orphaned_files
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.model.host_state import HostState
@@ -107,6 +110,20 @@ class Recovery:
         self._lost_directories = LostDirectoryFiles(self.disk, self.partitions)
         self.journal.add_missing(self._lost_directories.missing)
         self._lost_directories.add_missing(self.journal.missing)
+        self._last_epoch = max(self.local_epoch, registry_state.last_epoch(self._registry) or 0)
+        holder_id, _ = registry_state.stored_holder(self._registry) or (self.partitions.directories[0].directory_id, 0)
+        self._runtime_ends = RuntimeEnds(self.settings.state_dir, holder_id)
+        if not (self._is_mirror or self._is_replacement):
+            self._apply_runtime_ends()
+
+    def _apply_runtime_ends(self) -> None:
+        """A later run shows a rollback, but no gap: the bucket may have been put back too, as for a test."""
+        if (run := self._runtime_ends.read()) is None:
+            return
+        if run.epoch == self._last_epoch:
+            self.bounds.add_ends(run.ends, self.partitions)
+        elif run.epoch > self._last_epoch:
+            self.journal.require_fencing()
 
     async def run(self, report: OpenReport, build_broker: Callable[[], Broker]) -> None:
         """Apply the repairs of *report*. Afterwards, `broker` may be started."""
@@ -130,6 +147,7 @@ class Recovery:
             unidentified=tuple(topic.name for topic in partitions.topics() if topic.read_only),
             missing=tuple(part for part in self.journal.missing if partitions.offline_partitions.get(part) is None),
             stable_ends={one.id: one.log.decided_end for one in partitions if one.log.has_transactions},
+            unflushed=power_failure.list_affected_logs(partitions),
             has_inherited_logs=self._is_replacement or self.journal.must_fence,
             has_unreported_loss=bool(self.journal.lost),
             groups=self._groups,
@@ -159,10 +177,10 @@ class Recovery:
         is_requested = self.lost_host is not None
         reported = select_repairs(repairs, RepairKind.REPORT_GROUP_CHANGES_LOST) if is_requested else repairs
         report_repairs(self.partitions.repair_log, reported, self.partitions.clock.now_ms())
+        power_failure.clear(self._registry)
         kinds = {repair.kind for repair in repairs}
         if self._is_compared and RepairKind.FENCE_PRODUCERS not in kinds:
-            last_epoch = max(self.local_epoch, registry_state.last_epoch(self._registry) or 0)
-            self.bounds.was_final = self.bounds.closed_epoch == last_epoch
+            self.bounds.was_final = self.bounds.closed_epoch == self._last_epoch
         if self._groups is not None and (RepairKind.RESTORE_GROUPS in kinds or not self._is_compared):
             baseline = replace(self._groups, is_claimed=self._is_compared)
             group_recovery.save_baseline(self._registry, self._report.claim.epoch, baseline)
@@ -240,6 +258,7 @@ class Recovery:
     async def restore_groups(self, repairs: Sequence[Repair]) -> None:
         if self.tierer is not None:
             await self._restore_groups_from_bucket(repairs, self.tierer)
+        await group_recovery.remove_outdated_members(self.broker, self.journal.lost)
         if self._is_compared:
             await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
 
@@ -305,6 +324,9 @@ class Recovery:
             self.journal.clear_loss(self.partitions)
         if self.promotion is not None:
             await self.promotion.complete(self.broker)
+        if not self._is_mirror:
+            self._runtime_ends.begin(self.partitions.epoch)
+            self.broker.housekeeping.on_append = self._runtime_ends.update
         self._report = replace(self._report, remotes={}, topics=(), repairs=())  # frees their memory
 
     # --- while the daemon serves --------------------------------------------------------------------------------------
@@ -329,14 +351,21 @@ class Recovery:
 
     async def maintain_records(self) -> None:
         """Keep the recorded log bounds current, and finish what needs the claim. Cancel it to stop."""
+        await asyncio.to_thread(remove_orphaned_files, self.partitions.clock.now_ms())
         is_finished = False
         while True:
             await asyncio.sleep(RECORD_INTERVAL_S)
             if (current := self.bounds.capture(self.partitions)) != self.bounds.bounds:
+                self._runtime_ends.keep_only(current)
                 await asyncio.to_thread(self.bounds.try_save, current)
             is_held = self.tierer is not None and self.tierer.claim.state is ClaimState.HELD
             if is_held and not is_finished:
                 is_finished = await self._try_finish()
+
+    async def record_shutdown(self) -> None:
+        """Call this after the broker and the tierer have stopped."""
+        self._runtime_ends.keep_only(self.bounds.capture(self.partitions))
+        await self.bounds.save_final(self.partitions)
 
     async def _try_finish(self) -> bool:
         """Delete the records that were kept until the bucket has this run's state. Return False to be called again."""

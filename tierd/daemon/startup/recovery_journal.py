@@ -27,7 +27,7 @@ class RecoveryJournal:
     def add_repairs(self, repairs: Sequence[Repair], partitions: PartitionManager) -> None:
         """Record the results of a comparison, before any of them is applied."""
         if select_repairs(repairs, RepairKind.FENCE_PRODUCERS):
-            self._registry.put(INHERITED, "recovery")
+            self.require_fencing()
         self.add_missing(repair.part for repair in select_repairs(repairs, RepairKind.REPORT_LOST_DIRECTORY))
         tails = select_repairs(repairs, RepairKind.REPORT_KEPT_TAIL)
         self.add_tails((tail.part, (tail.start, tail.stop)) for tail in tails)
@@ -61,6 +61,9 @@ class RecoveryJournal:
     def must_fence(self) -> bool:
         """Whether the transactional producers of earlier runs are yet to be fenced. `tierd restore` sets it too."""
         return bool(self._registry.get(INHERITED))
+
+    def require_fencing(self) -> None:
+        self._registry.put(INHERITED, "recovery")
 
     @property
     def unfenced(self) -> list[int]:

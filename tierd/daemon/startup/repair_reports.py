@@ -33,6 +33,10 @@ _NOTES = {
     RepairKind.REPORT_LOST_DIRECTORY: (
         "the directory of {} was missing: its last records may be lost, and their offsets reused"
     ),
+    RepairKind.REPORT_POWER_FAILURE: (
+        "the host restarted without a clean shutdown of tierd, as after a power failure: the last records of {} may be "
+        "lost, and their offsets reused. tierd.acks.durability=disk prevents this"
+    ),
     RepairKind.REPORT_RECENT_STATE_LOST: "the disk has lost the latest changes in {}; only backed up offsets return",
     RepairKind.REPORT_GROUP_CHANGES_LOST: (
         "a missing or corrupt object of the write-ahead log may have had changes of {}, so consumer groups may "

@@ -61,8 +61,10 @@ class HostState:
     """The partitions whose directory had disappeared."""
     stable_ends: Mapping[PartitionId, int] = field(default_factory=dict)
     """The last stable offset of each log that has a transactional producer."""
+    unflushed: tuple[PartitionId, ...] = ()
+    """After a power failure, the partitions that acknowledge records before they are flushed."""
     has_inherited_logs: bool = False
-    """Whether the logs come from a lost host, a mirror, a restore or an interrupted recovery."""
+    """Whether the logs come from a lost host, a mirror, a restore, an old snapshot or an interrupted recovery."""
     has_unreported_loss: bool = False
     """Whether an earlier startup has found lost logs, but has not compared the others with the cut."""
     groups: GroupBaseline | None = None

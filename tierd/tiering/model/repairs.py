@@ -58,6 +58,8 @@ class RepairKind(Enum):
     """A log is missing or outdated, so the transaction coordinator may disagree with the logs."""
     REPORT_LOST_DIRECTORY = auto()
     """The partition's directory was missing, and no witness knows where its log had ended."""
+    REPORT_POWER_FAILURE = auto()
+    """The host went down while the log may have had acknowledged records only in the page cache."""
     REPORT_REUSED_OFFSETS = auto()
     """A run without the bucket has assigned the offsets a second time."""
     REPORT_KEPT_TAIL = auto()
@@ -159,6 +161,7 @@ RULES: Mapping[RepairKind, RepairRule] = {
     RepairKind.REWRITE_TOPIC_FILE: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
     RepairKind.REWRITE_HEAD: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
     RepairKind.REWRITE_OBJECT: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
+    RepairKind.REPORT_POWER_FAILURE: RepairRule(Phase.COMPARISON),
     RepairKind.REPORT_REUSED_OFFSETS: RepairRule(Phase.COMPARISON),
     RepairKind.REPORT_HIDDEN_TOPIC: RepairRule(Phase.COMPARISON),
     RepairKind.REPORT_RECENT_STATE_LOST: RepairRule(Phase.COMPARISON),

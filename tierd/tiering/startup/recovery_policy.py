@@ -39,8 +39,10 @@ class RecoveryPolicy:
             yield Repair(RepairKind.CONTINUE_AFTER_LOSS)
         for part in sorted(self._lost_logs):
             yield self._build(RepairKind.CONTINUE_AFTER_LOSS, part)
-        for part in () if self._are_ends_known else sorted(self._missing_logs):
+        for part in sorted(filter(self._has_unknown_end, self._missing_logs)):
             yield self._build(RepairKind.REPORT_LOST_DIRECTORY, part)
+        for part in sorted(self._unflushed_logs):
+            yield self._build(RepairKind.REPORT_POWER_FAILURE, part)
         yield from self._find_tails()
 
     def _build(self, kind: RepairKind, part: PartitionId, start: int = 0, stop: int = 0) -> Repair:
@@ -78,6 +80,11 @@ class RecoveryPolicy:
         return with_gap | self._select_logs(*_KNOWN_LOSSES)
 
     @cached_property
+    def _unflushed_logs(self) -> set[PartitionId]:
+        """The logs that a power failure may have shortened without leaving any evidence."""
+        return self.data.logs.keys() & set(self.data.unflushed)
+
+    @cached_property
     def _outdated_logs(self) -> set[PartitionId]:
         """The logs that lack something which a witness knows, whether or not the bucket can supply it."""
         logs = self.data.logs
@@ -99,7 +106,7 @@ class RecoveryPolicy:
     @cached_property
     def _lost_logs(self) -> set[PartitionId]:
         """The logs that may have lost records. The coordinator's own matter only if a transaction is still open."""
-        lost = self._shortened_logs if self._are_ends_known else self._outdated_logs
+        lost = self._shortened_logs if self._are_ends_known else self._outdated_logs | self._unflushed_logs
         if any(local.has_open_transaction for local in self.data.logs.values()):
             return lost
         return {part for part in lost if self._topics[part] != TRANSACTIONS_TOPIC}
@@ -113,10 +120,18 @@ class RecoveryPolicy:
         epochs = [self.data.epoch, self.state.epoch, *(run.epoch for run in self._earlier_runs)]
         return self.state.closed_epoch == max(epoch for epoch in epochs if epoch is not None)
 
+    def _has_unknown_end(self, part: PartitionId) -> bool:
+        """The write-ahead log has everything that a log with `tierd.acks.durability=bucket` has committed."""
+        local = self.data.logs.get(part)
+        has_cut = self.bucket is not None and bool(self.bucket.assigned)
+        is_in_bucket = has_cut and local is not None and local.waits_for_bucket
+        return not (self._are_ends_known or is_in_bucket)
+
     @cached_property
     def _may_any_log_be_outdated(self) -> bool:
         """A missing directory affects only itself. Whatever else has shortened one log may have shortened others."""
-        has_other_damage = bool(self._outdated_logs.difference(self.data.missing) or self._added_logs)
+        shortened = self._outdated_logs.difference(self.data.missing)
+        has_other_damage = bool(shortened or self._added_logs or self.data.unflushed)
         return has_other_damage or self.data.has_inherited_logs or any(map(self._is_unknown, self._earlier_runs))
 
     @cached_property

@@ -23,6 +23,7 @@ class LocalLog:
     stable_end: int | None = None
     """The last stable offset, or None if the log has no transactional producer."""
     has_leader_epoch: bool = True
+    waits_for_bucket: bool = False
 
     @property
     def has_open_transaction(self) -> bool:
@@ -42,6 +43,7 @@ class DataWitness:
     """The highest leader epoch in the logs."""
     is_clean: bool = False
     missing: Collection[PartitionId] = ()
+    unflushed: Collection[PartitionId] = ()
     has_inherited_logs: bool = False
     has_unreported_loss: bool = False
     has_offline_logs: bool = False
@@ -52,9 +54,14 @@ def describe_data(
 ) -> DataWitness:
     logs = {}
     for view in views:
-        bounds = LogBounds(view.log_start, view.log_end)
-        stable_end = host.stable_ends.get(view.id)
-        logs[view.id] = LocalLog(view.name.topic, bounds, view.reserved_end, stable_end, view.leader_epoch >= 0)
+        logs[view.id] = LocalLog(
+            view.name.topic,
+            LogBounds(view.log_start, view.log_end),
+            reserved_end=view.reserved_end,
+            stable_end=host.stable_ends.get(view.id),
+            has_leader_epoch=view.leader_epoch >= 0,
+            waits_for_bucket=view.settings.waits_for_bucket,
+        )
     return DataWitness(
         logs=logs,
         unidentified=host.unidentified,
@@ -63,6 +70,7 @@ def describe_data(
         epoch=epoch,
         is_clean=host.is_clean,
         missing=host.missing,
+        unflushed=host.unflushed,
         has_inherited_logs=host.has_inherited_logs,
         has_unreported_loss=host.has_unreported_loss,
         has_offline_logs=has_offline_logs,

@@ -82,7 +82,11 @@ ProtectSystem=strict
 PrivateTmp=yes
 PrivateUsers=yes
 ProtectProc=invisible
-ProcSubset=pid"""
+ProcSubset=pid
+# With these, a start distinguishes a crash from a power failure or a rollback.
+Environment=BOOT_ID=%b
+RuntimeDirectory=tierd
+RuntimeDirectoryPreserve=yes"""
 _WATCH_FILE_SYSTEM = """\
 # Kafka's log directories and tierd's hard links must be on the same mount, so never list them separately in
 # ReadOnlyPaths=, ReadWritePaths= or BindPaths=. Kafka's files are safe because tierd opens them read-only.

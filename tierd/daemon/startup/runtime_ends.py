@@ -1,0 +1,104 @@
+"""The end offsets of a run's logs in the runtime directory, updated before each append is acknowledged.
+
+The registry's record (`log_bounds.py`) and the bucket are seconds behind, and a snapshot rolls the registry back too.
+Without this file, a loss of only the last seconds would look like a crash. A reboot removes it; see `power_failure.py`.
+
+The file has a header, followed by one row for each partition that the run has written.
+"""
+
+import logging
+import mmap
+import struct
+from collections.abc import Container
+from pathlib import Path
+from typing import NamedTuple
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.partitions.partition import Partition
+from tierd.storage.fs.runtime_directory import register_runtime_file
+
+log = logging.getLogger(__name__)
+
+_MAGIC = b"tierdend"
+_HEADER = struct.Struct("8s16sq")
+"""The magic, the id of the data directory that holds the claim, and the leader epoch."""
+_ROW = struct.Struct("q16sq")
+"""The high watermark, the topic id and the partition number. The high watermark of an unused row is 0."""
+_END = struct.Struct("q")
+
+
+class RunEnds(NamedTuple):
+    epoch: int
+    ends: dict[PartitionId, int]
+
+
+class RuntimeEnds:
+    """Event loop thread only. The file is not needed to serve clients, so its errors are only logged."""
+
+    def __init__(self, state_dir: Path, holder_id: Uuid) -> None:
+        self._state_dir = state_dir
+        self._holder_id = holder_id
+        self._positions: dict[PartitionId, int] = {}
+        self._path: Path
+        self._memory: mmap.mmap | None = None
+
+    def read(self) -> RunEnds | None:
+        """Return the record of the last run on this host, if it had the same data directories and wrote to them."""
+        try:
+            raw = register_runtime_file(self._state_dir).read_bytes()
+            magic, holder_id, epoch = _HEADER.unpack_from(raw)
+            rows = _ROW.iter_unpack(raw[_HEADER.size :])
+        except (OSError, struct.error):
+            return None
+        ends = {PartitionId(Uuid(topic_id), number): end for end, topic_id, number in rows if end}
+        is_own = (magic, holder_id) == (_MAGIC, self._holder_id.raw)
+        return RunEnds(epoch, ends) if is_own and ends else None
+
+    def begin(self, epoch: int) -> None:
+        """Replace the record with an empty one for this run."""
+        try:
+            self._path = register_runtime_file(self._state_dir)
+            self._path.unlink(missing_ok=True)
+            self._extend(_HEADER.pack(_MAGIC, self._holder_id.raw, epoch))
+        except OSError as error:
+            self._disable(error)
+
+    def update(self, partition: Partition) -> None:
+        """Call this whenever the high watermark has advanced. It makes no system call, except to extend the file."""
+        position = self._positions.get(partition.id) or self._add_row(partition.id)
+        self._write_end(position, partition.log.high_watermark)
+
+    def keep_only(self, parts: Container[PartitionId]) -> None:
+        """Clear the rows of deleted partitions, whose records are no loss."""
+        for part, position in self._positions.items():
+            if part not in parts:
+                self._write_end(position, 0)
+
+    def _write_end(self, position: int, end: int) -> None:
+        if self._memory is not None:
+            self._memory[position : position + _END.size] = _END.pack(end)
+
+    def _add_row(self, part: PartitionId) -> int:
+        position = self._positions[part] = _HEADER.size + len(self._positions) * _ROW.size
+        if self._memory is not None and position == len(self._memory):
+            try:
+                self._extend(b"")
+            except OSError as error:
+                self._disable(error)
+        if self._memory is not None:
+            _ROW.pack_into(self._memory, position, 0, part.topic_id.raw, part.partition)
+        return position
+
+    def _extend(self, content: bytes) -> None:
+        """Append a page and map the file. The page is written first, because a full tmpfs would raise SIGBUS."""
+        with self._path.open("a+b") as file:
+            file.write(content.ljust(mmap.PAGESIZE, b"\0"))
+            file.flush()
+            size = 0 if self._memory is None else len(self._memory)
+            if file.tell() != size + mmap.PAGESIZE:
+                raise FileNotFoundError(f"{self._path} was removed")
+            self._memory = mmap.mmap(file.fileno(), 0)
+
+    def _disable(self, error: OSError) -> None:
+        self._memory = None
+        log.warning("cannot keep the log end offsets in the runtime directory; set RUNTIME_DIRECTORY: %s", error)

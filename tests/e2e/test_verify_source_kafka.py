@@ -207,7 +207,7 @@ def test_imported_archive(kafka, tmp_path, capsys):
 
     def import_closed_segment():  # Kafka writes the high watermark to its disk every five seconds
         tierd(capsys, "import", *options)
-        return list((tmp_path / "bucket").glob("imported-*/0/*.rsm-manifest"))
+        return any((tmp_path / "bucket").glob("imported-*/0/*.rsm-manifest"))
 
     until("the closed segment is imported", import_closed_segment)
     found = compare(capsys, url, kafka.address, "--topic", "imported", "--deep")

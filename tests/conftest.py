@@ -16,6 +16,7 @@ import hypothesis
 import pytest
 from botocore.loaders import JSONFileLoader
 
+from kit.fast_rsa import speed_up_rsa
 from kit.servers import fork_server
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ hypothesis.settings.load_profile("seeded")
 asyncio.BaseEventLoop.get_debug = lambda _: False
 asyncio.constants.DEBUG_STACK_DEPTH = 0
 gc.set_threshold(10_000)  # with the default of 700, collections take about 5% of the time
+speed_up_rsa()
 NEED_PROGRAMS = {"kafka", "s3", "azure", "e2e", "programs"}
 INTEGRATION = {*NEED_PROGRAMS, "extra", "slow"}
 _load_botocore_file = JSONFileLoader().load_file

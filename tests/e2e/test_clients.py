@@ -16,7 +16,8 @@ RECORDS = 5_000
 
 @pytest.fixture
 def tierd(tmp_path: Path) -> Iterator[Daemon]:
-    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--set", "segment.bytes=1MiB") as daemon:
+    settings = ("--set=segment.bytes=1MiB", "--set=group.initial.rebalance.delay.ms=100")
+    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *settings) as daemon:
         yield daemon
         assert daemon.stop() == 0
 

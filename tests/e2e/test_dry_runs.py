@@ -1,11 +1,11 @@
 """No command writes anything with --dry-run. The commands are discovered, so a new one is covered automatically."""
 
-import hashlib
 import shutil
 import sqlite3
 from contextlib import closing
 
 import pytest
+import zstandard
 
 from kit.clients import traffic
 from kit.golden import golden
@@ -63,7 +63,8 @@ def snapshot(root, is_running):
                 found[path] = list(database.iterdump())
         elif path.is_file():
             rewritten = path.stat().st_mtime_ns if root / "bucket" in path.parents else None
-            found[path] = hashlib.sha256(path.read_bytes()).digest(), rewritten
+            # Preallocated indexes are mostly zeros, which compress much faster than they hash.
+            found[path] = zstandard.compress(path.read_bytes(), 1), rewritten
         else:
             found[path] = None
     return found

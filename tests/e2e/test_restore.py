@@ -2,8 +2,6 @@
 
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,7 +15,7 @@ from kit.golden import golden
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka
 from kit.servers.archive_daemon import aiven_bucket, tree
-from kit.servers.daemon import running
+from kit.servers.daemon import run_tierd, running
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import iter_batches
@@ -28,8 +26,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 def restore(bucket: Path, to: Path, *how: str, expect: int = 0) -> None:
-    args = ["-m", "tierd", "restore", "--remote", f"file:{bucket}", "--to", str(to), *how]
-    done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=120, check=False)
+    done = run_tierd("restore", "--remote", f"file:{bucket}", "--to", str(to), *how, env={}, timeout_s=120)
     expected = r"compacted[-\w]*: WARNING: |note: .*any later records have not been uploaded"
     unexpected = [line for line in done.stderr.splitlines() if not re.match(expected, line)]
     assert (done.returncode, unexpected) == (expect, []), done

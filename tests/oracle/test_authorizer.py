@@ -53,7 +53,7 @@ def test_acl_decisions_match_kafka() -> None:
                 lines.append(f"any\t{principal}\t{host}\t{int(operation)}\t{int(kind)}")
                 allowed = index.decide_any(principal, host, operation, kind)
             ours.append((f"{lines[-1]} of {list(map(str, acls))}, {without=}", allowed))
-    theirs = kafka.java(kafka.JAVA / "Authorize.java", stdin="\n".join(lines) + "\n").strip().splitlines()[-1]
+    theirs = kafka.java(*kafka.prepare_program("Authorize"), stdin="\n".join(lines) + "\n").strip().splitlines()[-1]
     assert len(theirs) == len(ours)
     wrong = [request for (request, allowed), other in zip(ours, theirs, strict=True) if allowed is not (other == "1")]
     assert not wrong, f"{len(wrong)} of {len(ours)}, such as {min(wrong, key=len)}"

@@ -33,7 +33,8 @@ class Consumption(NamedTuple):
 
 def consume(address: str, topics: Sequence[str], limit_s: int) -> Consumption:
     """Read *topics* from their beginning, until the end offsets that they have now or for *limit_s*."""
-    output = kafka.java(kafka.JAVA / "Consume.java", address, str(limit_s), *topics, timeout_s=limit_s + _LAUNCH_S)
+    program = kafka.prepare_program("Consume")
+    output = kafka.java(*program, address, str(limit_s), *topics, timeout_s=limit_s + _LAUNCH_S)
     lines = [line.split() for line in output.splitlines() if line.startswith(("start ", "record "))]
     records = [Received(int(time_ms), topic, *map(int, numbers)) for _, time_ms, topic, *numbers in lines[1:]]
     return Consumption(int(lines[0][1]), records)

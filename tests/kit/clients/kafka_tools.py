@@ -77,7 +77,7 @@ def running(address: str, folder: Path) -> Iterator[ToolRunner]:
     """Skips the test without Java, as `kafka.java` does."""
     command = ["java", *kafka.FLAGS, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
     command += ["--add-opens", "java.base/java.lang=ALL-UNNAMED"]
-    command += ["-cp", f"{kafka.jars()}/*", str(kafka.JAVA / "Tools.java"), str(_LIMIT_S)]
+    command += [*kafka.prepare_program("Tools"), str(_LIMIT_S)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as jvm:
         yield ToolRunner(jvm, address, folder)
         assert jvm.stdin is not None

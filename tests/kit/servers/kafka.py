@@ -127,11 +127,33 @@ def _download(project: Sequence[str], home: Path, libs: Path) -> None:
     if done.returncode:
         shutil.rmtree(partial)
         pytest.fail(f"Maven could not fetch Kafka's jars: {done.stdout[-2000:]}{done.stderr[-2000:]}")
+    _publish(partial, libs)
+
+
+def _publish(partial: Path, target: Path) -> None:
     partial.chmod(0o755)
     try:
-        partial.rename(libs)
+        partial.rename(target)
     except OSError:  # another run was first
         shutil.rmtree(partial)
+
+
+def compile_class(name: str) -> Path:
+    """Return the directory with the classes of kit/java/*name*.java. Each version of the source is compiled once."""
+    source = JAVA / f"{name}.java"
+    classes = jars().parent / f"{name}-{zlib.crc32(source.read_bytes()):08x}"
+    if not classes.exists():
+        _require("javac")
+        partial = Path(tempfile.mkdtemp(dir=classes.parent, prefix="classes-"))
+        compiler = ["javac", *(f"-J{flag}" for flag in QUICK_START), "-proc:none"]
+        subprocess.run([*compiler, "-cp", f"{jars()}/*", "-d", partial, source], check=True)
+        _publish(partial, classes)
+    return classes
+
+
+def prepare_program(name: str) -> tuple[str, ...]:
+    """Return the arguments with which `java` runs kit/java/*name*.java. They replace an earlier class path."""
+    return "-cp", f"{jars()}/*:{compile_class(name)}", name
 
 
 def java(
@@ -141,7 +163,7 @@ def java(
     check: bool = True,
     version: str | None = None,
 ) -> str:
-    """Run a class with Kafka on the class path, or a single `.java` file, and return its output.
+    """Run a class with Kafka on the class path, and return its output.
 
     With *check*, a non-zero exit code fails the test and shows the output.
     """
@@ -157,7 +179,7 @@ def java(
         check=False,
     )
     if check and done.returncode:
-        pytest.fail(f"{arguments[0]} ended with {done.returncode}:\n{done.stdout[-4000:]}")
+        pytest.fail(f"{arguments[:3]} ended with {done.returncode}:\n{done.stdout[-4000:]}")
     return done.stdout
 
 
@@ -423,7 +445,7 @@ def fill(kafka: Kafka, source: Path, topics: Sequence[str]) -> None:
     known: list[str] = []
     for topic in topics:
         known += _topic_arguments(source, topic)
-    java(JAVA / "Bootstrap.java", kafka.data, str(NODE_ID), str(meta.directory_id), *known)
+    java(*prepare_program("Bootstrap"), kafka.data, str(NODE_ID), str(meta.directory_id), *known)
     for directory in (path for topic in topics for path in _partitions(source, topic).values()):
         shutil.copytree(directory, kafka.data / directory.name)
     for name in (

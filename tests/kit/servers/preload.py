@@ -9,6 +9,7 @@ from kio.index import load_request_schema, load_response_schema
 from kio.schema.index import api_key_map, schema_name_map
 
 from kit.document_schemas import build_document_schemas
+from kit.fast_rsa import speed_up_rsa
 from tierd.cli import commands
 from tierd.remote.s3.client import S3Options, make_client
 
@@ -45,6 +46,7 @@ def preload() -> None:
             load_request_schema(api_key, version)
             load_response_schema(api_key, version)
     _parse_s3_models()
+    speed_up_rsa()
 
 
 def _parse_s3_models() -> None:

@@ -1,6 +1,6 @@
 """Runs a real Kafka whose own tiered storage is a directory, with remote reads that are counted and can be delayed."""
 
-import subprocess
+import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -43,9 +43,7 @@ class TieredKafka:
 
 def compile_plugin(name: str, folder: Path) -> dict[str, str]:
     """Compile the RemoteStorageManager kit/java/*name*.java into *folder*. Return the settings of a broker with it."""
-    command = ["javac", "-cp", f"{kafka.jars()}/*", "-d", str(folder), str(kafka.JAVA / f"{name}.java")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
+    shutil.copytree(kafka.compile_class(name), folder, dirs_exist_ok=True)
     return {
         "remote.log.storage.system.enable": "true",
         "remote.log.storage.manager.class.name": name,

@@ -18,7 +18,7 @@ from broker.client import Client, batch
 from broker.running import RunningBroker, running
 from wire import fuzzing
 
-FRAMES_IN_CI: Final = 40_000
+FRAMES_IN_CI: Final = 15_000
 FRAMES_BY_MAKE_FUZZ: Final = 1_000_000
 AT_A_TIME: Final = 16
 TIMEOUT_S: Final = 2.0

@@ -85,6 +85,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Store]:
 
 @needs_servers
 @pytest.mark.s3
+@pytest.mark.full
 def test_proxy_relays_and_counts_requests(store: S3Store) -> None:
     body = bytes(range(256)) * 12_345
     with closing(store.bucket.connect()) as client:
@@ -108,6 +109,7 @@ def test_proxy_relays_and_counts_requests(store: S3Store) -> None:
 @pytest.mark.parametrize(
     "network", [Network(latency_ms=150), Network(mb_per_s=MIB / 0.15e6), Network(stall_every=2, stall_ms=300)]
 )
+@pytest.mark.full
 def test_proxy_delays_requests(store: S3Store, network: Network) -> None:
     with closing(store.bucket.connect()) as client:
         client.put_object(Bucket=BUCKET, Key="delayed", Body=bytes(MIB))
@@ -121,6 +123,7 @@ def test_proxy_delays_requests(store: S3Store, network: Network) -> None:
 
 @needs_servers
 @pytest.mark.s3
+@pytest.mark.full
 def test_proxy_reports_peak_concurrency(store: S3Store) -> None:
     with closing(store.bucket.connect()) as client, ThreadPoolExecutor(3) as threads:
         store.reset(Network(latency_ms=1000))

@@ -32,12 +32,14 @@ def archive(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedArchive]
         yield served
 
 
+@pytest.mark.full
 def test_generated_archive_passes_deep_verification(archive: ServedArchive) -> None:
     _, output = archive.run("verify", "verify", "--deep")
     assert "OK: 2 partitions, 340 of 340 segments checked in full" in output
     assert "WARNING" not in output
 
 
+@pytest.mark.full
 def test_listings_have_every_object_in_pages_of_1000(archive: ServedArchive) -> None:
     written = {key: len(data) for name in ("metadata", "0", "1") for key, data in read_pack(archive.packs, name)}
     keys = sorted(written)

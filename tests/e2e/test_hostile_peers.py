@@ -133,6 +133,13 @@ GREEDY = {
     "one topic described again and again": (3, 12, topics_named(["orders"] * ROWS)),
     "many topics described": (3, 12, topics_named(f"t{number}" for number in range(20_000))),
 }
+GREEDY_IN_CI = {
+    "one partition fetched again and again",
+    "offsets of many partitions",
+    "offsets committed for many partitions",
+    "many topics described",
+}
+"""One request of each API."""
 
 
 class LatencyProbe(threading.Thread):
@@ -163,7 +170,9 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemon, t
         assert daemon.stop() == 0
 
 
-@pytest.mark.parametrize("name", list(GREEDY))
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in GREEDY_IN_CI else pytest.mark.full) for name in GREEDY]
+)
 def test_huge_request_does_not_block_other_clients(served: tuple[Daemon, tuple[str, int]], name: str) -> None:
     daemon, at = served
     key, version, fields = GREEDY[name]

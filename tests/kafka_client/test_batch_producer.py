@@ -8,6 +8,7 @@ from random import Random
 import pytest
 from confluent_kafka import KafkaException
 
+from kit.seeds import seeds
 from tierd.kafka_client import batch_producer, produce_lanes
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.produce_codec import ProduceResult
@@ -213,7 +214,7 @@ def run(work):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", seeds(24, in_ci=12))
 def test_batches_are_written_once_at_the_acknowledged_offsets(seed):
     cluster = Cluster(seed, 0.1 if seed % 2 else 0.03)
     cluster.distance_s = 0 if seed % 2 else DISTANT_S

@@ -98,7 +98,7 @@ def assert_passed(results):
     assert not failed, "\n\n".join(failed)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_misspelled_case_is_an_error():
     with pytest.raises(AssertionError, match="case:nope names no seed"):
         simulate("case:nope")
@@ -159,12 +159,12 @@ def test_checker_notices_offsets_from_a_snapshot(scenario):
 @pytest.mark.slow
 def test_fixed_short_seeds_pass():
     versioned = "own_versions:15", "mirror_versions:2", "watch_versions:31"
-    assert_passed(simulate(*versioned, "own_clients:1-2", "mirror_outages:1-2", "watch_outages:1-2"))
+    assert_passed(simulate(*versioned, "own_clients:1", "mirror_outages:1", "watch_outages:1"))
 
 
 @pytest.mark.full
 def test_more_short_seeds_pass():
-    assert_passed(simulate("own_clients:3", "mirror_outages:3-5", "watch_outages:3-4"))
+    assert_passed(simulate("own_clients:2-3", "mirror_outages:2-5", "watch_outages:2-4"))
 
 
 @pytest.mark.full
@@ -215,7 +215,7 @@ def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
     assert 0 < len(result["trace"]) <= 40
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_run_stops_at_the_first_failure():
     seeds = "case:owner_evicts_during_takeover", "own:1-1000"
     results = simulate(*seeds, "--disable", "own-fence", options=("--jobs", "2"))

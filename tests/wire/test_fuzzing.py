@@ -7,7 +7,7 @@ import pytest
 
 from wire.fuzzing import fuzz, fuzz_in_parallel
 
-IN_CI: Final = 200_000
+IN_CI: Final = 60_000
 BY_MAKE_FUZZ: Final = 10_000_000
 PROCESSES: Final = 2
 LONGEST_S: Final = 1.0

@@ -11,6 +11,7 @@ import pytest
 from kit.builders.watch_archive import START_MS, WatchArchive
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.inventory import END, KEYS, PART, PLAIN, InventoryHarness, head_of
+from kit.seeds import seeds
 from tierd.api import open_archive
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.archive_contents import ArchiveContents
@@ -246,7 +247,7 @@ def test_heads_topic_files_and_tombstones_are_applied(harness: InventoryHarness)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, in_ci=2))
 def test_incremental_scans_match_a_fresh_scan(harness: InventoryHarness, tmp_path: Path, seed: int) -> None:
     """Objects disappear and return in random order. The result must not depend on earlier scans."""
     rng, removed = Random(seed), dict[str, bytes]()

@@ -11,6 +11,7 @@ import pytest
 
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader
+from kit.seeds import seeds
 from tierd.archive.records import interleaved_read, plan, segment_reader, transactions
 from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.events import MissingRecords, RecordBlock
@@ -69,7 +70,7 @@ def collect(events):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, in_ci=2))
 def test_random_reads_match_those_of_one_partition_after_another(tmp_path, seed):
     random, parts = Random(seed), []
     for log in partitions("a", 2) + partitions("b", 1):

@@ -14,6 +14,7 @@ from kit.builders.small_partitions import RequestLog
 from kit.harnesses.cli import tierd
 from kit.harnesses.key_index import keyed_log
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, read_all
+from kit.seeds import seeds
 from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.records.archive_reader import ArchiveReader
@@ -230,7 +231,7 @@ def readers(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20, in_ci=8))
 def test_lazy_read_equals_complete_scan(readers, seed):
     bucket = RandomArchive(seed)
     bucket.damage()

@@ -12,6 +12,7 @@ from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
 from kit.harnesses.key_index import keyed_log, run_index
 from kit.harnesses.own_tierer import REMOTE
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, upload_with_tierer
+from kit.seeds import seeds
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.records import newest, pieces, segment_reader, time_merge
 from tierd.archive.records.events import MissingRecords
@@ -111,7 +112,7 @@ def check_random_reads(archive, random, end):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, in_ci=2))
 def test_random_reads_match_the_models(tmp_path, seed):
     random, parts = Random(seed), []
     for log in partitions(1 + seed % 4):

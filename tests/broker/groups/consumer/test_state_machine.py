@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from kit.seeds import seeds
 from tierd.base.ids import Uuid
 from tierd.broker.common.coordinator_ports import ApiError, TopicLayout
 from tierd.broker.groups.consumer.model import JOINING, NO_PARTITIONS, ConsumerState, Heartbeat, PartitionSet
@@ -109,7 +110,7 @@ class Simulation:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(60, in_ci=20))
 def test_partitions_never_have_two_owners_and_all_get_assigned(seed: int) -> None:
     simulation = Simulation(seed)
     for _ in range(150):

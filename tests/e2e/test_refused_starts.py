@@ -81,6 +81,7 @@ def host(tmp_path):
         full("b c", "--data a", "lost lost"),
         full("a b c", f"{DISKS} --lost a", "lost lost lost"),
         full("a b c", "--data x --recover", "lost lost lost"),
+        ("a state", f"{DISKS} --recover", "take-over"),
         full("", f"{DISKS} --node-id 7", ""),
         full("", f"{DISKS} {MIRROR} --recover", ""),
         full("", f"{DISKS} --promote --apply-retention", ""),

@@ -26,7 +26,7 @@ class RepairKind(Enum):
     RESTORE_TOPIC = auto()
     """The topic `state` is not local."""
     RESTORE_PARTITIONS = auto()
-    """The topic has `stop` partitions, and only `start` locally."""
+    """The partitions from `start` to `stop` are not local."""
     ADVANCE_LOG = auto()
     """The log ends at `start`, and the bucket has the records up to `stop`."""
     DISCARD_LOG = auto()

@@ -138,6 +138,16 @@ class _Comparison:
         count = max(merged.partitions, self._bucket_topics.get(topic_id, merged).partitions)
         if count > local.partitions:
             yield Repair(RepairKind.RESTORE_PARTITIONS, local.topic, topic_id, start=local.partitions, stop=count)
+        is_readopted = local.adopted and merged.adopted is False
+        if is_readopted and not self.data.has_offline_logs:
+            yield from self._find_missing_partitions(local)
+
+    def _find_missing_partitions(self, readopted: TopicState) -> Iterator[Repair]:
+        """Find those that were lost with the registry. The broker creates none for a topic that it has adopted."""
+        topic_id = readopted.topic_id
+        for number in range(readopted.partitions):
+            if PartitionId(topic_id, number) not in self.data.logs:
+                yield Repair(RepairKind.RESTORE_PARTITIONS, readopted.topic, topic_id, start=number, stop=number + 1)
 
     def _find_orphaned_records(self, deleted: TopicState) -> Iterator[Repair]:
         """Find the records that were acknowledged after the deletion, which therefore did not ask to delete them."""

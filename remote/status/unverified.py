@@ -74,11 +74,11 @@ _DESCRIPTIONS: dict[str, str] = {
         "written while it was"
     ),
     UnverifiedReason.KEPT_TAIL: (
-        "a recovery kept them, but took the group offsets or other partitions from the bucket, so transactions "
+        "a recovery kept them, but group offsets or other partitions may have lost their end, so transactions "
         "there may be incomplete or be repeated"
     ),
     UnverifiedReason.GROUP_AHEAD: (
-        "a group processed them in transactions whose results a recovery may have lost; to process them again, "
+        "a group processed them in transactions whose results a recovery may have lost; if some are missing, "
         "reset the group to the first of these offsets, which also repeats the results that survived"
     ),
     UnverifiedReason.WAL_END: (

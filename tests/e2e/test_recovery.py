@@ -16,7 +16,7 @@ import confluent_kafka
 import pytest
 
 from broker.client import batch
-from e2e.disks import connect, sets
+from e2e.disks import connect, sets, tierd
 from kit.clients import transactions
 from kit.clients.transactions import WAIT_S
 from kit.harnesses import daemon_ops
@@ -60,9 +60,9 @@ class Host:
         self.disks = [root / "first disk", root / "second"]
         self.state = root / "state"
         self._options = [*SETTINGS, "--data", str(self.disks[1])]
-        self._runtime = root / "run"
+        self.runtime = root / "run"
         self.daemon = Daemon(self.disks[0], f"file:{self.bucket}", self.state)
-        self.daemon.env["RUNTIME_DIRECTORY"] = str(self._runtime)
+        self.daemon.env["RUNTIME_DIRECTORY"] = str(self.runtime)
         stack.callback(self.daemon.kill)
         self.address = self.start().address
         with connect(self.daemon) as client:
@@ -89,11 +89,11 @@ class Host:
         with connect(self.daemon) as client:
             assert client.produce("cuts", batch(1), timeout=60_000).error_code == 0
 
-    def isolate(self, topic):
-        """Restart with only this topic on the second disk."""
+    def isolate(self, topic, disk=1):
+        """Restart with only this topic on the *disk*."""
         assert self.daemon.stop() == 0
-        for path in [path for disk in self.disks for path in disk.glob("*-0")]:
-            path.rename(self.disks[path.name == f"{topic}-0"] / path.name)
+        for path in [path for directory in self.disks for path in directory.glob("*-0")]:
+            path.rename(self.disks[disk if path.name == f"{topic}-0" else 1 - disk] / path.name)
         self.start()
         self.cut()
 
@@ -112,7 +112,7 @@ class Host:
 
     def reboot(self):
         self.kill()
-        shutil.rmtree(self._runtime, ignore_errors=True)
+        shutil.rmtree(self.runtime, ignore_errors=True)
         self.daemon.env["BOOT_ID"] = uuid.uuid4().hex
 
     def run_without_second_disk(self, action=lambda: None):
@@ -458,6 +458,7 @@ def test_group_does_not_skip_the_next_records_of_a_lost_log(host, reboots):
     assert transactions.committed_offset(host.address, "in", "g") == host.daemon.partition("in")["log_end"]
     if not reboots:
         assert host.list_gaps() == [("in", 100, 110)]
+    assert [row["reason"] for row in host.daemon.status()["unverified"]] == ["lost directory"] * reboots
 
 
 def test_groups_do_not_wait_for_the_members_of_a_snapshot(host):
@@ -478,12 +479,12 @@ def test_groups_do_not_wait_for_the_members_of_a_snapshot(host):
 
 
 # --- partitions and groups agree --------------------------------------------------------------------------------------
-def process_across_a_cut(host, isolated):
+def process_across_a_cut(host, isolated, disk=1):
     """The second transaction has its records at offset 2 before the cut, and commits after it."""
     producer = host.create_producer()
     begin(producer, b"1", "a", "b")
     commit_input(host, producer, 10)
-    host.isolate(isolated)
+    host.isolate(isolated, disk)
     begin(producer, b"2", "a", "b")
     host.cut()
     commit_input(host, producer, 20)
@@ -527,6 +528,33 @@ def test_input_whose_results_are_lost_is_reported(host, offline):
         ("group ahead", "in", 10, 20, ["g"], ["app"]),
         ("kept tail", "a", 2, 4, ["g"], ["app"]),
     ]
+
+
+@pytest.mark.parametrize("keeps_runtime_file", [pytest.param(True, marks=full), False])
+def test_disk_that_is_lost_with_the_state_directory_is_reported(host, keeps_runtime_file):
+    process_across_a_cut(host, "b", disk=0)
+    host.lose(host.disks[0], host.state)
+    if not keeps_runtime_file:
+        shutil.rmtree(host.runtime)
+    host.follow_advice()
+    assert ("group ahead", "in", 10, 20, ["g"], ["app"]) in host.list_reports()
+    assert host.list_gaps() == [("b", 3, 4)] * keeps_runtime_file
+
+
+def test_groups_keep_their_partitions_if_the_last_one_is_lost_with_the_state_directory(tmp_path):
+    groups = [f"group{number}" for number in range(6)]
+    options = sets(offsets_topic_num_partitions="4", remote_wal_interval_ms="1h")
+    with tierd(tmp_path / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=options) as daemon:
+        with connect(daemon) as client:
+            client.create("in")
+            client.produce("in", batch(10))
+        for group in groups:
+            commit(daemon.address, group, {"in": 5})
+        assert daemon.stop() == 0
+        for path in (daemon.state, *daemon.data.glob(f"{OFFSETS}-[13]")):
+            shutil.rmtree(path)
+        daemon.start()
+        assert {transactions.committed_offset(daemon.address, "in", group) for group in groups} == {5}
 
 
 @full

@@ -117,8 +117,8 @@ def _describe_unresolved(start: int, stop: int, stored: StoredOffsets) -> str:
 
 
 def describe_lost_offsets(start: int, stop: int, *, is_mirrored: bool = False) -> str:
-    cause = ", probably because the source deleted them before they were fetched; see `tierd gaps accept`"
-    return f"offsets {start} to {stop - 1} are lost{cause if is_mirrored else ''}"
+    cause = ", probably because the source deleted them before they were fetched"
+    return f"offsets {start} to {stop - 1} are lost{cause if is_mirrored else ''}; see `tierd gaps accept`"
 
 
 def _describe_remote_loss(start: int, stop: int, stored: StoredOffsets) -> str:
@@ -128,7 +128,7 @@ def _describe_remote_loss(start: int, stop: int, stored: StoredOffsets) -> str:
     if start in stored.awaited_starts:
         return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
     if stored.is_bucket_only:
-        return f"{describe_lost_offsets(start, stop)} in the bucket: consumers skip them"
+        return f"offsets {start} to {stop - 1} are lost in the bucket: consumers skip them"
     on_disk = start >= stored.local_start
     refetch = "run `tierd refetch` if the source has them, " if stored.is_mirrored else ""
     remedy = (

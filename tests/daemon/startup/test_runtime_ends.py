@@ -10,7 +10,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.daemon.startup.runtime_ends import RuntimeEnds
 from tierd.storage.fs.runtime_directory import register_runtime_file, remove_orphaned_files
 
-HOLDER, TOPIC = Uuid(b"h" * 16), Uuid(b"t" * 16)
+HOLDER, NEW, TOPIC = Uuid(b"h" * 16), Uuid(b"n" * 16), Uuid(b"t" * 16)
 SEVERAL_PAGES = {PartitionId(TOPIC, number): 2**40 + number for number in range(5_000)}
 
 
@@ -21,8 +21,8 @@ def runtime(tmp_path, monkeypatch):
 
 
 def begin(state_dir, epoch=3):
-    record = RuntimeEnds(state_dir, HOLDER)
-    record.begin(epoch)
+    record = RuntimeEnds(state_dir, HOLDER, "cluster")
+    record.begin(epoch, {})
     return record
 
 
@@ -35,16 +35,17 @@ def test_only_the_next_run_of_the_same_directories_reads_the_ends(tmp_path):
     record = begin(tmp_path)
     update(record, dict.fromkeys(SEVERAL_PAGES, 1))
     update(record, SEVERAL_PAGES)
-    assert RuntimeEnds(tmp_path, HOLDER).read() == (3, SEVERAL_PAGES)
-    assert RuntimeEnds(tmp_path / "copy", HOLDER).read() is None
-    assert RuntimeEnds(tmp_path, Uuid(b"n" * 16)).read() is None
+    assert RuntimeEnds(tmp_path, HOLDER, "cluster").read() == (3, SEVERAL_PAGES)
+    assert RuntimeEnds(tmp_path / "copy", HOLDER, "cluster").read() is None
+    assert RuntimeEnds(tmp_path, HOLDER, "new").read() == RuntimeEnds(tmp_path, NEW, "cluster").read() == record.read()
+    assert RuntimeEnds(tmp_path, NEW, "new").read() is None
     assert begin(tmp_path, epoch=4).read() is None
 
 
-@pytest.mark.parametrize("content", [b"", b"x" * 40, b"x" * 64])
+@pytest.mark.parametrize("content", [b"", b"x" * 70, b"x" * 96])
 def test_foreign_file_is_ignored(tmp_path, content):
     register_runtime_file(tmp_path).write_bytes(content)
-    assert RuntimeEnds(tmp_path, HOLDER).read() is None
+    assert RuntimeEnds(tmp_path, HOLDER, "cluster").read() is None
 
 
 @pytest.mark.parametrize("removed", ["file", "directory"])

@@ -20,6 +20,7 @@ from tierd.broker.partitions.adoption import (
 from tierd.broker.partitions.create_delete import LogCreation, LogRemoval, create_log, plan_removal
 from tierd.broker.partitions.data_dirs import DataDir, DataDirs, OfflinePartition
 from tierd.broker.partitions.gap_resolver import GapResolver
+from tierd.broker.partitions.internal_partition_count import infer_partition_count
 from tierd.broker.partitions.log_start_offsets import LogStartUpdater
 from tierd.broker.partitions.log_startup import (
     UNCORRECTED,
@@ -184,6 +185,10 @@ class PartitionManager:
         """Return the leader's node id, or None if the partition is missing or offline."""
         return self._node_id if partition in topic.partitions else None
 
+    def exists(self, part: PartitionId) -> bool:
+        """Return whether the partition is online or offline, and not deleted."""
+        return self.by_id(part) is not None or self.offline_partitions.get(part) is not None
+
     def is_offline(self, name: TopicPartition) -> bool:
         """Return whether the partition exists, but its data directory is offline."""
         topic = self.topic(name.topic)
@@ -195,11 +200,11 @@ class PartitionManager:
             return ErrorCode.KAFKA_STORAGE_ERROR
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
-    def load(self, on_missing: OnMissing | None = None) -> None:
+    def load(self, on_missing: OnMissing | None = None, internal_counts: Mapping[str, int] | None = None) -> None:
         """Reconcile the registry with the data directories: finish deletions, adopt topics, create missing logs.
 
         Partitions that may be in an offline directory are not recreated. Raise OSError, or StartRefused if a topic has
-        two ids or a partition has two directories.
+        two ids or a partition has two directories. *internal_counts* has the configured partitions of internal topics.
         """
         self._resume_deletions()
         self.offline_partitions.recover_moves()
@@ -215,7 +220,7 @@ class PartitionManager:
         check_duplicate_topic_ids(rows, found)
         check_unregistered_partitions(self.registry, self.data_dirs, found)
         for topic, logs in found.items():
-            rows[topic] = self._row_for(topic, logs, rows.get(topic))
+            rows[topic] = self._row_for(topic, logs, rows.get(topic), internal_counts or {})
         for row in rows.values():
             self.open_topic(row, found.get(row.name, {}), on_missing=on_missing)
         self.offline_partitions.save_placements((partition.id, partition.log) for partition in self)
@@ -230,7 +235,9 @@ class PartitionManager:
                     log.info("deletion resumed", extra={"partition": str(name)})
                     directory.remove(name)
 
-    def _row_for(self, name: str, logs: Mapping[int, Log], row: TopicRow | None) -> TopicRow:
+    def _row_for(
+        self, name: str, logs: Mapping[int, Log], row: TopicRow | None, internal_counts: Mapping[str, int]
+    ) -> TopicRow:
         ids = {local_log.topic_id for local_log in logs.values()} | ({row.id} if row is not None else set())
         if len(ids) > 1:
             raise StartRefused(
@@ -238,10 +245,14 @@ class PartitionManager:
                 "state directory belongs to another topic of that name; move it away, or pass the matching --state"
             )
         if row is None:
+            count = max(logs) + 1
+            if name in internal_counts:
+                has_empty_disk = any(not directory.logs for directory in self.directories)
+                count = infer_partition_count(logs, internal_counts[name], has_empty_disk=has_empty_disk)
             row = TopicRow(
                 id=ids.pop(),
                 name=name,
-                partitions=max(logs) + 1,
+                partitions=count,
                 created_ms=self.clock.now_ms(),
                 adopted=not is_internal(name),
             )

@@ -1,5 +1,6 @@
 """Completes the `tierd serve` command that a refused startup advises, with the options of the refused one."""
 
+import re
 from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -7,8 +8,10 @@ from pathlib import Path
 import click
 
 from tierd.base.errors import WrongStartOptions
+from tierd.config.problems import without_credentials
 
 _ONE_TIME_OPTIONS = ("--lost", "--recover", "--take-over", "--apply-retention")
+_URL = re.compile(r"https?://.*")
 
 
 @contextmanager
@@ -45,4 +48,10 @@ def _list_words(context: click.Context, removed: Container[str], added: Containe
         for value in given if option.multiple else [given]:
             yield name
             if value is not True:
-                yield str(value.absolute() if isinstance(value, Path) else value)
+                yield _format_value(value)
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, Path):
+        return str(value.absolute())
+    return _URL.sub(lambda url: without_credentials(url[0]), str(value))

@@ -25,6 +25,7 @@ from tierd.config.file_access import stat_nearest
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
+from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.clock_files import restore_slow_periods
@@ -369,7 +370,11 @@ def _load_partitions(storage: LocalStorage, on_missing: OnMissing | None = None)
         node_id=settings.node_id,
         unusable=storage.unusable,
     )
-    partitions.load(on_missing)
+    internal_counts = {
+        OFFSETS_TOPIC: settings.offsets_topic_partitions,
+        TRANSACTIONS_TOPIC: settings.transactions.topic_partitions,
+    }
+    partitions.load(on_missing, internal_counts)
     storage.record_directories()
     return partitions
 

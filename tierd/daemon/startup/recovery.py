@@ -111,19 +111,22 @@ class Recovery:
         self.journal.add_missing(self._lost_directories.missing)
         self._lost_directories.add_missing(self.journal.missing)
         self._last_epoch = max(self.local_epoch, registry_state.last_epoch(self._registry) or 0)
-        holder_id, _ = registry_state.stored_holder(self._registry) or (self.partitions.directories[0].directory_id, 0)
-        self._runtime_ends = RuntimeEnds(self.settings.state_dir, holder_id)
-        if not (self._is_mirror or self._is_replacement):
-            self._apply_runtime_ends()
+        first = self.partitions.directories[0]
+        holder_id, _ = registry_state.stored_holder(self._registry) or (first.directory_id, 0)
+        self._runtime_ends = RuntimeEnds(self.settings.state_dir, holder_id, first.cluster_id)
+        self._exact_ends = {} if self._is_mirror or self._is_replacement else self._read_runtime_ends()
+        self.bounds.add_ends(self._exact_ends, self.partitions)
 
-    def _apply_runtime_ends(self) -> None:
-        """A later run shows a rollback, but no gap: the bucket may have been put back too, as for a test."""
+    def _read_runtime_ends(self) -> dict[PartitionId, int]:
+        """Return the final ends of the last run that the disks know.
+
+        A later run shows a rollback, but no gap: the bucket may have been put back too, as for a test.
+        """
         if (run := self._runtime_ends.read()) is None:
-            return
-        if run.epoch == self._last_epoch:
-            self.bounds.add_ends(run.ends, self.partitions)
-        elif run.epoch > self._last_epoch:
+            return {}
+        if run.epoch > self._last_epoch:
             self.journal.require_fencing()
+        return run.ends if run.epoch == self._last_epoch else {}
 
     async def run(self, report: OpenReport, build_broker: Callable[[], Broker]) -> None:
         """Apply the repairs of *report*. Afterwards, `broker` may be started."""
@@ -143,6 +146,7 @@ class Recovery:
         return HostState(
             recorded=self.bounds.find_beyond_logs(partitions),
             closed_epoch=self.bounds.closed_epoch,
+            exact_ends=tuple(self._exact_ends.keys() - {one.id for one in partitions if one.log.log_end}),
             is_clean=is_clean,
             unidentified=tuple(topic.name for topic in partitions.topics() if topic.read_only),
             missing=tuple(part for part in self.journal.missing if partitions.offline_partitions.get(part) is None),
@@ -325,9 +329,16 @@ class Recovery:
         if self.promotion is not None:
             await self.promotion.complete(self.broker)
         if not self._is_mirror:
-            self._runtime_ends.begin(self.partitions.epoch)
-            self.broker.housekeeping.on_append = self._runtime_ends.update
+            self._begin_runtime_ends()
         self._report = replace(self._report, remotes={}, topics=(), repairs=())  # frees their memory
+
+    def _begin_runtime_ends(self) -> None:
+        """Offline logs and those that have not begun keep the ends of the last run."""
+        partitions = self.partitions
+        ends = {part: end for part, end in self._exact_ends.items() if partitions.exists(part)}
+        ends |= {one.id: one.log.log_end for one in partitions if one.id not in partitions.waiting}
+        self._runtime_ends.begin(partitions.epoch, ends)
+        self.broker.housekeeping.on_append = self._runtime_ends.update
 
     # --- while the daemon serves --------------------------------------------------------------------------------------
     def report_later(self, repairs: Sequence[Repair]) -> None:
@@ -356,7 +367,7 @@ class Recovery:
         while True:
             await asyncio.sleep(RECORD_INTERVAL_S)
             if (current := self.bounds.capture(self.partitions)) != self.bounds.bounds:
-                self._runtime_ends.keep_only(current)
+                self._runtime_ends.clear_deleted(self.partitions.exists)
                 await asyncio.to_thread(self.bounds.try_save, current)
             is_held = self.tierer is not None and self.tierer.claim.state is ClaimState.HELD
             if is_held and not is_finished:
@@ -364,7 +375,7 @@ class Recovery:
 
     async def record_shutdown(self) -> None:
         """Call this after the broker and the tierer have stopped."""
-        self._runtime_ends.keep_only(self.bounds.capture(self.partitions))
+        self._runtime_ends.clear_deleted(self.partitions.exists)
         await self.bounds.save_final(self.partitions)
 
     async def _try_finish(self) -> bool:

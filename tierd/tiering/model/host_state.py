@@ -53,6 +53,8 @@ class HostState:
     """The bounds that the registry has recorded, where they are beyond those of the log."""
     closed_epoch: int | None = None
     """The epoch of the last run that recorded the final bounds of all logs."""
+    exact_ends: tuple[PartitionId, ...] = ()
+    """The missing or empty logs whose recorded end is final even after a crash."""
     is_clean: bool = False
     """Whether every data directory was shut down cleanly."""
     unidentified: tuple[str, ...] = ()

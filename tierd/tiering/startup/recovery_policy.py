@@ -64,9 +64,10 @@ class RecoveryPolicy:
     # --- which logs are outdated --------------------------------------------------------------------------------------
     @cached_property
     def _missing_logs(self) -> set[PartitionId]:
-        """The logs whose directory has disappeared. A takeover expects the bucket to have further ones."""
+        """The logs whose directory has disappeared. A takeover expects the bucket to have those of later runs."""
         missing = self._topics.keys() & set(self.data.missing)
-        if self.start.is_takeover:
+        has_later_run = any(run.epoch > self.data.epoch for run in self._earlier_runs)
+        if self.start.is_takeover and (has_later_run or self.data.has_inherited_logs):
             return missing
         # An interrupted startup has created these, which a registry that was rolled back since then does not know.
         behind = self._select_logs(RepairKind.ADVANCE_LOG)
@@ -125,7 +126,7 @@ class RecoveryPolicy:
         local = self.data.logs.get(part)
         has_cut = self.bucket is not None and bool(self.bucket.assigned)
         is_in_bucket = has_cut and local is not None and local.waits_for_bucket
-        return not (self._are_ends_known or is_in_bucket)
+        return not (self._are_ends_known or part in self.data.exact_ends or is_in_bucket)
 
     @cached_property
     def _may_any_log_be_outdated(self) -> bool:

@@ -43,6 +43,7 @@ class DataWitness:
     """The highest leader epoch in the logs."""
     is_clean: bool = False
     missing: Collection[PartitionId] = ()
+    exact_ends: Collection[PartitionId] = ()
     unflushed: Collection[PartitionId] = ()
     has_inherited_logs: bool = False
     has_unreported_loss: bool = False
@@ -70,6 +71,7 @@ def describe_data(
         epoch=epoch,
         is_clean=host.is_clean,
         missing=host.missing,
+        exact_ends=host.exact_ends,
         unflushed=host.unflushed,
         has_inherited_logs=host.has_inherited_logs,
         has_unreported_loss=host.has_unreported_loss,

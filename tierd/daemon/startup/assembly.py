@@ -156,7 +156,8 @@ class LocalStorage:
             directory.load(settings_for=settings_of, topic_id_for=topic_ids, on_progress=self.on_progress)
 
         self.is_clean = all((directory.path / CLEAN_SHUTDOWN).exists() for directory in self.directories)
-        power_failure.record_boot(self.registry, [directory.path for directory in self.directories])
+        if mode_of(self.settings).owns_logs:
+            power_failure.record_boot(self.registry, [directory.path for directory in self.directories])
         self.log_bounds = LogBoundsRecord(self.registry)
         if self.is_clean and mode_of(self.settings).owns_logs:
             repairs = self.log_bounds.correct_log_starts(self.disk, self.directories)

@@ -4,6 +4,8 @@ VENV ?= .venv
 RUN := $(VENV)/bin/python
 # One worker more than two cores, because many tests wait for a disk, a process or a timer.
 WORKERS ?= 3
+# The directory for the tests' files, if not pytest's default. pytest empties it.
+BASETEMP :=
 MINUTES ?= 10
 FUZZ_SCALE ?= 50
 # /dev/null installs the newest versions instead of the tested ones.
@@ -18,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # -X dev enables resource warnings. Its debug allocator is turned off, because it costs a sixth of the run time.
 PYTEST := PYTHONMALLOC=default $(RUN) -X dev -m pytest -q --tx "$(WORKERS)*popen//python=$(RUN) -X dev" \
-	--dist loadfile --no-loadscope-reorder
+	--dist loadfile --no-loadscope-reorder $(if $(BASETEMP),--basetemp $(BASETEMP))
 
 .PHONY: demo test test-python test-integration check full chaos simulate bench peers fuzz fuzz-native docs package lowest \
 	constraints clean
@@ -92,12 +94,13 @@ constraints: $(DEV)
 $(RUNTIME): REQUIREMENT := .
 $(TEST): REQUIREMENT := .[test]
 $(DEV): REQUIREMENT := .[dev]
+$(DEV): INCLUDED := $(TEST)
 $(RUNTIME) $(TEST) $(DEV): pyproject.toml constraints.txt setup.py $(C_SOURCES)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "tierd needs Python 3.11 or newer: make PYTHON=...")'
 	test -x $(RUN) || $(PYTHON) -m venv $(VENV)
 	rm -f tierd/native/*.so
 	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -c $(CONSTRAINTS) -e '$(REQUIREMENT)'
-	touch $(sort $(RUNTIME) $@)
+	touch $(sort $(RUNTIME) $(INCLUDED) $@)
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info tierd/native/*.so

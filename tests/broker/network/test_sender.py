@@ -18,6 +18,8 @@ from tierd.broker.network.sender import ColdRead, Reply, resident_until
 from tierd.broker.network.server import Server
 from tierd.storage.view import FileSpan, LogSlice
 
+pytestmark = pytest.mark.on_disk
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Iterator[tuple[int, bytes]]:

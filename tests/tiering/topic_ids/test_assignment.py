@@ -23,6 +23,8 @@ from tierd.tiering.topic_ids.assignment import resolve_topic_id
 from tierd.tiering.topic_ids.continuity import MAX_BATCHES
 from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 
+pytestmark = pytest.mark.on_disk
+
 KAFKA_ID, OTHER_KAFKA_ID = Uuid(b"k" * 16), Uuid(b"o" * 16)
 
 

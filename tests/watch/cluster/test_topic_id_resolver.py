@@ -14,6 +14,8 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.watch.cluster.topic_id_resolver import FOLLOWER_WAIT_MS
 
+pytestmark = pytest.mark.on_disk
+
 
 class Cluster:
     """Broker 1 leads t-0 and has written to it. Broker 2 leads t-1, and has not fetched t-0 yet."""

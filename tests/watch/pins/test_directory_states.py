@@ -21,6 +21,8 @@ from tierd.watch.partition_updates import describe_replica
 from tierd.watch.pins.pin_directory import DescriptorHolder, HardLinkHolder
 from tierd.watch.pins.pin_store import PinStore
 
+pytestmark = pytest.mark.on_disk
+
 ASSIGNED, KAFKA_ID = Uuid(b"a" * 16), Uuid(b"k" * 16)
 BOUNDS = [0, 10, 20, 30, 35]
 ENDS = EndOffsets(high_watermark=35, last_stable=35, leader_epoch=0)

@@ -462,6 +462,7 @@ def test_group_does_not_skip_the_next_records_of_a_lost_log(host, reboots):
 
 
 def test_groups_do_not_wait_for_the_members_of_a_snapshot(host):
+    """After the reboot, nothing shows which logs are outdated."""
     protocols = "classic", "consumer"
     with ExitStack() as members:
         for protocol in protocols:
@@ -471,7 +472,7 @@ def test_groups_do_not_wait_for_the_members_of_a_snapshot(host):
             consumer.subscribe(["in"])
             assert consumer.poll(WAIT_S).offset() == 0
         host.take_live_snapshot()
-    host.cut()
+    host.reboot()
     host.roll_back()
     with connect(host.daemon) as client:
         states = {group.group_id: group.group_state for group in client.call(ApiKey.LIST_GROUPS, 4).groups}

@@ -91,11 +91,10 @@ async def lower_offsets_to_log_ends(broker: Broker, lost: Iterable[PartitionId])
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
 
 
-async def remove_outdated_members(broker: Broker, lost: Iterable[PartitionId]) -> None:
-    """Empty the groups in the *lost* logs. A rebalance would wait a session timeout for members that have left."""
+async def remove_members(broker: Broker) -> None:
+    """Empty all groups. With outdated members, a rebalance would wait a session timeout for those that have left."""
     parts = broker.components
-    logs = filter(None, map(broker.partitions.by_id, lost))
-    for index in sorted(partition.id.partition for partition in logs if partition.name.topic == OFFSETS_TOPIC):
+    for index in range(parts.offsets.count() or 0):
         with suppress(CoordinatorNotAvailable):  # `tierd status` reports it
             shard = await parts.coordinator.load(index)
             parts.consumer_groups.remove_all_members(shard)

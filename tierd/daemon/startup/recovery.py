@@ -14,7 +14,7 @@ surviving log keeps its *tail*, the records after the cut. `tiering/startup/reco
 - No surviving record is discarded to make partitions and groups agree. Transactions that committed in a tail are
   reported with their groups, until the operator acknowledges them (`kept_tails.py`).
 - Running clients continue. An idempotent producer's first batch may skip the sequence numbers of lost batches, and the
-  new leader epoch shows consumers where a log was cut. Groups with an outdated log lose their members, who join again.
+  new leader epoch shows consumers where a log was cut. Groups that may be outdated lose their members, who join again.
 
 `tiering/model/repairs.py` gives each kind of repair its phase and its handler. The phases run in this order:
 
@@ -262,7 +262,9 @@ class Recovery:
     async def restore_groups(self, repairs: Sequence[Repair]) -> None:
         if self.tierer is not None:
             await self._restore_groups_from_bucket(repairs, self.tierer)
-        await group_recovery.remove_outdated_members(self.broker, self.journal.lost)
+        may_any_log_be_outdated = Repair(RepairKind.CONTINUE_AFTER_LOSS) in self._report.repairs
+        if may_any_log_be_outdated:
+            await group_recovery.remove_members(self.broker)
         if self._is_compared:
             await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
 

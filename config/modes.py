@@ -10,9 +10,9 @@ from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, MIRROR_MARKE
 from tierd.config.watch import Watch
 
 KafkaSource = Watch | Mirror
+"""The settings that name a Kafka cluster and select its topics."""
 MIRROR_OPTIONS = ("--bootstrap", "--client-config", "--promote")
 """The options of `tierd serve` that own mode accepts only for a former mirror."""
-"""The settings that name a Kafka cluster and select its topics."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tierd.base.ids import PartitionId
+from tierd.broker.common.key_partitioner import partition_of
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.errors import CoordinatorNotAvailable
 from tierd.broker.groups.offset_restore import BackupMerge, RestoreCounts, TransactionalReset, lower_offsets, restore
@@ -20,7 +21,6 @@ from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import TopicRow
-from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets

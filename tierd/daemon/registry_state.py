@@ -67,13 +67,13 @@ def require_mode(registry: Registry, mode: str, state_dir: Path) -> None:
     if known in (None, mode):
         return
     problem = f"{state_dir} was used in {known} mode, not in {mode} mode"
-    if was_mirror and mode == OWN:
+    if was_mirror and describe_mode(mode).accepts_writes:
         remedy = "pass --mode mirror and --bootstrap. To end the mirroring permanently and accept writes"
         raise WrongStartOptions(f"{problem}: {remedy}", ["--promote"])
     remedy = "pass --mode mirror" if was_mirror else "pass another --state"
     if registry.get(_PROMOTION):
         remedy = "it was promoted, and a new mirror needs its own --data and --remote"
-    if known == OWN and mode == MIRROR:
+    if describe_mode(known).accepts_writes and describe_mode(mode).mirrors_cluster:
         raise WrongStartOptions(f"{problem}: {remedy}. To continue in own mode", ["--mode", OWN], MIRROR_OPTIONS)
     raise StartRefused(f"{problem}: {remedy}")
 
@@ -98,7 +98,7 @@ def needs_promotion(registry: Registry, state_dir: Path, *, recover: bool) -> bo
     problem = f"--promote needs the directories of a mirror, and {state_dir} is not one: check --data and --state"
     if stored_mode(registry) is None:
         raise WrongStartOptions(f"{problem}. If the mirror's disks are lost", ["--recover", "--promote"])
-    if stored_mode(registry) == OWN:
+    if describe_mode(stored_mode(registry)).accepts_writes:
         raise WrongStartOptions(f"{problem}. To continue in own mode", ["--mode", OWN], MIRROR_OPTIONS)
     raise StartRefused(problem)
 

@@ -14,6 +14,7 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
+from tierd.broker.common.key_partitioner import partition_of
 from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.classic.model import Action, GroupLimits, GroupRecord, JoinRequest, Persist
 from tierd.broker.groups.consumer.group import ConsumerGroup
@@ -26,7 +27,6 @@ from tierd.broker.groups.record_codec import encode_group
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.timer_queue import TimerQueue
 from tierd.broker.topics.internal_topic_loader import LazyLoader, ReplayableLog, replay_partition
-from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.errors import ProducerFenced
 from tierd.storage.format.batch import encode_batch

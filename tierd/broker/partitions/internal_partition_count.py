@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import islice
 
 from tierd.base.errors import TierdError
-from tierd.broker.topics.key_partitioner import partition_of
+from tierd.broker.common.key_partitioner import partition_of
 from tierd.storage.format.records import iter_records
 from tierd.storage.log.log import Log
 

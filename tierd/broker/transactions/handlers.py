@@ -9,9 +9,9 @@ from typing import Any, Final
 from tierd.base.errors import DiskFull
 from tierd.base.ids import NO_ID, TopicPartition
 from tierd.broker.common.coordinator_ports import Fields, Handler, TopicLookup, group_by_topic
+from tierd.broker.common.key_partitioner import partition_of
 from tierd.broker.common.regex import InvalidPattern, Pattern
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.topics.key_partitioner import partition_of
 from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.error_translation import translate_error
 from tierd.broker.transactions.metadata import State, TransactionMetadata

@@ -14,9 +14,9 @@ from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import TopicPartition
 from tierd.base.log_output import FailureLogThrottle
+from tierd.broker.common.key_partitioner import partition_of
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.topics.internal_topic_loader import LazyLoader, iter_checked_records, replay_partition
-from tierd.broker.topics.key_partitioner import partition_of
 from tierd.broker.transactions.metadata import State, TransactionMetadata, is_valid_transition
 from tierd.broker.transactions.ports import StateLog
 from tierd.broker.transactions.record_codec import decode_key, decode_transaction, encode_key, encode_transaction

@@ -10,8 +10,8 @@ from kit.harnesses.bucket import BucketFixture, in_folder
 from kit.harnesses.cli import CliResult, tierd
 from kit.servers.archive_daemon import aiven_bucket, tree
 from tierd.base.ids import Uuid
+from tierd.broker.common.key_partitioner import partition_of
 from tierd.broker.partitions.registry import Registry
-from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.state_files import RESTORE
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups

@@ -7,8 +7,8 @@ from pathlib import Path
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
+from tierd.broker.common.key_partitioner import partition_of
 from tierd.broker.partitions.registry import TopicRow
-from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.model import Settings
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.format.batch import encode_batch

@@ -176,23 +176,11 @@ class Checker:
                 raise Violation(f"4: verify fails {found} of {place}, but reads lack {contents.missing}")
 
     def _list_unaccepted(self, contents):
-        """An accepted gap also explains why the outcome of an earlier transaction is unknown."""
-        accepted = Reports()
-        for topic in readers.list_topics(contents.snapshot) if self.ledger.accepted_losses else ():
-            name = self.topic_of(topic["name"], topic["topic_id"])
-            for row in (
-                row for row in topic["partitions"] if f"{name}-{row['partition']}" in self.ledger.accepted_losses
-            ):
-                for gap in (gap for gap in row["gaps"] if gap["is_accepted"]):
-                    accepted.add(name, row["partition"], gap["start"], gap["stop"], "accepted")
+        """A reader may call a loss accepted only in a partition for which the scenario has accepted one."""
+        accepted = {*contents.committed.accepted, *contents.uncommitted.accepted}
 
         def is_accepted(missing):
-            gaps = [gap for gap in accepted if gap.is_in(missing.topic, missing.partition)]
-            if missing.kind == "transaction_unknown":
-                return any(gap.stop > missing.start for gap in gaps)
-            return sum(max(0, min(gap.stop, missing.stop) - max(gap.start, missing.start)) for gap in gaps) >= (
-                missing.stop - missing.start
-            )
+            return missing in accepted and f"{missing.topic}-{missing.partition}" in self.ledger.accepted_losses
 
         return [missing for missing in contents.missing if not is_accepted(missing)]
 

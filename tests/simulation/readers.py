@@ -40,6 +40,8 @@ class Reading:
     """The messages. Empty if the reader has reported success."""
     missing: Reports = field(default_factory=Reports)
     """The offsets that these errors concern."""
+    accepted: Reports = field(default_factory=Reports)
+    """Those of `missing` whose loss is accepted. Only `read` fills it."""
     unverified: Reports = field(default_factory=Reports)
     """Only `read` fills it."""
     open_from: dict = field(default_factory=dict)
@@ -124,6 +126,8 @@ def _read_topic(archive, topic, reading, **selection):
 
     def add_missing(missing):
         reading.add_error(str(missing), topic, missing.partition, missing.start, missing.stop, str(missing.cause))
+        if missing.is_accepted:
+            reading.accepted.add(topic, missing.partition, missing.start, missing.stop, str(missing.cause))
 
     def add_unverified(found):
         name = found.topic if found.topic.endswith(found.topic_id) else topic  # a namesake that was never fetched

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from tierd.base.ids import TopicPartition
-from tierd.base.offset_ranges import Span, covers, merge_spans, subtract
+from tierd.base.offset_ranges import Span, merge_spans, subtract
 from tierd.config.topic_names import is_repartition_topic
 from tierd.remote.status.gap_holders import describe_holders
 from tierd.remote.status.views import RemotePartition
@@ -69,11 +69,10 @@ def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
     name = stored.name
     remote = stored.remote
     gaps = merge_spans((*stored.gaps, *(() if remote is None else remote.never_uploaded)))
-    for span in subtract(stored.without_purged(gaps), stored.unresolved):
-        if not covers(stored.accepted, *span):
-            detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
-            yield Problem.of_partition(ProblemKind.LOST, name, detail, span)
-            yield from _list_undecided(span, stored)
+    for span in subtract(stored.without_purged(gaps), (*stored.unresolved, *stored.accepted)):
+        detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
+        yield Problem.of_partition(ProblemKind.LOST, name, detail, span)
+        yield from _list_undecided(span, stored)
     for span in stored.unresolved:
         yield Problem.of_partition(ProblemKind.UNDECIDED, name, _describe_unresolved(*span, stored), span)
     if remote is None:

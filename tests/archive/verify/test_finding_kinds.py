@@ -5,6 +5,7 @@ import json
 from tierd.archive.verify.checkpoint import load_checkpoint, save_checkpoint
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict, range_verdicts
 from tierd.base.ids import Uuid
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.storage.fs.posix_disk import PosixDisk
 
 UNINDEXED_IN_0_2_0 = (
@@ -18,7 +19,7 @@ def test_range_has_the_kinds_of_its_findings():
         Finding(Verdict.FAILURE, 0, 10, "any text", kind=FindingKind.UNINDEXED_TRANSACTION),
         Finding(Verdict.FAILURE, 5, 10, UNINDEXED_IN_0_2_0),
     ]
-    assert [(item.start, item.kinds) for item in range_verdicts([(0, 20)], findings, [])] == [
+    assert [(item.start, item.kinds) for item in range_verdicts([(0, 20)], findings, LossMap())] == [
         (0, (FindingKind.UNINDEXED_TRANSACTION,)),
         (5, (FindingKind.UNINDEXED_TRANSACTION, FindingKind.OTHER)),
         (10, ()),

@@ -22,6 +22,7 @@ from tierd.archive.verify.request_budget import Budget, Cost
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store import ObjectInfo
@@ -75,7 +76,7 @@ def test_ranges_are_split_and_merged_by_verdict_and_reasons() -> None:
         Finding(WARNING, 30, 40, "old"),
         Finding(FAILURE, 90, 95, "known without a check"),
     ]
-    assert range_verdicts([(0, 10), (10, 20), (20, 50)], found, ()) == [
+    assert range_verdicts([(0, 10), (10, 20), (20, 50)], found, LossMap()) == [
         RangeVerdict(OK, 0, 10),
         RangeVerdict(FAILURE, 10, 15, ("gone",)),
         RangeVerdict(FAILURE, 15, 20, ("gone", "old")),
@@ -87,7 +88,7 @@ def test_ranges_are_split_and_merged_by_verdict_and_reasons() -> None:
 
 def test_failure_becomes_a_warning_only_inside_an_accepted_gap() -> None:
     gap = Gap(start=10, stop=20, reason="the disk burnt")
-    found = range_verdicts([(0, 30)], [Finding(FAILURE, 5, 25, "gone")], [gap])
+    found = range_verdicts([(0, 30)], [Finding(FAILURE, 5, 25, "gone")], LossMap((gap,)))
     assert [(item.verdict, item.start, item.stop) for item in found] == [
         (OK, 0, 5),
         (FAILURE, 5, 10),
@@ -99,7 +100,7 @@ def test_failure_becomes_a_warning_only_inside_an_accepted_gap() -> None:
 
 
 def test_unchecked_offsets_have_no_range() -> None:
-    assert range_verdicts([], [], [Gap(start=1, stop=2, reason="r")]) == []
+    assert range_verdicts([], [], LossMap((Gap(start=1, stop=2, reason="r"),))) == []
     assert worst_verdict([]) is OK
     assert worst_verdict([OK, FAILURE, WARNING]) is FAILURE
 

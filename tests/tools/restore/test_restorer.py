@@ -28,7 +28,7 @@ from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
 from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
-from tierd.tools.restore.partition_directory import LostRange
+from tierd.tools.restore.lost_ranges import LostRange
 
 CHECKPOINTS = {
     file_names.CLEAN_SHUTDOWN,

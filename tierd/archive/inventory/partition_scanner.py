@@ -26,9 +26,10 @@ from tierd.archive.segments.producer_state import load_seed
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import PendingGap, Span, merge_spans, uncovered
+from tierd.base.offset_ranges import PendingGap, Span, merge_spans
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
 from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.manifest import EpochStart, parse_manifest
 from tierd.remote.status.views import ArchivedPartition, RemotePartition
@@ -114,13 +115,13 @@ class PartitionScanner:
         view = _build_view(part, selection, history, end)
         if head is not None and head.kept_from is not None:
             view = replace(view, kept_from=head.kept_from)
+        losses = LossMap.of(head)
         if head is not None and head.node is not None:
-            view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, head)))
-            accepted = tuple((gap.start, gap.stop) for gap in head.gaps)
-            view = replace(view, remote=replace(view.remote, accepted=accepted))
-        if head is not None and head.purged_spans:
-            view = replace(view, remote=replace(view.remote, purged=head.purged_spans))
-            self.catalog.purged.add(part, head.purged_spans)
+            view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, losses)))
+            view = replace(view, remote=replace(view.remote, accepted=losses.gap_spans))
+        if losses.purged:
+            view = replace(view, remote=replace(view.remote, purged=losses.purged_spans))
+            self.catalog.purged.add(part, losses.purged_spans)
         return PartitionInventory(
             view,
             max((row.remote.append_ms for row in authoritative), default=0),
@@ -144,10 +145,9 @@ class PartitionScanner:
         return [*rows.values(), *missing], OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
 
     def _pending_gaps(
-        self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], head: Head
+        self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], losses: LossMap
     ) -> Iterator[PendingGap]:
-        accepted = [(gap.start, gap.stop) for gap in head.gaps]
-        for start, stop in (span for hole in lost for span in uncovered(accepted, *hole)):
+        for start, stop in losses.list_unaccepted(lost):
             earlier = [row.remote for row in authoritative if row.remote.base < start]
             try:
                 open_from = _open_from(load_seed(self.bucket, earlier))

@@ -14,6 +14,7 @@ from tierd.base.offset_ranges import covers
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.manifest import parse_manifest
@@ -29,7 +30,7 @@ def rebuild_page(bucket: Bucket, head: Head, page: Page) -> Sequence[HeadEntry] 
         return None
     if page.totals is not None and PageTotals.of(entries).segments_tag == page.totals.segments_tag:
         return entries
-    accepted = [(gap.start, gap.stop) for gap in head.gaps]
+    accepted = LossMap.of(head).gap_spans
     chosen: list[HeadEntry] = []
     for entry in entries:
         if entry.next_base <= head.log_start or covers(accepted, entry.base, entry.next_base):

@@ -9,8 +9,9 @@ from tierd.archive.inventory.scan_depth import FOR_LISTING
 from tierd.archive.inventory.scan_options import FOR_STATUS
 from tierd.archive.listing.unverified_ranges import qualify_name
 from tierd.base.ids import TopicPartition
-from tierd.base.offset_ranges import uncovered
+from tierd.base.offset_ranges import subtract
 from tierd.config.model import RemoteSettings
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import HeadKey, TopicFileKey
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.status.views import ArchivedPartition
@@ -52,14 +53,12 @@ def _list_corrupt_objects(inventory: BucketInventory) -> Iterator[Problem]:
 
 
 def _collect_offsets(inventory: BucketInventory, name: TopicPartition, partition: ArchivedPartition) -> StoredOffsets:
-    head = inventory.heads.get(partition.remote.id)
-    accepted = () if head is None else tuple((gap.start, gap.stop) for gap in head.gaps)
-    never_uploaded = () if head is None else tuple(span for span in head.lost if span[1] > partition.log_start)
-    reported = (*accepted, *never_uploaded)
-    lost = tuple(span for missing in partition.remote.lost for span in uncovered(reported, *missing))
+    losses = LossMap.of(inventory.heads.get(partition.remote.id))
+    never_uploaded = tuple(span for span in losses.never_uploaded if span[1] > partition.log_start)
+    lost = tuple(subtract(partition.remote.lost, losses.recorded))
     return StoredOffsets(
         name=name,
-        remote=replace(partition.remote, lost=lost, accepted=accepted, never_uploaded=never_uploaded),
+        remote=replace(partition.remote, lost=lost, accepted=losses.gap_spans, never_uploaded=never_uploaded),
         local_start=partition.log_end,
         is_bucket_only=True,
         awaited_starts=[gap.start for gap in partition.awaited],

@@ -14,6 +14,7 @@ from tierd.archive.inventory.partition_scanner import PartitionInventory, Partit
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry, Page
+from tierd.remote.metadata.loss_map import LossMap
 
 _OVERLAP_SEGMENTS = 3
 """This many known segments are scanned again, because a lost producer snapshot is rebuilt from them."""
@@ -120,7 +121,8 @@ def plan_tail_scan(before: PartitionInventory, head: HeadSummary, runs_after: Ru
     old = before.head
     if old is None or before.is_provisional or before.view.awaited or not head.spans:
         return None
-    if (old.topic, old.epoch, old.node, old.gaps) != (head.topic, head.epoch, head.node, head.gaps):
+    has_same_writer = (old.topic, old.epoch, old.node) == (head.topic, head.epoch, head.node)
+    if not has_same_writer or LossMap.of(old).gaps != LossMap.of(head).gaps:
         return None
     if head.erased_end != old.erased_end or head.log_start < old.log_start or head.released_to < old.released_to:
         return None

@@ -14,9 +14,9 @@ from tierd.archive.records.not_covered import NotCovered
 from tierd.archive.records.time_range import find_time_range
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, merge_spans, subtract, uncovered
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
+from tierd.remote.metadata.loss_map import LossState
 from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
@@ -142,8 +142,8 @@ def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number:
     if listed_from and (corrupt := contents.segment_list(topic, number).corrupt_head):
         raise CorruptFile(corrupt, 0, "a page with deleted segments is corrupt")
     times = find_time_range(bucket, totals, first, view.log_start)
-    recorded = ((max(start, view.log_start), stop) for start, stop in found.evidence.lost if stop > view.log_start)
-    accepted = [(gap.start, gap.stop) for gap in head.gaps] if head else []
+    losses = found.evidence.losses.list_losses((view.log_start, ALL_OFFSETS), view.remote.lost)
+    gaps = (OffsetGap(start, stop, state.is_accepted) for start, stop, state in losses if state is not LossState.PURGED)
     return PartitionInfo(
         partition=number,
         start=view.log_start,
@@ -153,7 +153,7 @@ def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number:
         is_min_timestamp_exact=times.is_min_exact,
         segments=sum(item.segments for item in totals),
         size_bytes=sum(item.size_bytes for item in totals),
-        gaps=_split_gaps(subtract(merge_spans([*view.remote.lost, *recorded]), view.remote.purged), accepted),
+        gaps=tuple(gaps),
         deleted=deleted.select(),
         is_checked=listed_from <= view.log_start,
     )
@@ -174,10 +174,3 @@ def _find_first_inexact(keys: Keys, head: HeadSummary, oldest: PageTotals) -> Re
         return None
     first = next(entry for entry in head.read_between(head.log_start, ALL_OFFSETS) if entry.size_bytes)
     return rows_from_head(keys, head.with_entries((first,)), except_for=())[0].remote
-
-
-def _split_gaps(missing: Sequence[Span], accepted: Sequence[Span]) -> tuple[OffsetGap, ...]:
-    unaccepted = [span for gap in missing for span in uncovered(accepted, *gap)]
-    others = [span for gap in missing for span in uncovered(unaccepted, *gap)]
-    gaps = [*(OffsetGap(*span, False) for span in unaccepted), *(OffsetGap(*span, True) for span in others)]
-    return tuple(sorted(gaps, key=lambda gap: gap.start))

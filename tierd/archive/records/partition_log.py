@@ -1,6 +1,6 @@
 """Collects what a bucket scan has found of one partition, including the evidence of missing records."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -9,16 +9,24 @@ from tierd.archive.inventory.segment_list import ExclusionTest, SegmentList
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span, covers, uncovered
+from tierd.base.offset_ranges import covers
 from tierd.remote.metadata.heads import ALL_OFFSETS, EXPIRED_BEFORE_UPLOAD
+from tierd.remote.metadata.loss_map import Loss, LossMap, LossState
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.views import ArchivedTopic
 
 if TYPE_CHECKING:
     from tierd.archive.records.offset_file import OffsetList
 
-_ACCEPTED = "their loss has been accepted"
-_PURGED = "their application had consumed and purged them before they were completely archived"
+_DETAILS = {
+    LossState.PURGED: "their application had consumed and purged them before they were completely archived",
+    LossState.EXPIRED: EXPIRED_BEFORE_UPLOAD,
+    LossState.ACCEPTED: "their loss has been accepted",
+}
+_CUT_BY_GAP = (
+    "their transaction is open at the permanent gap at offset {}, so it may have been aborted; "
+    "--isolation read_uncommitted returns them"
+)
 _ACCEPTABLE = (MissingCause.GAP, MissingCause.CORRUPT, MissingCause.TRANSACTION_UNKNOWN)
 """Any other cause may hide records that exist, even in an accepted range."""
 
@@ -44,8 +52,7 @@ class PartitionLog:
     archived_from: int
     """The offset at which watch mode began to archive the partition, or 0 if that is not recorded."""
     segments: SegmentList
-    lost: Sequence[Span]
-    """The offsets that the head records as lost. A segment may span them."""
+    losses: LossMap
     compacted_below: int
     """Below this offset, compaction may explain an offset without a record."""
     corrupt_manifest: str | None
@@ -55,38 +62,33 @@ class PartitionLog:
     latest: "OffsetList | None" = None
     """If set, only these offsets can be selected, because a scan has found that they are the last of their keys."""
     cut: PartitionCut | None = None
-    accepted: Sequence[Span] = ()
-    """The offsets whose loss has been accepted, or was caused by a retention limit."""
     has_vanished: bool = False
     """Whether all of its objects are missing, so that they may have had offsets after `log_end` too."""
-    purged: Sequence[Span] = ()
-    """The part of `accepted` that an application had consumed and purged."""
     purged_to: int = 0
     """For a repartition topic, Kafka has deleted the offsets below this one."""
-    expired: Sequence[Span] = ()
-    """The part of `accepted` that expired before it was uploaded."""
 
     def is_purged(self, start: int, stop: int, cause: MissingCause) -> bool:
         """Return whether a purge explains these missing offsets. It may have removed only their transaction marker."""
         if cause is MissingCause.TRANSACTION_UNKNOWN:
-            following = next((first for first, _ in self.purged if first >= stop), None)
+            following = next((first for first, _ in self.losses.purged_spans if first >= stop), None)
             return following is not None and not self.segments.has_gap(start, following)
-        return cause is MissingCause.GAP and covers(self.purged, start, stop)
+        return cause is MissingCause.GAP and covers(self.losses.purged_spans, start, stop)
 
-    def report_missing(self, start: int, stop: int, cause: MissingCause, detail: str) -> Iterator[MissingRecords]:
-        """Yield offsets [start, stop) as missing, in ranges that are either accepted or not."""
+    def report_missing(
+        self, start: int, stop: int, cause: MissingCause, detail: str, gap_start: int | None = None
+    ) -> Iterator[MissingRecords]:
+        """Yield offsets [start, stop) as missing, split by state. Their transaction may be open at *gap_start*."""
         if self.is_purged(start, stop, cause):
-            yield MissingRecords(self.topic, self.partition, start, stop, cause, _PURGED, is_accepted=True)
-            return
-        at = start
-        unaccepted = uncovered(self.accepted if cause in _ACCEPTABLE else (), start, stop)
-        for begin, end in (*unaccepted, (stop, stop)):
-            if at < begin:
-                why = EXPIRED_BEFORE_UPLOAD if covers(self.expired, at, begin) else _ACCEPTED
-                yield MissingRecords(self.topic, self.partition, at, begin, cause, why, is_accepted=True)
-            if begin < end:
-                yield MissingRecords(self.topic, self.partition, begin, end, cause, detail)
-            at = end
+            losses = [Loss(start, stop, LossState.PURGED)]
+        elif cause in _ACCEPTABLE:
+            losses = self.losses.classify_transaction(start, stop, gap_start)
+        else:
+            losses = [Loss(start, stop, LossState.UNACCEPTED)]
+        gap_state = None if gap_start is None else self.losses.find_state(gap_start)
+        is_cut = gap_state in (LossState.ACCEPTED, LossState.EXPIRED)
+        for first, end, state in losses:
+            why = _CUT_BY_GAP.format(gap_start) if is_cut else _DETAILS.get(state, detail)
+            yield MissingRecords(self.topic, self.partition, first, end, cause, why, state.is_accepted)
 
     def with_cut(self, cut: PartitionCut | None) -> "PartitionLog":
         if cut is None:
@@ -112,7 +114,7 @@ def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: 
     inventory, part = contents.inventory, PartitionId(topic.topic_id, number)
     found, head, keys = contents.partition(topic, number), inventory.heads.get(part), inventory.bucket.keys
     view, evidence, broken = found.view, found.evidence, inventory.broken_outer_segments(part)
-    log_end = next((stop for start, stop in evidence.lost if start <= view.log_end < stop), view.log_end)
+    log_end = next((stop for start, stop in evidence.losses.recorded if start <= view.log_end < stop), view.log_end)
     # The current cleanup policy alone proves nothing, because the topic may have been compacted earlier.
     is_recorded = head is not None and head.compacted_below is not None
     return PartitionLog(
@@ -124,10 +126,7 @@ def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: 
         last_stable=view.last_stable if view.readable_to >= log_end else log_end,
         archived_from=0 if head is None else head.begun_at or 0,
         segments=contents.segment_list(topic, number, found),
-        lost=evidence.lost,
-        accepted=() if head is None else tuple((gap.start, gap.stop) for gap in (*head.gaps, *head.expired_gaps)),
-        expired=() if head is None else tuple((gap.start, gap.stop) for gap in head.expired_gaps),
-        purged=view.remote.purged,
+        losses=evidence.losses,
         purged_to=evidence.purged_to,
         has_vanished=part in inventory.vanished,
         compacted_below=(evidence.compacted_below or 0) if is_recorded else ALL_OFFSETS,

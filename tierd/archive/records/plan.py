@@ -135,7 +135,7 @@ def _windows(
     so such a range is planned apart from the offsets that a filter may skip.
     """
     may_skip = selection.since_ms is not None or selection.until_ms is not None or bool(log.excluded)
-    lost = merge_spans(intersect(log.lost, start, stop)) if may_skip else []
+    lost = merge_spans(intersect(log.losses.recorded, start, stop)) if may_skip else []
     for lost_start, lost_stop in (*lost, (stop, stop)):
         for span, window in log.segments.windows(start, lost_start, partial(_affects_plan, selection), log.is_excluded):
             yield span, window, False

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
 from itertools import takewhile
@@ -26,12 +26,13 @@ from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.pieces import PieceReader, report_gap
 from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, plan_partition
-from tierd.archive.records.segment_reader import SegmentReader
+from tierd.archive.records.segment_reader import LOST_BEFORE_UPLOAD, SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.time_merge import PartitionEnd, Renderer, TimeMerge, continues
 from tierd.archive.records.time_order import TimeOrderedRead
 from tierd.archive.records.transactions import TransactionOutcomes
+from tierd.base.offset_ranges import intersect
 from tierd.base.text import counted
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.store_factory import Bucket
@@ -232,7 +233,24 @@ class RecordReader:
             for step in plan.steps:
                 if isinstance(step, GapStep):
                     yield from report_gap(log, step.start, step.stop)
+                    continue
+                for span in intersect(log.losses.recorded, step.start, step.stop):
+                    yield from log.report_missing(*span, MissingCause.GAP, LOST_BEFORE_UPLOAD)
             yield from _unknown_bounds(log, self.selection)
+
+    def find_cutting_gaps(self, log: PartitionLog, offsets: Sequence[int]) -> dict[int, int | None]:
+        """Return the start of the gap that hides the outcome of the transaction at each offset, if there is one.
+
+        Only indexes are downloaded. Raises RemoteUnavailable.
+        """
+        found: dict[int, int | None] = {}
+        with self.task_group() as group:
+            transactions = TransactionOutcomes(self.bucket, group, log)
+            for offset in offsets:
+                for row in log.segments.rows(offset, offset + 1):
+                    with suppress(*UNREADABLE):
+                        found[offset] = transactions.in_segment(row.remote).find_gap(offset)
+        return found
 
     def not_covered(self) -> list[NotCovered]:
         """Return what the result does not include by design. Call it after the read, which may have ended early."""

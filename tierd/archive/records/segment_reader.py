@@ -33,7 +33,7 @@ _PROGRESS_BYTES = 4 * MIB
 """An empty block follows this many bytes of skipped batches."""
 _MAX_RETRIES = 2
 """How often a segment is downloaded again from a corrupt batch on, in case only the response was corrupt."""
-_LOST = "the records were lost before they were archived; `tierd verify --deep` lists all losses"
+LOST_BEFORE_UPLOAD = "the records were lost before they were archived; `tierd verify --deep` lists all losses"
 _UNKNOWN = (
     "the end marker of their transaction is missing or unreadable, so it may have been aborted; "
     "--isolation read_uncommitted returns them"
@@ -58,6 +58,7 @@ class SegmentReader:
         """Threads decode a few blocks ahead. Without *where*, they also apply the *formatter* and the *rules*."""
         self._bucket, self._log, self._read, self._selection = bucket, log, read, selection
         self.partition = log.partition
+        self._lost = log.losses.recorded
         self._segment = read.row.remote
         self._transactions = transactions
         self._decoder = BatchDecoder(
@@ -169,12 +170,15 @@ class SegmentReader:
         outcome = self._outcome(header) if self._may_match(header) else TransactionOutcome.ABORTED
         if self._run.entries and self._run.data is not data:
             yield self._take_run()
-        if header.control and self._log.lost and not uncovered(self._log.lost, self._offset, end):
-            yield from self._report(end, MissingCause.GAP, _LOST)  # the marker was written in place of a lost record
+        if header.control and self._lost and not uncovered(self._lost, self._offset, end):
+            yield from self._report(
+                end, MissingCause.GAP, LOST_BEFORE_UPLOAD
+            )  # the marker was written in place of a lost record
         elif outcome is TransactionOutcome.UNKNOWN and self._outcomes.error is not None:
             yield from self._report_error(end, self._outcomes.error)
         elif outcome is TransactionOutcome.UNKNOWN:
-            yield from self._report(end, MissingCause.TRANSACTION_UNKNOWN, _UNKNOWN)
+            gap_start = self._outcomes.find_gap(header.base_offset, header.producer_id)
+            yield from self._report(end, MissingCause.TRANSACTION_UNKNOWN, _UNKNOWN, gap_start)
         elif outcome is TransactionOutcome.COMMITTED:
             self._run.add(header, at)
         self._offset = end
@@ -185,7 +189,7 @@ class SegmentReader:
         """Let the C module add the next batches to the run. It stops before one that is anything but routine."""
         run, selection = self._run, self._selection
         max_bytes = self._decoder.run_bytes - (run.size_bytes if run.entries else 0)
-        lost = [start for start, stop in self._log.lost if stop > self._offset]
+        lost = [start for start, stop in self._lost if stop > self._offset]
         stop = min(self._read.stop, self._segment.next_base, *lost)
         if native.compiled is None or max_bytes <= 0 or stop <= self._offset:
             return
@@ -227,22 +231,22 @@ class SegmentReader:
             yield from self._report_error(offset, self._corruption)
             return
         complete_from = 0 if self._read.row.has_all_records else min(self._log.compacted_below, offset)
-        unexplained = merge_spans([*self._log.lost, (complete_from, offset)])
+        unexplained = merge_spans([*self._lost, (complete_from, offset)])
         self.is_compacted |= bool(uncovered(unexplained, self._offset, offset))
         for start, stop in unexplained:
             if max(start, self._offset) < min(stop, offset):
                 self._offset = max(start, self._offset)
-                yield from self._report(min(stop, offset), MissingCause.GAP, _LOST)
+                yield from self._report(min(stop, offset), MissingCause.GAP, LOST_BEFORE_UPLOAD)
         self._offset = offset
 
     def _report_error(self, stop: int, error: TierdError) -> Iterator[_Step]:
         return self._report(stop, *explain(error))
 
-    def _report(self, stop: int, cause: MissingCause, detail: str) -> Iterator[_Step]:
+    def _report(self, stop: int, cause: MissingCause, detail: str, gap_start: int | None = None) -> Iterator[_Step]:
         """Yield the current run, and then the offsets up to *stop* as missing."""
         if self._offset < stop:
             yield self._take_run()
-            for missing in self._log.report_missing(self._offset, stop, cause, detail):
+            for missing in self._log.report_missing(self._offset, stop, cause, detail, gap_start):
                 if missing.start > self._offset:  # a run that stops at this range resumes after the previous one
                     yield BatchRun(missing.start, missing.start)
                 yield missing

@@ -40,6 +40,8 @@ class SegmentOutcomes:
     """By producer id, in marker order."""
     unknown_from: dict[int, int] = field(default_factory=dict)
     """By producer id, the first offset of a transaction whose end marker cannot be read."""
+    gap_start: int | None = None
+    """Set if those transactions are open at a gap, as opposed to an unreadable index or the end of the log."""
     error: TierdError | None = None
     """Set if the segment's own indexes cannot be read, which makes every outcome unknown."""
 
@@ -55,6 +57,11 @@ class SegmentOutcomes:
             if offset >= self.unknown_from.get(producer_id, offset + 1)
             else TransactionOutcome.COMMITTED
         )
+
+    def find_gap(self, offset: int, producer_id: int | None = None) -> int | None:
+        """Return the start of the gap that hides the outcome of the batch at *offset*, by default of any producer."""
+        firsts = (first for producer, first in self.unknown_from.items() if producer_id in (None, producer))
+        return self.gap_start if any(first <= offset for first in firsts) else None
 
     def add(self, entries: Iterable[AbortedEntry], stop: int) -> bool:
         """Add the next segment's aborts that began below *stop*. Return True if no later one can have."""
@@ -74,6 +81,7 @@ class TransactionOutcomes:
     def __init__(self, bucket: Bucket, group: TaskGroup, log: PartitionLog) -> None:
         self._bucket, self._group, self._list = bucket, group, log.segments
         self._left_out = log.cut.left_out if log.cut else {}
+        self._log_end = log.log_end
         self.is_used = False
         self._open: tuple[RemoteSegment, dict[int, int]] | None = None
         self._indexes: dict[int, Future[list[AbortedEntry]]]
@@ -110,6 +118,8 @@ class TransactionOutcomes:
         self._gap_starts = [
             before.remote.next_base for before, after in pairwise(rows) if before.remote.next_base < after.remote.base
         ]
+        if window is self._list.tail and rows and rows[-1].remote.next_base < self._log_end:
+            self._gap_starts.append(rows[-1].remote.next_base)
         self._indexes = {}
 
     def _has(self, segment: RemoteSegment) -> bool:
@@ -120,7 +130,8 @@ class TransactionOutcomes:
         """Return None if later segments are needed."""
         own, outcomes = self._number_of(segment.base), SegmentOutcomes()
         gap = bisect_left(self._gap_starts, segment.next_base)
-        end = self._number_of(self._gap_starts[gap]) if gap < len(self._gap_starts) else len(self._segments)
+        gap_start = self._gap_starts[gap] if gap < len(self._gap_starts) else None
+        end = len(self._segments) if gap_start is None else self._number_of(gap_start)
         self._indexes = {at: future for at, future in self._indexes.items() if at >= own}
         for number in range(bisect_left(self._with_aborts, own), bisect_left(self._with_aborts, end)):
             try:
@@ -130,11 +141,13 @@ class TransactionOutcomes:
                 end = self._with_aborts[number]
                 if end == own:
                     raise
+                gap_start = None
                 break
         if end == len(self._segments) and self._window is not self._list.tail:
             return outcomes if self._is_decided(segment) else None
         try:
             outcomes.unknown_from = self._open_after(self._segments[end - 1])
+            outcomes.gap_start = gap_start
         except UNREADABLE:
             outcomes.unknown_from = self._open_after(segment)
         return outcomes

@@ -7,8 +7,8 @@ from enum import StrEnum
 from itertools import pairwise
 
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.heads import Gap
 from tierd.remote.metadata.json_document import Id
+from tierd.remote.metadata.loss_map import LossMap, LossState
 from tierd.storage.state.offset_gaps import merge_gaps
 
 
@@ -71,7 +71,7 @@ def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
 
 
 def range_verdicts(
-    checked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps: Sequence[Gap]
+    checked: Iterable[tuple[int, int]], findings: Sequence[Finding], losses: LossMap
 ) -> list[RangeVerdict]:
     """Split the *checked* offsets and those with *findings* into ranges that have the same verdict and reasons.
 
@@ -79,7 +79,8 @@ def range_verdicts(
     have no finding are omitted.
     """
     known = list(merge_gaps((*checked, *((finding.start, finding.stop) for finding in findings))))
-    spans = [*known, *((finding.start, finding.stop) for finding in findings), *((gap.start, gap.stop) for gap in gaps)]
+    spans = [*known, *((finding.start, finding.stop) for finding in findings), *losses.gap_spans]
+    spans += ((gap.start, gap.stop) for gap in losses.expired)
     cuts = sorted({at for span in spans for at in span})
     upcoming, active = deque(sorted(findings, key=lambda finding: finding.start)), list[Finding]()
     result: list[RangeVerdict] = []
@@ -90,20 +91,19 @@ def range_verdicts(
         while known and known[0][1] <= start:
             del known[0]
         if known and known[0][0] <= start:
-            _add(result, _range_verdict(start, stop, active, gaps))
+            _add(result, _range_verdict(start, stop, active, losses))
     return result
 
 
-def _range_verdict(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> RangeVerdict:
+def _range_verdict(start: int, stop: int, findings: Sequence[Finding], losses: LossMap) -> RangeVerdict:
     verdict = worst_verdict(finding.verdict for finding in findings)
-    accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
+    state = losses.find_state(start)
     is_absent = all(finding.segment_id is None or finding.kind is FindingKind.RECORDED_LOSS for finding in findings)
-    if accepted is not None and accepted.purged_by is not None and is_absent:
-        return RangeVerdict(Verdict.OK, start, stop, (accepted.reason,), (FindingKind.PURGED,))
-    if accepted is not None and verdict is Verdict.FAILURE:
-        return RangeVerdict(
-            Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",), (FindingKind.OTHER,)
-        )
+    if state is LossState.PURGED and is_absent:
+        return RangeVerdict(Verdict.OK, start, stop, tuple(losses.list_reasons(start, stop)), (FindingKind.PURGED,))
+    if state.is_accepted and verdict is Verdict.FAILURE:
+        reason = losses.list_reasons(start, stop)[0]
+        return RangeVerdict(Verdict.WARNING, start, stop, (f"accepted as lost: {reason}",), (FindingKind.OTHER,))
     reasons = tuple(dict.fromkeys(finding.reason for finding in findings))
     kinds = tuple(dict.fromkeys(finding.kind for finding in findings))
     return RangeVerdict(verdict, start, stop, reasons, kinds)

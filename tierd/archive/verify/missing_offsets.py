@@ -5,14 +5,15 @@ legitimately, so a missing offset is a FAILURE only with proof of a loss, and a 
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.base.ids import Uuid
-from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.base.text import counted
-from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, HeadFields
+from tierd.remote.metadata.heads import ALL_OFFSETS, HeadFields
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 
@@ -32,10 +33,7 @@ class LossEvidence:
     log_start: int = 0
     compacted_below: int | None = None
     """Compaction may have removed records below this offset, and none at or above it. None: not recorded."""
-    lost: tuple[Span, ...] = ()
-    """Offsets that are recorded as lost, whether or not an operator has accepted the loss."""
-    purged: tuple[Gap, ...] = ()
-    """The parts of `lost` that an application had consumed and purged, ascending."""
+    losses: LossMap = field(default_factory=LossMap)
     purged_to: int = 0
     """For a repartition topic, Kafka has deleted the offsets below this one."""
 
@@ -53,13 +51,10 @@ class LossEvidence:
             compacted_below = 0
         if head is None:
             return cls(compacted_below=compacted_below)
-        lost = merge_spans([*head.lost, *((gap.start, gap.stop) for gap in head.gaps)])
-        purged = tuple(gap for gap in head.gaps if gap.purged_by is not None)
         return cls(
             log_start=head.log_start,
             compacted_below=compacted_below,
-            lost=tuple(lost),
-            purged=purged,
+            losses=LossMap.of(head),
             purged_to=head.purged_to,
         )
 
@@ -109,10 +104,10 @@ def indexed_offsets(offsets: OffsetEntries | None, times: TimeEntries | None) ->
 def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid) -> list[Finding]:
     """Report the exact missing offsets of a segment whose batches have all been read."""
     start = max(coverage.base, evidence.log_start)
-    holes = _clip(coverage.holes, start, coverage.next_base)
+    holes = intersect(coverage.holes, start, coverage.next_base)
     indexed = sorted(coverage.indexed)
-    recorded = merge_spans(part for hole in holes for part in _clip(evidence.lost, *hole))
-    holes = [part for hole in holes for part in uncovered(evidence.lost, *hole)] if recorded else holes
+    recorded = merge_spans(part for hole in holes for part in intersect(evidence.losses.recorded, *hole))
+    holes = [part for hole in holes for part in uncovered(evidence.losses.recorded, *hole)] if recorded else holes
     in_index = [hole for hole in holes if bisect_right(indexed, hole[1] - 1) > bisect_right(indexed, hole[0] - 1)]
     holes = sorted(set(holes) - set(in_index))
     findings = _report_recorded_loss(recorded, segment_id)
@@ -121,8 +116,8 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     if compacted_below is None:
         findings += _findings(Verdict.WARNING, holes, f"no record has these offsets; {UNEXPLAINED}", segment_id)
         return findings
-    findings += _findings(Verdict.FAILURE, _clip(holes, compacted_below, ALL_OFFSETS), _NOT_COMPACTED, segment_id)
-    if coverage.has_compacted_batch or _clip(holes, 0, compacted_below):
+    findings += _findings(Verdict.FAILURE, intersect(holes, compacted_below, ALL_OFFSETS), _NOT_COMPACTED, segment_id)
+    if coverage.has_compacted_batch or intersect(holes, 0, compacted_below):
         findings.append(_compacted(start, min(coverage.next_base, compacted_below), segment_id))
     return findings
 
@@ -134,7 +129,9 @@ def check_record_count(
     count does not tell which offsets are missing, so most findings cover the whole segment."""
     base, stop = span
     start = max(base, evidence.log_start)
-    findings = _report_recorded_loss(_clip(evidence.lost, start, stop), segment_id)  # markers may fill their offsets
+    findings = _report_recorded_loss(
+        intersect(evidence.losses.recorded, start, stop), segment_id
+    )  # markers may fill their offsets
     if records is None or records >= _count_offsets(evidence, base, stop):
         return findings
     missing = stop - base - records
@@ -159,7 +156,7 @@ def check_record_count(
 
 def _count_offsets(evidence: LossEvidence, start: int, stop: int) -> int:
     """The number of offsets in [start, stop) that are not recorded as lost."""
-    return sum(end - begin for begin, end in uncovered(evidence.lost, start, stop))
+    return sum(end - begin for begin, end in uncovered(evidence.losses.recorded, start, stop))
 
 
 def _compacted(start: int, stop: int, segment_id: Uuid) -> Finding:
@@ -168,10 +165,6 @@ def _compacted(start: int, stop: int, segment_id: Uuid) -> Finding:
     Its reason is the same for every segment, so that the segments of a compacted partition merge into one range.
     """
     return Finding(Verdict.WARNING, start, stop, COMPACTED, segment_id, FindingKind.COMPACTED)
-
-
-def _clip(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
-    return [(max(begin, start), min(end, stop)) for begin, end in spans if max(begin, start) < min(end, stop)]
 
 
 def _report_recorded_loss(spans: list[Span], segment_id: Uuid) -> list[Finding]:

@@ -20,7 +20,8 @@ from tierd.archive.verify.findings import Finding, Verdict
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.manifest import EpochStart, Manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
@@ -103,8 +104,8 @@ class PartitionToVerify:
         return OverlapCriteria.of(self.head, self.runs, faulty)
 
     @property
-    def gaps(self) -> tuple[Gap, ...]:
-        return self.head.gaps if self.head is not None else ()
+    def losses(self) -> LossMap:
+        return LossMap.of(self.head)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +113,7 @@ class PartitionCheck:
     authoritative: tuple[SegmentToVerify, ...]
     """The segments to check: in offset order, and not entirely below the log start offset unless they are kept."""
     findings: tuple[Finding, ...]
-    gaps: tuple[Gap, ...]
+    losses: LossMap
     log_start: int | None
     copied_to: int | None
 
@@ -144,7 +145,7 @@ def check_partition(
         *_check_objects(kept, 0),
         *_check_objects(segments, start or 0),
         *_check_gaps(segments, start, copied_to, may_be_empty=head is not None and head.node is None),
-        *_lost_after(head, copied_to or start or 0),
+        *_lost_after(listing.losses, copied_to or start or 0),
         *_check_final_offsets(head, max(copied_to or 0, start or 0)),
         *_check_epochs_within((*segments, *discarded)),
         *_check_epochs_between(segments),
@@ -152,7 +153,7 @@ def check_partition(
         *_check_unparsable(listing, segments, copied_to),
     )
     return PartitionCheck(
-        authoritative=(*kept, *segments), findings=findings, gaps=listing.gaps, log_start=start, copied_to=copied_to
+        authoritative=(*kept, *segments), findings=findings, losses=listing.losses, log_start=start, copied_to=copied_to
     )
 
 
@@ -187,12 +188,12 @@ def _check_gaps(
         at = max(at, next_base)
 
 
-def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
+def _lost_after(losses: LossMap, end: int) -> Iterator[Finding]:
     """Yield a failure for each range beyond offset *end* that the head records as lost.
 
     An import can find a loss right after the last record that it archives.
     """
-    for start, stop in head.lost if head is not None else ():
+    for start, stop in losses.never_uploaded:
         if stop > end:
             yield Finding(Verdict.FAILURE, max(start, end), stop, LOST_IN_SOURCE)
 

@@ -66,7 +66,7 @@ def check_segment(
         findings += _check_object_checksums(bucket, segment, objects)
         proven = evidence is not None and _lacks_records(segment) and _index_proves_loss(objects, manifest)
         return findings + check_count(segment, evidence, index_proves_loss=proven)
-    lost = () if evidence is None else evidence.lost
+    lost = () if evidence is None else evidence.losses.recorded
     found, coverage = _check_bytes(bucket, segment, objects, lost, max_ranges)
     if _has_failure(found):
         found, coverage = _check_bytes(bucket, segment, objects, lost, max_ranges)  # perhaps damaged in transit

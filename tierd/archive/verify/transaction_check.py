@@ -25,8 +25,9 @@ from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.archive.verify.partition_check import PartitionCheck
 from tierd.archive.verify.request_budget import Cost
 from tierd.base.errors import CorruptFile
-from tierd.base.offset_ranges import Span, covers
+from tierd.base.offset_ranges import Span
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
+from tierd.remote.metadata.loss_map import LossState
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 
@@ -40,7 +41,8 @@ def find_uncommitted(
 ) -> dict[OpenTransaction, Decision | None]:
     """Return the records at the end of *segment* whose outcome is unknown, or that readers wrongly take as committed.
 
-    With *include_open*, also return those without a decision. Raises CorruptFile, KeyMissing and the store's errors.
+    With *include_open*, also return those without a decision, including their records in earlier segments.
+    Raises CorruptFile, KeyMissing and the store's errors.
     """
     if not (transactions := list_open(read_producers(bucket, segment))):
         return {}
@@ -60,7 +62,10 @@ def find_uncommitted(
         with remote_batches(bucket, segment) as batches:
             for _, header, batch in batches:
                 found.add(header, batch)
-    return {records: faulty[producer_id] for producer_id, records in found.open.items() if producer_id in faulty}
+    undecided = (transaction for transaction in transactions if transaction not in decisions)
+    from_earlier = {item.producer_id: item for item in undecided if item.first_offset < segment.base}
+    affected = found.open | from_earlier
+    return {records: faulty[producer_id] for producer_id, records in affected.items() if producer_id in faulty}
 
 
 def _is_faulty(decision: Decision) -> bool:
@@ -85,7 +90,10 @@ class TransactionCheck:
         epochs = {entry.epoch for row in rows for entry in row.remote.epochs}
         may_disagree = lacks_records or bool(evidence.compacted_below) or len(epochs) > 1
         return cls(
-            [row.remote for row in rows], partition, may_disagree, () if evidence.compacted_below else evidence.lost
+            [row.remote for row in rows],
+            partition,
+            may_disagree,
+            () if evidence.compacted_below else evidence.losses.recorded,
         )
 
     def estimate_cost(self, segment: RemoteSegment) -> Cost:
@@ -105,20 +113,19 @@ class TransactionCheck:
             found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)
         except (CorruptFile, KeyMissing, NotFound, RequestRefused):
             return []  # the check of that segment reports it
-        accepted = [(gap.start, gap.stop) for gap in self.partition.gaps]
-        purged = [(gap.start, gap.stop) for gap in self.partition.gaps if gap.purged_by is not None]
         findings = []
         for (producer_id, first, last), decision in found.items():
             if (start := max(first, self.partition.log_start or 0)) > last:
                 continue
             gap_start = end if decision is None else self._find_loss_of_marker(decision, last)
-            if gap_start is not None and covers(purged, gap_start, gap_start + 1):
+            states = {loss.state for loss in self.partition.losses.classify_transaction(start, last + 1, gap_start)}
+            is_accepted = LossState.UNACCEPTED not in states
+            if gap_start is not None and states == {LossState.PURGED}:
                 continue  # its records were purged together with its marker
             if decision is None or gap_start is not None:
-                is_accepted = gap_start is not None and covers(accepted, gap_start, gap_start + 1)
                 outcome, kind = f"has an unknown outcome: {_IN_GAP}", FindingKind.OTHER
             else:
-                is_accepted = decision.is_indexed and covers(accepted, start, last + 1)
+                is_accepted &= decision.is_indexed
                 outcome = _describe(decision)
                 kind = FindingKind.OTHER if decision.is_indexed else FindingKind.UNINDEXED_TRANSACTION
             verdict = Verdict.WARNING if is_accepted else Verdict.FAILURE

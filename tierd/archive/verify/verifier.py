@@ -441,7 +441,7 @@ class Verifier:
             copied_to=check.copied_to,
             segments=len(check.authoritative),
             looked_into=progress.looked_into,
-            ranges=tuple(range_verdicts(checked_ranges, [*structure, *findings], check.gaps)),
+            ranges=tuple(range_verdicts(checked_ranges, [*structure, *findings], check.losses)),
         )
 
     def _save_checkpoint(self) -> VerifyCheckpoint:

@@ -11,6 +11,7 @@ from tierd.archive.versions.wal_evidence import WalEvidence
 from tierd.config.topic_settings import MIB
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.heads import HEAD, Head
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import (
     CommitFileKey,
     HeadKey,
@@ -205,7 +206,7 @@ class DamageTimeline:
         if entry is not None and entry.segment_id != name.segment_id:
             return False
         stop = name.base + 1 if entry is None else entry.next_base
-        is_accepted = any(gap.start <= name.base and stop <= gap.stop for gap in head.gaps)
+        is_accepted = any(gap.start <= name.base and stop <= gap.stop for gap in LossMap.of(head).gaps)
         return stop > head.log_start and not is_accepted
 
     def _read_last_head(self, name: SegmentName | PageKey, time_ms: int) -> tuple[HeadHistory, Head]:

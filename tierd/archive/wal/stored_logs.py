@@ -24,6 +24,7 @@ from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.heads import HEAD, Gap, Head, load_head
 from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.object_keys import HeadKey
 from tierd.remote.store_factory import Bucket
@@ -113,14 +114,15 @@ def _read_log(bucket: Bucket, claims: Sequence[OwnerClaim], key: PartitionKey) -
     selection = select_segments(rows, replace(OverlapCriteria.of(head, runs, faults), has_owner=True))
     end = selection.copied_to or 0
     spans = [(row.remote.base, row.remote.next_base) for row in selection.readable]
-    gaps = () if head is None else head.gaps
+    losses = LossMap.of(head)
+    gaps = losses.gaps
     holes_after_head = uncovered(spans, 0 if head is None else head.end_offset, end)
     return StoredLog(
         end=end,
         log_start=0 if head is None else max(head.log_start, head.erased_end),
         segments=selection.readable,
         gaps=gaps,
-        lost=() if head is None else head.lost,
+        lost=losses.never_uploaded,
         holes=uncovered(spans, listed_from, end),
         unexplained=subtract(holes_after_head, [(gap.start, gap.stop) for gap in gaps]),
     )

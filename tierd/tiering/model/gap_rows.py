@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from tierd.base.errors import UsageError
 from tierd.base.offset_ranges import uncovered
 from tierd.remote.metadata.heads import Gap
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.status.gap_holders import GapHolder
 
 HOLE = "no segment has these offsets"
@@ -42,8 +43,10 @@ def find_holes(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> list
 
 
 def subtract_accepted(missing: Iterable[MissingRange], accepted: Sequence[Gap]) -> list[MissingRange]:
-    spans = [(gap.start, gap.stop) for gap in accepted]
-    found = (MissingRange(*span, lost.why) for lost in missing for span in uncovered(spans, lost.start, lost.stop))
+    losses = LossMap(tuple(accepted))
+    found = (
+        MissingRange(*span, lost.why) for lost in missing for span in losses.list_unaccepted([(lost.start, lost.stop)])
+    )
     return sorted(found, key=lambda lost: lost.start)
 
 

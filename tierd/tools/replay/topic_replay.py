@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.batch_builder import BatchRules
-from tierd.archive.records.events import Event, MissingRecords, RecordBlock
+from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
@@ -226,8 +226,13 @@ class TopicReplay:
         self._earlier_bytes = sum(span.size_bytes for span in progress.spans)
         logs = {plan.log.partition: plan.log for plan in self._all_plans}
         result.missing = []
+        unknown: dict[int, list[int]] = defaultdict(list)
         for skipped in progress.skipped:
-            result.missing += _reassess(skipped, logs.get(skipped.partition))
+            if skipped.cause is MissingCause.TRANSACTION_UNKNOWN and skipped.partition in logs:
+                unknown[skipped.partition].append(max(skipped.start, logs[skipped.partition].log_start))
+        gaps = {number: self.reader.find_cutting_gaps(logs[number], offsets) for number, offsets in unknown.items()}
+        for skipped in progress.skipped:
+            result.missing += _reassess(skipped, logs.get(skipped.partition), gaps.get(skipped.partition, {}))
         result.skipped_earlier = tuple(result.missing)
         result.is_restarted |= self.history.is_restarted
 
@@ -426,13 +431,18 @@ class TopicReplay:
         return stop is not None and source.offset > stop
 
 
-def _reassess(skipped: MissingRecords, log: PartitionLog | None) -> Iterator[MissingRecords]:
+def _reassess(
+    skipped: MissingRecords, log: PartitionLog | None, cutting_gaps: Mapping[int, int | None]
+) -> Iterator[MissingRecords]:
     """Yield a range that an earlier run has passed. It may have been accepted since, or filled by a watch mode node."""
     if log is None or skipped.stop is None:
         yield skipped
-    elif not skipped.is_accepted:
-        yield from log.report_missing(skipped.start, skipped.stop, skipped.cause, skipped.detail)
+        return
+    start = max(skipped.start, log.log_start)
+    gap_start = cutting_gaps.get(start) if skipped.cause is MissingCause.TRANSACTION_UNKNOWN else None
+    if not skipped.is_accepted:
+        yield from log.report_missing(skipped.start, skipped.stop, skipped.cause, skipped.detail, gap_start)
     elif skipped.stop <= log.log_start or log.corrupt_head is not None:
         yield skipped
     else:
-        yield from log.report_missing(max(skipped.start, log.log_start), skipped.stop, skipped.cause, _FILLED)
+        yield from log.report_missing(start, skipped.stop, skipped.cause, _FILLED, gap_start)

@@ -4,14 +4,21 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from tierd.base.errors import CorruptFile, DiskFull
-from tierd.base.offset_ranges import uncovered
-from tierd.remote.metadata.heads import HEAD
+from tierd.archive.records.events import UNREADABLE
+from tierd.archive.segments.open_transactions import read_aborted
+from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of
+from tierd.archive.verify.findings import Finding
+from tierd.archive.verify.missing_offsets import check_record_count
+from tierd.base.errors import DiskFull
+from tierd.base.ids import TopicPartition
+from tierd.base.offset_ranges import Span
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.listener import RestoreListener
-from tierd.tools.restore.plan import PartitionRestorePlan
+from tierd.tools.restore.lost_ranges import LostRange, list_lost_ranges
+from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan
 from tierd.tools.restore.restorer import (
     check_free_space,
     count_local_bytes,
@@ -24,7 +31,7 @@ def predict_failures(
     bucket: Bucket, target: RestoreTarget, result: RestoreResult, listener: RestoreListener
 ) -> RestoreResult:
     """Return *result* with the failures that a dry run can foresee."""
-    failures = [*result.predicted_failures, *predict_losses(bucket, result)]
+    failures = [*result.predicted_failures, *predict_losses(result)]
     try:
         if not target.journal_file.exists():  # an interrupted restore needs less than its plan
             segments = (item.segment for part in result.plan.partitions for item in part.prefixes if item.is_whole)
@@ -36,22 +43,45 @@ def predict_failures(
     return replace(result, predicted_failures=failures)
 
 
-def predict_losses(bucket: Bucket, result: RestoreResult) -> Iterator[str]:
-    """Yield the reasons for which the restore would exit with 1. Raises RemoteUnavailable."""
-    if names := [part.name for part in result.plan.partitions if _has_unaccepted_loss(bucket, part)]:
+def predict_losses(result: RestoreResult) -> Iterator[str]:
+    """Yield the reasons for which the restore would exit with 1."""
+    if names := [name for name, ranges in result.lost.items() if not all(lost.accepted for lost in ranges)]:
         yield f"offsets are missing in {list_names(names)}"
     if result.is_incomplete:
         yield "objects of the archive are missing or unreadable"
 
 
-def _has_unaccepted_loss(bucket: Bucket, part: PartitionRestorePlan) -> bool:
-    if part.needed:  # the head has these among its accepted gaps
-        return True
-    if not part.missing:
-        return False
-    key = bucket.keys.head(part.source_topic, part.source.topic_id, part.name.partition)
-    head = None
-    with suppress(CorruptFile):  # the bucket scan has reported it
-        head, _ = HEAD.now(bucket.store, key, None)
-    accepted = [] if head is None else [(gap.start, gap.stop) for gap in (*head.gaps, *head.expired_gaps)]
-    return any(uncovered(accepted, *span) for span in part.missing)
+def predict_lost_ranges(
+    bucket: Bucket, plan: RestorePlan, *, reads_indexes: bool
+) -> dict[TopicPartition, tuple[LostRange, ...]]:
+    """Return the losses that the metadata of each partition shows. Raises RemoteUnavailable."""
+
+    def predict(part: PartitionRestorePlan) -> tuple[TopicPartition, tuple[LostRange, ...]]:
+        unknown = _find_unknown(stoppable, part) if reads_indexes else ()
+        return part.name, list_lost_ranges(
+            part, holes=part.holes, findings=_check_counts(part), unknown=unknown, errors={}
+        )
+
+    with stoppable_group(bucket) as (stoppable, group):
+        return dict(group.imap(predict, plan.partitions))
+
+
+def _check_counts(part: PartitionRestorePlan) -> Iterator[Finding]:
+    """Yield what the record counts show. A prefix has at most the records of its whole segment."""
+    for prefix in filter(None, (*part.prefixes, part.emptied)):
+        segment_id = prefix.segment.segment_id
+        if segment_id in part.incomplete:
+            records = part.incomplete[segment_id] if prefix.size_bytes else 0
+            yield from check_record_count((prefix.base, prefix.stop), records, part.evidence, segment_id)
+
+
+def _find_unknown(bucket: Bucket, part: PartitionRestorePlan) -> Iterator[Span]:
+    """Yield the last record of each transaction that an index lists without an outcome."""
+    if not (part.incomplete or part.holes):  # no marker is missing
+        return
+    for segment in (segment for segment in part.segments if segment.layout.transaction is not None):
+        with suppress(*UNREADABLE):  # a dry run does not check objects
+            for entry in read_aborted(bucket, segment):
+                is_restored = part.log_start <= entry.marker_offset < part.log_end
+                if is_restored and outcome_of(entry) is TransactionOutcome.UNKNOWN:
+                    yield entry.marker_offset, entry.marker_offset + 1

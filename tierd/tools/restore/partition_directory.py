@@ -8,7 +8,7 @@ import hashlib
 import os
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from uuid import UUID
@@ -16,12 +16,10 @@ from uuid import UUID
 from tierd.archive.segments.local_files import read_txn_index
 from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.missing_offsets import Coverage, check_coverage, indexed_offsets
-from tierd.archive.verify.partition_check import LOST_IN_SOURCE
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers, uncovered
-from tierd.remote.metadata.heads import Gap
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.format.file_names import (
@@ -46,7 +44,6 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.tiering.download.markerless_transactions import (
     REMOVED_RECORDS,
-    UNKNOWN_OUTCOME,
     read_unknown,
     remove_markerless,
 )
@@ -54,6 +51,7 @@ from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tools.restore.abort_markers import AbortMarkerWriter
 from tierd.tools.restore.control_batches import empty_foreign_controls
 from tierd.tools.restore.dropped_transactions import DroppedTransaction, read_dropped, read_last_snapshot
+from tierd.tools.restore.lost_ranges import LostRange, list_lost_ranges
 from tierd.tools.restore.plan import PartitionRestorePlan
 
 
@@ -61,9 +59,9 @@ def find_missing_offsets(directory: Path, plan: PartitionRestorePlan) -> Iterato
     """Scan the segments in *directory* whose record count is too low or unknown. Raises OSError. The restored files are
     read, not the bucket, so that a resumed restore also covers the segments of earlier runs."""
     for prefix in plan.prefixes:
-        if prefix.segment.segment_id not in plan.complete and (directory / file_names.log_file(prefix.base)).exists():
+        if prefix.segment.segment_id in plan.incomplete and (directory / file_names.log_file(prefix.base)).exists():
             yield from check_coverage(
-                _measure(directory, prefix, plan.evidence.lost), plan.evidence, prefix.segment.segment_id
+                _measure(directory, prefix, plan.evidence.losses.recorded), plan.evidence, prefix.segment.segment_id
             )
     if (emptied := plan.emptied) is not None:
         yield from check_coverage(Coverage(emptied.base, emptied.stop), plan.evidence, emptied.segment.segment_id)
@@ -81,16 +79,6 @@ def _measure(directory: Path, prefix: SegmentPrefix, lost: Sequence[Span]) -> Co
         times = TimeEntries.from_bytes((directory / file_names.time_index_file(base)).read_bytes(), base, "", None)
         coverage.indexed += indexed_offsets(offsets, times)
     return coverage
-
-
-@dataclass(frozen=True, slots=True)
-class LostRange:
-    """Offsets [start, stop) that are missing from the bucket."""
-
-    start: int
-    stop: int
-    reason: str
-    accepted: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,7 +136,7 @@ class PartitionDirectory:
 
     def lacks_markers(self) -> bool:
         """Return whether the finished directory may be from an earlier release, which wrote no ABORT markers."""
-        return self.writes_markers and bool((found := self.result(())).dropped) and not found.markers
+        return self.writes_markers and bool((found := self.result()).dropped) and not found.markers
 
     def lacks_segments(self) -> bool:
         """Return whether the finished directory lacks a planned segment, which an earlier run could not get."""
@@ -230,22 +218,16 @@ class PartitionDirectory:
             if file is None or file.mark is not Mark.NONE or file.offset not in wanted:
                 disk.unlink(path)
 
-    def result(self, accepted: Sequence[Gap], missing: Sequence[Finding] = ()) -> RestoredPartition:
+    def result(self, missing: Sequence[Finding] = ()) -> RestoredPartition:
         """Describe the finished directory. *missing* has the offsets without a record inside its segments."""
-        spans = [(gap.start, gap.stop) for gap in accepted]
-        inside = [
-            LostRange(finding.start, finding.stop, finding.reason, not uncovered(spans, finding.start, finding.stop))
-            for finding in missing
-            if finding.verdict is Verdict.FAILURE
-        ]
-        inside += [LostRange(*span, UNKNOWN_OUTCOME, not uncovered(spans, *span)) for span in read_unknown(self.final)]
         sizes = _log_sizes(self.final)
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
         markers = max(0, end - self.plan.log_end) if self.writes_markers else 0
         prefixes = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
         producers = read_last_snapshot(self.final, [*(prefix.stop for prefix in prefixes), end - markers])
-        lost = self._lost(sizes, end - markers, accepted)
+        holes = self._list_holes(sizes, end - markers)
+        unknown = read_unknown(self.final)
         return RestoredPartition(
             plan=self.plan,
             topic_id=self.topic_id,
@@ -253,24 +235,14 @@ class PartitionDirectory:
             log_end=end,
             size_bytes=sum(sizes.values()),
             indexes_bytes=sum(prefix.segment.indexes_bytes for prefix in self.plan.prefixes if sizes.get(prefix.base)),
-            lost=tuple(sorted(self._apply_purges([*lost, *inside]), key=lambda item: item.start)),
+            lost=list_lost_ranges(self.plan, holes=holes, findings=missing, unknown=unknown, errors=self.failed),
             warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
             markers=markers,
             dropped=read_dropped(self.final, prefixes, producers),
             largest_producer_id=max((entry.producer_id for entry in producers), default=None),
         )
 
-    def _apply_purges(self, missing: Sequence[LostRange]) -> Iterator[LostRange]:
-        """Purged offsets are lost only if a group needs them."""
-        purged = self.plan.purged_spans
-        for lost in missing:
-            for start, stop in uncovered(purged, lost.start, lost.stop):
-                yield replace(lost, start=start, stop=stop)
-        for gap in self.plan.needed:
-            yield LostRange(gap.start, gap.stop, gap.reason)
-
-    def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[LostRange]:
-        found, at = [], self.plan.log_start
+    def _list_holes(self, sizes: Mapping[int, int], end: int) -> list[Span]:
         restored = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
         restored += filter(None, [self.plan.emptied])
         present = {prefix.base: prefix.stop for prefix in restored}
@@ -278,16 +250,7 @@ class PartitionDirectory:
             present |= {
                 base: _end(self.final, base) for base in sizes.keys() - present.keys() if base < end and sizes[base]
             }
-        spans = [(gap.start, gap.stop) for gap in accepted]
-        for base, next_base in [*sorted(present.items()), (end, end)]:
-            if at < base:
-                reasons = [error for where, error in sorted(self.failed.items()) if at <= where < base]
-                is_accepted = not uncovered(spans, at, base)
-                if is_accepted and base <= self.plan.source_start:
-                    reasons += [gap.reason for gap in accepted if gap.start < base and at < gap.stop]
-                found.append(LostRange(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
-            at = max(at, next_base)
-        return found + [LostRange(*span, LOST_IN_SOURCE, not uncovered(spans, *span)) for span in self.plan.lost_end]
+        return uncovered(present.items(), self.plan.log_start, end)
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:

@@ -56,8 +56,8 @@ class PartitionRestorePlan:
     open_from: int | None = None
     """The first offset of the oldest transaction that is still open at the remote end offset."""
     evidence: LossEvidence = field(default_factory=LossEvidence)
-    complete: frozenset[Uuid] = frozenset()
-    """The segments whose record count shows that every offset has a record."""
+    incomplete: Mapping[Uuid, int | None] = field(default_factory=dict)
+    """The segments in which an offset may have no record, with their record counts if those are known."""
     emptied: SegmentPrefix | None = None
     """The part of a segment before the cut, if it has no batch. No file is written for it."""
     expired: tuple[int, int] | None = None
@@ -97,25 +97,30 @@ class PartitionRestorePlan:
     @property
     def purged(self) -> tuple[Gap, ...]:
         """The ranges that an application purged before they were archived, ascending. Includes those after a cut."""
-        return tuple(gap for gap in self.evidence.purged if gap.stop > self.log_start)
+        return tuple(gap for gap in self.evidence.losses.purged if gap.stop > self.log_start)
 
     @property
     def purged_spans(self) -> list[Span]:
         return [(gap.start, gap.stop) for gap in self.purged]
 
     @property
+    def holes(self) -> list[Span]:
+        """The offsets of the log that no segment has."""
+        prefixes = filter(None, (*self.prefixes, self.emptied))
+        return uncovered(((prefix.base, prefix.stop) for prefix in prefixes), self.log_start, self.log_end)
+
+    @property
     def missing(self) -> tuple[tuple[int, int], ...]:
         """The offsets that no segment has, except for the purged ones that no group needs."""
-        ends = (self.log_start, *(prefix.stop for prefix in self.prefixes))
-        holes = ((end, prefix.base) for end, prefix in zip(ends, self.prefixes, strict=False) if end < prefix.base)
-        removed = [(ends[-1], self.log_end)] if ends[-1] < self.log_end and self.emptied is None else []
         needed = ((gap.start, gap.stop) for gap in self.needed)
-        return tuple(sorted((*self._without_purged((*holes, *removed)), *needed, *self.lost_end)))
+        return tuple(sorted((*self._without_purged(self.holes), *needed, *self.lost_end)))
 
     @property
     def lost_end(self) -> tuple[tuple[int, int], ...]:
         """Offsets after the last segment that are recorded as lost, unless the cut comes before them."""
-        after = ((max(start, self.log_end), stop) for start, stop in self.evidence.lost if stop > self.log_end)
+        after = (
+            (max(start, self.log_end), stop) for start, stop in self.evidence.losses.recorded if stop > self.log_end
+        )
         return () if self.is_cut else self._without_purged(after)
 
     def _without_purged(self, spans: Iterable[Span]) -> tuple[Span, ...]:
@@ -333,7 +338,11 @@ def _partitions(
             source_end=view.log_end,
             open_from=view.open_from,
             evidence=found.evidence,
-            complete=frozenset(row.remote.segment_id for row in found.rows if _is_complete(row, found.evidence)),
+            incomplete={
+                row.remote.segment_id: row.records if row.remote.size_bytes else 0
+                for row in found.rows
+                if not _is_complete(row, found.evidence)
+            },
             is_resumed_recovery=part in starts,
             has_vanished=part in contents.inventory.vanished,
             head_gaps=None if head is None else uncovered(head.spans, 0, head.end_offset),
@@ -343,7 +352,9 @@ def _partitions(
 def _is_complete(row: CatalogSegment, evidence: LossEvidence) -> bool:
     """The record count includes the markers that were written in place of lost records."""
     segment = row.remote
-    return row.has_all_records and not any(a < segment.next_base and segment.base < b for a, b in evidence.lost)
+    return row.has_all_records and not any(
+        a < segment.next_base and segment.base < b for a, b in evidence.losses.recorded
+    )
 
 
 def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[SegmentPrefix]:

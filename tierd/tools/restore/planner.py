@@ -16,6 +16,7 @@ from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.until.cut_finder import UntilCutFinder
 from tierd.tools.restore.dropped_transactions import predict_dropped
+from tierd.tools.restore.dry_run import predict_lost_ranges
 from tierd.tools.restore.encryption_keys import check_keys
 from tierd.tools.restore.end_offsets import check_ids, requested_bounds
 from tierd.tools.restore.formatted_directory import read_formatted
@@ -93,6 +94,7 @@ def plan_restore(
         other_groups=other_groups,
         access=access,
         dropped=dropped,
+        lost=predict_lost_ranges(inventory.bucket, plan, reads_indexes=target is not None) if dry_run else {},
         restored=None,
         predicted_failures=() if has_keys else ("an encryption key is missing",),
     )

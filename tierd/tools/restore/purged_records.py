@@ -57,7 +57,7 @@ def _apply_to_partition(
     if not plan.evidence.purged_to:
         return plan
     purged = plan.purged_spans
-    losses = [*plan.missing, *subtract(plan.evidence.lost, purged)]
+    losses = [*plan.missing, *subtract(plan.evidence.losses.recorded, purged)]
     start = _find_start(plan.name.topic, (plan.log_start, plan.log_end), plan.evidence.purged_to, offsets, losses)
     plan = replace(plan, needed=tuple(find_needed(purged, offsets, plan.log_end)))
     return plan if include_deleted or start == plan.log_start else plan.without_consumed(start)
@@ -108,5 +108,6 @@ class ReplayPurges:
 
 def _list_losses(log: PartitionLog) -> list[Span]:
     """A range that has offsets without a segment counts as a whole."""
-    with_holes = (span for span in uncovered(log.purged, log.log_start, log.log_end) if log.segments.has_gap(*span))
-    return [*with_holes, *subtract(log.lost, log.purged)]
+    purged = log.losses.purged_spans
+    with_holes = (span for span in uncovered(purged, log.log_start, log.log_end) if log.segments.has_gap(*span))
+    return [*with_holes, *subtract(log.losses.recorded, purged)]

@@ -34,7 +34,7 @@ def add_needed_objects(
         raise
     data_dir = None if target is None else target.data_dir
     needed.add_segments(list_remaining_segments(data_dir, result.plan, result.job))
-    needed.problems += [*result.predicted_failures, *predict_losses(inventory.bucket, result)]
+    needed.problems += [*result.predicted_failures, *predict_losses(result)]
 
 
 def _add_segments_before_cut(inventory: BucketInventory, job: RestoreJournal, needed: NeededObjects) -> None:

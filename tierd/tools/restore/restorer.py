@@ -157,10 +157,7 @@ class Restorer:
             if not folder.path.exists():
                 self.disk.mkdir(folder.path)
             folder.finish(self.disk)
-        missing = list(find_missing_offsets(folder.final, folder.plan))
-        found = folder.result((), missing)
-        head = self._read_head(folder.plan) if found.lost else None
-        return found if head is None else folder.result((*head.gaps, *head.expired_gaps), missing)
+        return folder.result(list(find_missing_offsets(folder.final, folder.plan)))
 
     def _without_expired(self, folder: PartitionDirectory) -> PartitionDirectory:
         """Start the log where a new restore would, if a segment has failed because it has expired in the meantime.

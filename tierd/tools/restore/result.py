@@ -8,6 +8,7 @@ from tierd.tools.restore.archived_metadata import ArchivedMetadata
 from tierd.tools.restore.dropped_transactions import DroppedTransaction
 from tierd.tools.restore.group_offsets import RestoredOffsets
 from tierd.tools.restore.journal import RestoreJournal
+from tierd.tools.restore.lost_ranges import LostRange
 from tierd.tools.restore.other_groups import OtherGroups
 from tierd.tools.restore.partition_directory import RestoredPartition
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan
@@ -25,6 +26,8 @@ class RestoreResult:
     other_groups: OtherGroups
     access: RestoredAccess
     dropped: Mapping[TopicPartition, Sequence[DroppedTransaction]]
+    lost: Mapping[TopicPartition, Sequence[LostRange]]
+    """Until the target is written, this and `dropped` are predictions, which only a dry run makes."""
     restored: Sequence[RestoredPartition] | None
     """None until the target is written, and so in a dry run."""
     predicted_failures: Sequence[str] = ()

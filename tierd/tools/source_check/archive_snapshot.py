@@ -15,6 +15,7 @@ from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import merge_spans
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
@@ -76,7 +77,7 @@ class ArchiveSnapshot:
             )
         found = self.contents.partition(topic, number)
         view, head = found.view, self._inventory.heads.get(part)
-        recorded = [(max(start, view.log_start), stop) for start, stop in found.evidence.lost if stop > view.log_start]
+        losses = found.evidence.losses.list_losses((view.log_start, ALL_OFFSETS), view.remote.lost)
         is_behind = view.log_end < source_stop
         return ArchivedLog(
             start=view.log_start,
@@ -85,8 +86,8 @@ class ArchiveSnapshot:
             lacks_head=head is None,
             erased_to=0 if head is None else head.erased_to,
             reused_from=None if head is None else head.erased_epoch_end,
-            lost=merge_spans([*view.remote.lost, *recorded]),
-            accepted=() if head is None else head.gaps,
+            lost=merge_spans((loss.start, loss.stop) for loss in losses),
+            accepted=found.evidence.losses.gaps,
             empty=merge_spans(
                 (row.remote.base, row.remote.next_base) for row in found.rows if not row.remote.size_bytes
             ),

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.verify.findings import Verdict
 from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.tools.source_check.inputs import ArchivedLog, ArchiveSummary, Origin, ReadFailure, SourceLog, SourceTopic
 from tierd.tools.source_check.results import SourceFinding, State
 
@@ -150,8 +151,7 @@ def _describe_unimported(log: ArchivedLog, start: int, stop: int) -> SourceFindi
 
 
 def _check_gaps(source: SourceLog, log: ArchivedLog) -> Iterator[SourceFinding | Suspicion]:
-    accepted = [(gap.start, gap.stop) for gap in log.accepted]
-    for start, stop in (span for lost in log.lost for span in uncovered(accepted, *lost)):
+    for start, stop in LossMap(tuple(log.accepted)).list_unaccepted(log.lost):
         remains = (
             "no longer has them" if stop <= source.start else f"still has those from {max(start, source.start)} on"
         )

@@ -265,7 +265,7 @@ class _SourceCheck:
             partition.findings.append(
                 SourceFinding(State.MISSING, Verdict.FAILURE, detail, log.last_stable, source.stable)
             )
-        has_gaps = any(stop > source.start for _, stop in log.lost) or bool(partition.archive.lost)
+        has_gaps = any(stop > source.start for _, stop in log.losses.recorded) or bool(partition.archive.lost)
         reads_all = self.request.deep and self.request.sample_percent == 100 and not has_gaps
         is_whole = reads_all and source.stable == source.stop == log.last_stable
         return PartitionCheck(

@@ -12,6 +12,7 @@ from tierd.base.text import printable
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, load_head
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.metadata.topic_ids import TopicIdFile, read_topic_ids
 from tierd.remote.store_factory import Bucket
@@ -260,7 +261,7 @@ def _plan_before(
     if head is None:
         start, released_to, absent = pinned[0].base if pinned else 0, 0, []
     else:
-        start, released_to, absent = head.log_start, head.released_to, [(gap.start, gap.stop) for gap in head.gaps]
+        start, released_to, absent = head.log_start, head.released_to, [*LossMap.of(head).gap_spans]
     stop = find_stop(remote, pinned, [(0, start), *absent], 0 if head is None else head.erased_to, before_ms)
     if stop == start > released_to:  # a replica may have earlier offsets, and nothing shows that they are older
         stop = released_to

@@ -14,6 +14,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
 from tierd.base.text import counted
 from tierd.remote.metadata.heads import ALL_OFFSETS
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
@@ -417,9 +418,10 @@ class PinManager:
     def _is_purged(self, stranded: StrandedRecords) -> bool:
         """Return whether an application has consumed and purged those of the records that the bucket lacks."""
         head, durable = self.durable_ranges(stranded.part)
-        if head is None or not intersect(head.purged_spans, stranded.start, stranded.stop):
+        purged = LossMap.of(head).purged_spans
+        if not intersect(purged, stranded.start, stranded.stop):
             return False
-        return covers((*head.purged_spans, *durable), stranded.start, stranded.stop)
+        return covers((*purged, *durable), stranded.start, stranded.stop)
 
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
         """Return the offset ranges that are erased, or in the bucket with the same history as the replica."""

@@ -24,7 +24,7 @@ from tierd.tiering.metadata.offset_clamping import describe_lowered, describe_un
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.partition_directory import RestoredPartition
-from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan
+from tierd.tools.restore.plan import PartitionRestorePlan
 from tierd.tools.restore.purged_records import describe_purges
 from tierd.tools.restore.result import RestoreResult
 from tierd.tools.restore.topic_selection import LeftOut
@@ -43,7 +43,7 @@ def restore_document(result: RestoreResult) -> dict[str, Any]:
         "groups": groups_document(result.groups),
         **other_groups_document(result.other_groups),
         "access": access_document(result.access, dry_run=restored is None),
-        "partitions": list(map(_planned_row, result.plan.partitions) if restored is None else map(_row, restored)),
+        "partitions": list(_predicted_rows(result) if restored is None else map(_row, restored)),
         "dropped_transactions": [
             asdict(name) | asdict(txn) for name, dropped in result.dropped.items() for txn in dropped
         ],
@@ -59,7 +59,7 @@ def restore_document(result: RestoreResult) -> dict[str, Any]:
 
 def print_summary(result: RestoreResult, to: Path, state_dir: Path) -> None:
     if result.restored is None:
-        _print_planned_partitions(result.plan)
+        _print_planned_partitions(result)
     else:
         _print_losses(result.restored)
     cut = _report_cut(result)
@@ -141,7 +141,7 @@ def _metadata_notes(result: RestoreResult) -> Iterator[str]:
 
 
 def _report_cut(result: RestoreResult) -> CutReport | None:
-    with_losses = [str(partition.plan.name) for partition in result.restored or () if partition.lost]
+    with_losses = [str(name) for name, lost in result.lost.items() if lost]
     return None if result.job.consistent is None else CutReport(result.job.consistent, result.job.asked, with_losses)
 
 
@@ -178,6 +178,11 @@ def _planned_row(partition: PartitionRestorePlan) -> dict[str, Any]:
     }
 
 
+def _predicted_rows(result: RestoreResult) -> Iterator[dict[str, Any]]:
+    for partition in result.plan.partitions:
+        yield _planned_row(partition) | {"lost": list(map(asdict, result.lost[partition.name]))}
+
+
 def _row(restored: RestoredPartition) -> dict[str, Any]:
     offsets = {"log_start": restored.log_start, "log_end": restored.log_end, "markers": restored.markers}
     warnings = [{"start": gap.start, "stop": gap.stop, "reason": gap.reason} for gap in restored.warnings]
@@ -185,14 +190,15 @@ def _row(restored: RestoredPartition) -> dict[str, Any]:
     return _planned_row(restored.plan) | offsets | {"topic_id": str(restored.topic_id)} | missing
 
 
-def _print_planned_partitions(plan: RestorePlan) -> None:
-    for partition in plan.partitions:
+def _print_planned_partitions(result: RestoreResult) -> None:
+    for partition in result.plan.partitions:
         contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
         reason = ", ending earlier in order not to split a transaction" if partition.is_end_lowered else ""
         cut = f"{reason}; the last offset in the bucket is {partition.source_end - 1}" if partition.is_cut else ""
         click.echo(f"{partition.name}: {format_offsets(partition.log_start, partition.log_end)}, {contents}{cut}")
-        for start, stop in partition.missing:
-            click.echo(f"{partition.name}: {format_offsets(start, stop)} are missing from the bucket", err=True)
+        for lost in result.lost[partition.name]:
+            offsets = format_offsets(lost.start, lost.stop)
+            click.echo(f"{partition.name}: {offsets} are missing from the bucket: {lost.reason}", err=True)
 
 
 def _print_losses(restored: Sequence[RestoredPartition]) -> None:

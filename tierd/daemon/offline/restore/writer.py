@@ -74,8 +74,9 @@ def write_restore(
         else:
             register_topics(target.state_dir / REGISTRY, plan, planned.settings, job, groups.offsets_topic)
         dropped = {partition.plan.name: partition.dropped for partition in restored}
+        lost = {partition.plan.name: partition.lost for partition in restored}
         result = replace(
-            planned, groups=groups.consumers, other_groups=groups.others, dropped=dropped, restored=restored
+            planned, groups=groups.consumers, other_groups=groups.others, dropped=dropped, lost=lost, restored=restored
         )
         if not result.is_repeatable:
             disk.unlink(target.journal_file)

@@ -168,5 +168,7 @@ def _list_absent_spans(partition: PartitionRestorePlan, expected_end: int, lost_
     """
     start = 0 if partition.head_gaps is None else partition.source_start
     present = ((prefix.base, prefix.stop) for prefix in partition.prefixes)
-    explained = merge_spans([*present, *partition.evidence.lost, *subtract(partition.head_gaps or (), lost_in_wal)])
+    explained = merge_spans(
+        [*present, *partition.evidence.losses.recorded, *subtract(partition.head_gaps or (), lost_in_wal)]
+    )
     return list(subtract([(start, max(partition.log_end, expected_end))], explained))

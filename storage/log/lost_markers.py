@@ -8,10 +8,12 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.batch import ControlType, encode_control_batch
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.recovery.changed_files import reopen_segment
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
+from tierd.storage.recovery.gap_markers import (
+    encode_markers,
+)
 from tierd.storage.recovery.txn_index_rebuild import load_producers_at
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
@@ -27,22 +29,12 @@ def write_lost_markers(
     entries = list(context.indexes.aborted(segment, stop).since(end))
     if not entries:
         return
-    producers: dict[int, ProducerEntry] = {}
+    producers: list[ProducerEntry] = []
     with suppress(CorruptFile):  # no reader compares the epochs of a stored marker
-        producers = {entry.producer_id: entry for entry in load_producers_at(segment.directory, stop).entries()}
+        producers = load_producers_at(segment.directory, stop).entries()
     largest = segment.largest_timestamp()
-    markers = bytearray()
-    for entry in entries:
-        producer = producers.get(entry.producer_id)
-        markers += encode_control_batch(
-            entry.marker_offset,
-            ControlType.ABORT,
-            producer_id=entry.producer_id,
-            producer_epoch=0 if producer is None else producer.epoch,
-            timestamp_ms=segment.append_ms if largest is None else largest[0],
-            coordinator_epoch=0 if producer is None else producer.coordinator_epoch or 0,
-            leader_epoch=epoch_at(entry.marker_offset) or 0,
-        )
+    timestamp_ms = segment.append_ms if largest is None else largest[0]
+    markers = b"".join(encode_markers(entries, producers, timestamp_ms, epoch_at))
     with closing(context.disk.open(segment.handle.path)) as file:
         file.pwrite(markers, segment.size_bytes)
         file.fsync()

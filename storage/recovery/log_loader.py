@@ -23,10 +23,15 @@ from tierd.storage.format.batch import BatchHeader
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
 from tierd.storage.format.segment_scan import read_header
+from tierd.storage.format.snapshot_file import open_transactions
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.recovery.changed_files import create_empty_log
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.recovery.format_check import check_formats
+from tierd.storage.recovery.gap_markers import (
+    GapMarkerWriter,
+    find_unmarked_gap,
+)
 from tierd.storage.recovery.leftover_files import (
     PartitionFiles,
     clean_up_leftovers,
@@ -184,6 +189,7 @@ class _Loader:
         lineage.cut_end(log_end)
         if rebuilt or lineage.entries != old_epochs:
             lineage.save()
+        self._repair_unmarked_gaps(segments, recovery.producers, lineage)
         snapshots.sweep({segment.base for segment in segments} | {log_end})
         if log_end > segments.first.base and (reread or log_end not in snapshots):
             snapshots.write(log_end, recovery.producers)
@@ -307,6 +313,24 @@ class _Loader:
         if self._gaps.load().holds((stop - 1, stop)):
             self._txn_inventory.note_rewrite(segment.base)
             abort_undecided(self._disk, self._directory, segment.base, stop, self._gaps.add_undecided)
+
+    def _repair_unmarked_gaps(
+        self, segments: SegmentList, producers: ProducerStateManager, epochs: LeaderEpochCache
+    ) -> None:
+        """Write the markers that an earlier release's restore has left out. `lost_markers` handles recorded gaps."""
+        for segment, stop in reversed(list(segments.ranges())):
+            start = find_unmarked_gap(self._directory, segment.base) if segment.has_txn_index else None
+            if start is None or self._gaps.load().holds((start, start + 1)):
+                continue
+            bases = [item.base for item in segments]
+            open_at_end = open_transactions(producers.entries())
+            writer = GapMarkerWriter(self._disk, self._directory, bases, open_at_end, epochs.epoch_at)
+            try:
+                writer.repair(segment.base, (start, stop), before_index_change=self._txn_inventory.remove)
+            except CorruptFile as error:
+                log.error("cannot write missing abort markers: %s", error, extra={"partition": str(self._name)})
+            segment.size_bytes = self._stat_log(segment.base).size_bytes
+            segment.has_txn_index = segment.path(Suffix.TXN_INDEX).exists()
 
     def _create_empty(self, files: PartitionFiles) -> LoadedLog:
         """Create an empty segment at the log start offset, for a directory without segments."""

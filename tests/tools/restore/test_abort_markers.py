@@ -1,4 +1,4 @@
-"""A restore for Kafka aborts the transactions whose markers are not in the bucket."""
+"""A restore aborts the transactions whose markers are not in the bucket."""
 
 import shutil
 from dataclasses import replace
@@ -8,6 +8,8 @@ from random import Random
 import pytest
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
+from kit.builders.scripted_log import ScriptedLog
+from kit.checkers.restored_log import read_committed_offsets
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses.restore import RestoreHarness, files
 from kit.harnesses.verify import flip, replaced
@@ -74,7 +76,7 @@ def test_transactions_that_are_open_at_a_gap_get_markers_in_it(tmp_path: Path) -
     restoring = for_kafka(tmp_path, interleaved(), (0, 3), (5, 9))
     (restored,) = restoring()
     folder = restoring.target / "t-0"
-    assert markers_in(folder) == [(3, 2), (4, 1), (6, 1), (9, 2), (10, 3)]
+    assert markers_in(folder) == [(3, 1), (6, 1), (9, 2), (10, 3)], "producer 2 is aborted only once"
     assert [(lost.start, lost.stop) for lost in restored.lost] == [(3, 5)]
     assert restored.dropped == (DroppedTransaction(0, 2), DroppedTransaction(1, 1), DroppedTransaction(7, 3))
     assert predict_dropped(restoring.bucket, restored.plan) == restored.dropped
@@ -89,7 +91,39 @@ def test_narrow_gap_is_used_for_the_transaction_that_ended_in_it(tmp_path: Path)
     part.marker(103, (1, 0))
     restoring = for_kafka(tmp_path, part, (0, 2), (3, 4))
     (restored,) = restoring()
-    assert (markers_in(restoring.target / "t-0"), restored.dropped) == ([(2, 2), (3, 1)], (DroppedTransaction(1, 2),))
+    assert markers_in(restoring.target / "t-0") == [(2, 2), (3, 1)]
+    assert restored.dropped == (DroppedTransaction(0, 1), DroppedTransaction(1, 2))
+    assert read_committed_offsets(restoring.target / "t-0") == []
+
+
+def random_script(rng: Random) -> ScriptedLog:
+    segments, active = [], set()
+    for _ in range(7):
+        words = []
+        for letter in rng.choices("pxyz", k=rng.randint(1, 4)):
+            ends = letter != "p" and letter in active and rng.random() < 0.5
+            (active.remove if ends else active.add)(letter)
+            words.append(letter.upper() + rng.choice("+-") if ends else letter)
+        segments.append(" ".join(words))
+    return ScriptedLog(" / ".join(segments))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seeds", [range(30), pytest.param(range(30, 1000), marks=pytest.mark.full)], ids=["few", "many"]
+)
+def test_gaps_hide_only_the_records_whose_transaction_they_cut(tmp_path: Path, seeds: range) -> None:
+    for rng in map(Random, seeds):
+        script = random_script(rng)
+        gaps = rng.sample(script.segments[1:-1], 2)
+        lost = [offset for gap in gaps for offset in range(*gap)]
+        part = PartitionBuilder("t", batches=list(script.encode()))
+        restoring = for_kafka(tmp_path, part, *(span for span in script.segments if span not in gaps))
+        (restored,) = restoring()
+        expected = script.list_committed(without=[*lost, *script.list_cut(lost)])
+        assert read_committed_offsets(restoring.target / "t-0") == expected, (script, gaps)
+        assert predict_dropped(restoring.bucket, restored.plan) == restored.dropped, (script, gaps)
+        shutil.rmtree(restoring.target)
 
 
 def test_lost_last_segment_leaves_no_open_transaction(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.segments.open_transactions import read_aborted
 from tierd.archive.segments.producer_state import read_seed
-from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of
+from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of, select_aborts
 from tierd.base.errors import TierdError
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -65,14 +65,12 @@ class SegmentOutcomes:
 
     def add(self, entries: Iterable[AbortedEntry], stop: int) -> bool:
         """Add the next segment's aborts that began below *stop*. Return True if no later one can have."""
-        for entry in entries:
-            if entry.first_offset < stop:
-                known = self.aborted[entry.producer_id]
-                if not known or known[-1].marker_offset < entry.marker_offset:  # segments may overlap
-                    known.append(entry)
-            if entry.last_stable >= stop:
-                return True
-        return False
+        found, is_complete = select_aborts(entries, 0, stop)
+        for entry in found:
+            known = self.aborted[entry.producer_id]
+            if not known or known[-1].marker_offset < entry.marker_offset:  # segments may overlap
+                known.append(entry)
+        return is_complete
 
 
 class TransactionOutcomes:

@@ -65,6 +65,21 @@ def outcome_of(entry: AbortedEntry) -> TransactionOutcome:
     )
 
 
+def select_aborts(entries: Iterable[AbortedEntry], start: int, stop: int) -> tuple[list[AbortedEntry], bool]:
+    """Return the *entries* of one index that overlap offsets [start, stop), and whether the search is complete.
+
+    An abort is indexed in the segment of its marker. A reader therefore passes the later indexes too, until an entry
+    shows that no transaction from before *stop* was still open. Those that are open at a gap have an unknown outcome.
+    """
+    found = []
+    for entry in entries:
+        if entry.marker_offset >= start and entry.first_offset < stop:
+            found.append(entry)
+        if entry.last_stable >= stop:
+            return found, True
+    return found, False
+
+
 def list_open(producers: Iterable[ProducerEntry]) -> list[OpenTransaction]:
     """Return the open transactions of a producer snapshot."""
     return [

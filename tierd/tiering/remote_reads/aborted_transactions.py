@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
-from tierd.archive.segments.transaction_history import is_markerless
+from tierd.archive.segments.transaction_history import is_markerless, select_aborts
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.storage.format.txn_index import AbortedEntry
@@ -47,17 +47,15 @@ class AbortedTxnCollector:
 
     def add(self, entries: Iterable[AbortedEntry]) -> bool:
         """Add the index entries of the next segment. Return True if no later entry can be relevant."""
-        for entry in entries:
-            if entry.marker_offset >= self.start and entry.first_offset < self.stop:
-                self.found.append(AbortedTxn(entry.producer_id, entry.first_offset))
-                if is_markerless(entry):
-                    self.limit = min(self.limit, entry.marker_offset + 1)
-                for start, stop in self.holes:
-                    if start <= entry.marker_offset < stop:
-                        self.limit = min(self.limit, start)
-            if entry.last_stable >= self.stop:
-                return True
-        return False
+        found, is_complete = select_aborts(entries, self.start, self.stop)
+        for entry in found:
+            self.found.append(AbortedTxn(entry.producer_id, entry.first_offset))
+            if is_markerless(entry):
+                self.limit = min(self.limit, entry.marker_offset + 1)
+            for start, stop in self.holes:
+                if start <= entry.marker_offset < stop:
+                    self.limit = min(self.limit, start)
+        return is_complete
 
 
 @dataclass(slots=True)

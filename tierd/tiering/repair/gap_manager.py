@@ -13,7 +13,7 @@ from tierd.archive.catalog.lost_segments import LostSegment
 from tierd.archive.catalog.schema import CatalogPartition
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.segments.open_transactions import read_aborted
-from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of
+from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of, select_aborts
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
@@ -220,14 +220,15 @@ class GapManager:
             if segment.layout.transaction is None:
                 continue
             entries = await self._context.blocking(partial(read_aborted, self._context.bucket, segment))
+            found, is_complete = select_aborts(entries, start, stop)
             spans += [
                 (one.first_offset, one.marker_offset + 1)
-                for one in entries
+                for one in found
                 if outcome_of(one) is TransactionOutcome.UNKNOWN
             ]
             if covers(spans, start, stop):
                 return [MissingRange(start, stop, "the outcome of their transaction is unknown")]
-            if any(entry.last_stable >= stop for entry in entries):
+            if is_complete:
                 break
         return []
 

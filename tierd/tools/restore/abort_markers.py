@@ -1,34 +1,41 @@
 """Aborts the transactions of a restored partition whose markers are not in the bucket. Blocking.
 
-Kafka has no coordinator state for them, so they would hold back the last stable offset forever. A transaction that is
-open at the end of the log gets its marker in a new segment. One that is open at a gap gets it at the first offsets of
-the gap, because a consumer hides a producer's later transactions until it has seen the ABORT marker itself.
+A transaction that is open at a gap gets its marker in the gap (`gap_markers.py`). One that is open after the last
+segment is aborted at the end of the log. tierd does that at startup. Kafka has no coordinator state for it, so the
+restore adds a segment of markers.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from tierd.archive.segments.batch_replay import find_snapshot
-from tierd.archive.segments.local_files import read_txn_index
 from tierd.archive.segments.remote_batches import iter_batches, replay_producers
 from tierd.base.disk import Disk, write_atomically
-from tierd.storage.format.batch import ControlType, encode_control_batch
 from tierd.storage.format.batch_header import BatchHeader, parse_header
+from tierd.storage.format.batch_rewrite import rebuild_batch
 from tierd.storage.format.file_names import Suffix, log_file, segment_file
 from tierd.storage.format.segment_scan import SegmentScan, pread
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, open_transactions, parse_snapshot
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
+from tierd.storage.format.txn_index import encode_txn_index
+from tierd.storage.recovery.gap_markers import (
+    GapMarkerWriter,
+    Transaction,
+    encode_markers,
+    find_unmarked_gap,
+    place_markers,
+)
 from tierd.storage.segment.sparse_index import IndexBuilder
-from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
+from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.download.segment_prefix import SegmentPrefix, back_to_gap
+from tierd.tiering.download.segment_rewrite import replace_batches
 from tierd.tools.restore.plan import PartitionRestorePlan
 
 _INDEX_INTERVAL_BYTES = 4096
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class AbortMarkerWriter:
     """Writes markers into the unfinished directory *folder*, which has the segments *prefixes* of *plan*.
 
@@ -38,37 +45,30 @@ class AbortMarkerWriter:
     disk: Disk
     folder: Path
     plan: PartitionRestorePlan
-    prefixes: Sequence[SegmentPrefix]
+    prefixes: list[SegmentPrefix]
 
-    def abort_at_gap(self, at: int) -> None:
-        """Append markers to `prefixes[at]`, which a gap follows. A resumed restore downloads that segment again."""
-        prefix, following = self.prefixes[at], self.prefixes[at + 1]
-        producers = self._producers_after(at)
-        entries, capacity = _open_entries(producers), following.base - prefix.stop
-        if len(entries) > capacity:  # then some of the markers are after the gap
-            continuing = {header.producer_id for _, header, _ in self._batches(following)}
-            entries = sorted(entries, key=lambda entry: entry.producer_id in continuing)[:capacity]
-        if not entries:
-            return
-        markers, aborted = self._encode_markers(producers, entries, prefix.stop, _marker_time_ms(prefix))
-        path = self.folder / log_file(prefix.base)
-        with closing(self.disk.open(path)) as file:
-            file.pwrite(b"".join(markers), prefix.size_bytes)
-            file.fsync()
-        index = self.folder / segment_file(prefix.base, Suffix.TXN_INDEX)
-        write_atomically(self.disk, index, encode_txn_index([*read_txn_index(index), *aborted]))
+    def abort_at_gaps(self) -> None:
+        """Append markers to each segment that a gap follows. A resumed restore downloads such a segment again."""
+        for at in reversed(range(len(self.prefixes))):
+            prefix = self.prefixes[at]
+            if at + 1 < len(self.prefixes) and prefix.stop < self.prefixes[at + 1].base:
+                self._abort_at_gap(at)
+            elif (start := find_unmarked_gap(self.folder, prefix.base)) is not None:  # archived from a restored log
+                self._gap_writer.repair(prefix.base, (start, prefix.stop))
 
     def abort_at_end(self) -> bool:
         """Write a segment of markers at the planned log end. Return False if no transaction is open there."""
         producers = self._producers_after(len(self.prefixes) - 1)
-        entries, base = _open_entries(producers), self.plan.log_end
-        if not entries:
+        transactions, base = open_transactions(producers.entries()), self.plan.log_end
+        if not transactions:
             return False
         before = encode_snapshot(producers.entries())
         timestamp_ms = _marker_time_ms(self.prefixes[-1])
-        markers, aborted = self._encode_markers(producers, entries, base, timestamp_ms)
+        aborted = place_markers(transactions, (base, base + len(transactions))).entries
+        markers = encode_markers(aborted, producers.entries(), timestamp_ms, self._epoch_at)
         indexes = IndexBuilder(base)
         for number, marker in enumerate(markers):
+            apply_batch(producers, parse_header(marker), marker, 0)
             indexes.note(number * len(marker), len(marker), base + number, timestamp_ms, _INDEX_INTERVAL_BYTES)
         indexes.note_time()
         for offset, suffix, content in (
@@ -83,24 +83,43 @@ class AbortMarkerWriter:
         write_atomically(self.disk, self.folder / segment_file(base, Suffix.SNAPSHOT), before)
         return True
 
-    def _encode_markers(
-        self, producers: ProducerStateManager, entries: Sequence[ProducerEntry], base: int, timestamp_ms: int
-    ) -> tuple[list[bytes], list[AbortedEntry]]:
-        """Return a marker and an index entry for each of *entries*, and apply the markers to *producers*."""
-        markers = [
-            encode_control_batch(
-                offset,
-                ControlType.ABORT,
-                producer_id=entry.producer_id,
-                producer_epoch=entry.epoch,
-                timestamp_ms=timestamp_ms,
-                coordinator_epoch=entry.coordinator_epoch or 0,
-                leader_epoch=max((item.epoch for item in self.plan.epochs if item.start <= offset), default=0),
-            )
-            for offset, entry in enumerate(entries, base)
-        ]
-        aborted = (aborted_entry(apply_batch(producers, parse_header(raw), raw, 0)) for raw in markers)
-        return markers, [entry for entry in aborted if entry is not None]
+    def _abort_at_gap(self, at: int) -> None:
+        prefix, following = self.prefixes[at], self.prefixes[at + 1]
+        producers = self._producers_after(at).entries()
+        if not (count := len(open_transactions(producers))):
+            return
+        is_narrow = count > following.base - prefix.stop
+        continuing = {header.producer_id for _, header, _ in self._batches(following)} if is_narrow else set()
+        plan = self._gap_writer.plan(
+            prefix.base, (prefix.stop, following.base), open_transactions(producers), continuing
+        )
+        if plan.unplaced:
+            self._empty_batches(plan.unplaced, at)
+        if plan.entries:
+            self._gap_writer.abort(prefix.base, plan.entries, producers)
+
+    def _empty_batches(self, transactions: Sequence[Transaction], last: int) -> None:
+        """Remove the records of *transactions* up to `prefixes[last]`. They would otherwise appear committed."""
+        first_offsets = {producer_id: first for first, producer_id in transactions}
+        for at, prefix in enumerate(self.prefixes[: last + 1]):
+            if prefix.stop <= min(first_offsets.values()):
+                continue
+            emptied = {
+                position: rebuild_batch(header, [])
+                for position, header, _ in self._batches(prefix)
+                if not header.control and header.base_offset >= first_offsets.get(header.producer_id, prefix.stop)
+            }
+            if emptied:
+                self.prefixes[at] = replace_batches(self.disk, self.folder, prefix, emptied)
+
+    @cached_property
+    def _gap_writer(self) -> GapMarkerWriter:
+        bases = [prefix.base for prefix in self.prefixes]
+        open_at_end = open_transactions(self._producers_after(len(self.prefixes) - 1).entries())
+        return GapMarkerWriter(self.disk, self.folder, bases, open_at_end, self._epoch_at)
+
+    def _epoch_at(self, offset: int) -> int:
+        return max((item.epoch for item in self.plan.epochs if item.start <= offset), default=0)
 
     def _producers_after(self, at: int) -> ProducerStateManager:
         """Return the state at the end of `prefixes[at]`, from the last snapshot and the segments that follow it."""
@@ -119,12 +138,6 @@ class AbortMarkerWriter:
         path = self.folder / log_file(prefix.base)
         with path.open("rb", buffering=0) as file:
             yield from iter_batches(SegmentScan(pread(file.fileno()), prefix.size_bytes, prefix.base, str(path)))
-
-
-def _open_entries(producers: ProducerStateManager) -> list[ProducerEntry]:
-    """Return the producers with an open transaction, oldest transaction first."""
-    by_id = {entry.producer_id: entry for entry in producers.entries()}
-    return [by_id[producer_id] for _, producer_id in open_transactions(by_id.values())]
 
 
 def _marker_time_ms(prefix: SegmentPrefix) -> int:

@@ -11,7 +11,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.format.snapshot_file import ProducerEntry, open_transactions, parse_snapshot
-from tierd.tiering.download.segment_prefix import SegmentPrefix, producers_after
+from tierd.tiering.download.segment_prefix import SegmentPrefix, back_to_gap, producers_after
 from tierd.tools.restore.plan import PartitionRestorePlan
 
 
@@ -43,8 +43,11 @@ def read_dropped(
     """Return what was dropped in the finished directory *folder*, which has the segments *prefixes*. *at_end* is the
     producer state after them. Raises CorruptFile, OSError."""
     found = open_transactions(at_end)
-    for before, after in pairwise(prefixes):
+    for at, (before, after) in enumerate(pairwise(prefixes)):
         if before.stop < after.base:
+            last = next((prefix for prefix in back_to_gap(prefixes, at) if prefix.size_bytes), before)
+            found += open_transactions(read_last_snapshot(folder, [last.stop]))
+            # Old versions of Aiven's plugin stored no snapshots.
             index = read_txn_index(folder / segment_file(before.base, Suffix.TXN_INDEX))
             found += [(entry.first_offset, entry.producer_id) for entry in index if entry.marker_offset >= before.stop]
     return _distinct(found)

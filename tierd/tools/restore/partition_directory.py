@@ -13,10 +13,9 @@ from functools import cached_property
 from pathlib import Path
 from uuid import UUID
 
-from tierd.archive.segments.local_files import read_txn_index
 from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.missing_offsets import Coverage, check_coverage, indexed_offsets
-from tierd.base.disk import Disk, write_atomically
+from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers, uncovered
@@ -37,8 +36,6 @@ from tierd.storage.format.file_names import (
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.format.segment_scan import scan_segment
-from tierd.storage.format.txn_index import encode_txn_index
-from tierd.storage.segment.aborted_transactions import abort_open_transactions
 from tierd.storage.segment.log_reader import iter_batch_positions
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
@@ -119,8 +116,8 @@ class PartitionDirectory:
     root: Path
     plan: PartitionRestorePlan
     topic_id: Uuid
-    writes_markers: bool = False
-    """Whether the log is for Kafka, which needs ABORT markers for open transactions, and no other control records."""
+    is_for_kafka: bool = False
+    """Kafka needs ABORT markers for the transactions that are open at the end, and no other control records."""
     closes_last_segment: bool = False
     """Whether appends must go to a new segment, because the broker will treat the restored ones as already uploaded."""
     failed: dict[int, str] = field(default_factory=dict)
@@ -136,7 +133,7 @@ class PartitionDirectory:
 
     def lacks_markers(self) -> bool:
         """Return whether the finished directory may be from an earlier release, which wrote no ABORT markers."""
-        return self.writes_markers and bool((found := self.result()).dropped) and not found.markers
+        return self.is_for_kafka and bool((found := self.result()).dropped) and not found.markers
 
     def lacks_segments(self) -> bool:
         """Return whether the finished directory lacks a planned segment, which an earlier run could not get."""
@@ -172,19 +169,15 @@ class PartitionDirectory:
         bases, ends = [item.base for item in prefixes], [item.stop for item in prefixes]
         self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
         prefixes = remove_markerless(disk, self.path, prefixes)
-        if self.writes_markers:
+        if self.is_for_kafka:
             prefixes = [empty_foreign_controls(disk, self.path, prefix) for prefix in prefixes]
         markers = AbortMarkerWriter(disk, self.path, self.plan, prefixes)
-        has_marker_segment = self.writes_markers and markers.abort_at_end()
+        markers.abort_at_gaps()
+        has_marker_segment = self.is_for_kafka and markers.abort_at_end()
         if not has_marker_segment and self._needs_empty_segment(bases):
             bases.append(self.plan.log_end)
             for suffix in (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.LOG):
                 disk.write_new(self.path / segment_file(self.plan.log_end, suffix), b"")
-        for at, (stop, following) in enumerate(zip(ends, bases[1:], strict=False)):
-            if stop < following and not self.writes_markers:
-                self._abort_open_transactions(disk, bases[at], stop, following)
-            elif stop < following and at + 1 < len(prefixes):
-                markers.abort_at_gap(at)
         epochs = LeaderEpochCache(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
         epochs.cut_start(max(self.plan.log_start, bases[0]))
         disk.write_new(self.path / LEADER_EPOCH_CHECKPOINT, encode_epochs(epochs.entries))
@@ -197,16 +190,6 @@ class PartitionDirectory:
     def _needs_empty_segment(self, bases: Sequence[int]) -> bool:
         """An empty active segment also keeps the offsets of lost or compacted records from being reused."""
         return not bases or self.closes_last_segment or _end(self.path, bases[-1]) != self.plan.log_end
-
-    def _abort_open_transactions(self, disk: Disk, base: int, stop: int, following: int) -> None:
-        """Mark the transactions that are open at the gap [stop, following) as aborted, in segment *base*."""
-        snapshot = self.path / segment_file(stop, Suffix.SNAPSHOT)
-        if not snapshot.exists():
-            return
-        if aborted := abort_open_transactions(snapshot.read_bytes(), stop, str(snapshot))[: following - stop]:
-            index = self.path / segment_file(base, Suffix.TXN_INDEX)
-            earlier = [entry for entry in read_txn_index(index) if entry.marker_offset < stop]
-            write_atomically(disk, index, encode_txn_index([*earlier, *aborted]))
 
     def _remove_stale_files(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
         """Delete temporary files, and segments from an earlier run that are no longer in the plan."""
@@ -223,7 +206,7 @@ class PartitionDirectory:
         sizes = _log_sizes(self.final)
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
-        markers = max(0, end - self.plan.log_end) if self.writes_markers else 0
+        markers = max(0, end - self.plan.log_end) if self.is_for_kafka else 0
         prefixes = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
         producers = read_last_snapshot(self.final, [*(prefix.stop for prefix in prefixes), end - markers])
         holes = self._list_holes(sizes, end - markers)

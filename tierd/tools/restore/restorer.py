@@ -216,7 +216,7 @@ def _list_folders(root: Path, plan: RestorePlan, journal: RestoreJournal) -> Ite
             root,
             partition,
             ids[partition.source.topic_id],
-            writes_markers=request.is_for_kafka,
+            is_for_kafka=request.is_for_kafka,
             closes_last_segment=request.is_for_kafka and request.keep_ids,
         )
 

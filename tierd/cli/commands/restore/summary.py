@@ -10,6 +10,7 @@ import click
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.verify.findings import FindingKind
 from tierd.base.clock import format_utc
+from tierd.base.offset_ranges import covers
 from tierd.base.text import counted
 from tierd.cli.commands.restore.access import access_document, describe_access
 from tierd.cli.commands.restore.groups import (
@@ -198,7 +199,9 @@ def _print_planned_partitions(result: RestoreResult) -> None:
         click.echo(f"{partition.name}: {format_offsets(partition.log_start, partition.log_end)}, {contents}{cut}")
         for lost in result.lost[partition.name]:
             offsets = format_offsets(lost.start, lost.stop)
-            click.echo(f"{partition.name}: {offsets} are missing from the bucket: {lost.reason}", err=True)
+            has_no_segment = covers(partition.missing, lost.start, lost.stop)
+            what = f"{offsets} are missing from the bucket" if has_no_segment else f"{offsets}: {lost.reason}"
+            click.echo(f"{partition.name}: {what}", err=True)
 
 
 def _print_losses(restored: Sequence[RestoredPartition]) -> None:

@@ -17,6 +17,7 @@ from tierd.archive.records.plan import plan_partition
 from tierd.archive.records.selection import Selection
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.tiering.indexing import partition_index, range_hasher
@@ -179,7 +180,9 @@ def test_a_large_scan_recommends_the_index(tmp_path, monkeypatch):
         run_index(bucket, tmp_path)
 
 
-@pytest.mark.parametrize(("evidence", "reads"), [({}, 0), ({"compacted_below": 0}, 1), ({"lost": [(12, 13)]}, 1)])
+@pytest.mark.parametrize(
+    ("evidence", "reads"), [({}, 0), ({"compacted_below": 0}, 1), ({"losses": LossMap(never_uploaded=((12, 13),))}, 1)]
+)
 def test_a_range_that_may_have_lost_records_is_read(tmp_path, evidence, reads):
     log, ranges = keyed_log(20, 10)
     del log.batches[12]

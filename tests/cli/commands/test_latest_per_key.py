@@ -255,6 +255,15 @@ def test_compaction_before_the_end_of_the_range_is_a_warning_in_every_run(topic,
     assert kinds(topic.export(*until(6))) == kinds(topic.export(*until(6))) == {"compacted_state"}
 
 
+def test_partition_with_an_unknown_end_is_held_back(topic):
+    topic.add("a1 b1")
+    topic.add("a2")
+    max(topic.bucket.rglob("*.rsm-manifest")).write_text("{}")
+    assert topic.cat().err.count("cannot read offsets from 2 on") == 1
+    assert (ranges(topic.export(code=1)), topic.exported()) == ([(2, None, False)], "")
+    assert (ranges(topic.export("--skip-missing", code=1)), topic.exported()) == ([(2, None, False)], "a1 b1")
+
+
 def test_key_index_does_not_hide_the_compaction(topic):
     topic.add("x1 " * 200)
     topic.log.batches.append(encode_batch([to_record(201, b"y1")], leader_epoch=EPOCH))  # a1 was at offset 200

@@ -134,6 +134,12 @@ class LatestReader(RecordReader):
     def not_covered(self) -> list[NotCovered]:
         return [*super().not_covered(), *self._describe_state()]
 
+    def _list_compacted(self) -> Sequence[int]:
+        """The scan also finds compaction in segments without a record count. A dry run has no scan."""
+        return (
+            self.bounds.compacted if self._scan.latest else sorted({*self.bounds.compacted, *super()._list_compacted()})
+        )
+
     def _read_steps(self, *arguments: Any) -> Iterator[Event | None]:
         return self._drop_reported(super()._read_steps(*arguments))
 
@@ -151,9 +157,13 @@ class LatestReader(RecordReader):
         return RecordBlock(event.partition, take(event.records, kept), event.next_offset)
 
     def _find_scanned_missing(self, partition: int) -> list[MissingRecords]:
-        """A range after the end of the state, such as one without an end, is left to the second pass."""
+        """A range after the end of the state is left to the second pass, unless that end itself is unknown."""
         end = self.bounds.end_offsets.get(partition, 0)
-        return [item for item in self._scan.missing[partition] if item.stop is not None and item.start < end]
+        return [
+            item
+            for item in self._scan.missing[partition]
+            if item.start < end or (item.stop is None and item.start == end)
+        ]
 
     def _list_missing(self, plan: ReadPlan) -> list[MissingRecords]:
         """Return the missing ranges that can change the state, except those that an earlier run has passed."""
@@ -167,10 +177,10 @@ class LatestReader(RecordReader):
 
     def _drop_reported(self, items: Iterable[T]) -> Iterator[T | MissingRecords]:
         for item in items:
-            if isinstance(item, MissingRecords):
-                yield from _subtract(item, self._scanned_missing)
-            else:
+            if not isinstance(item, MissingRecords):
                 yield item
+            elif item.stop is not None or item not in self._find_scanned_missing(item.partition):
+                yield from _subtract(item, self._scanned_missing)
 
     def _describe_state(self) -> Iterator[NotCovered]:
         if not self._archived:
@@ -182,12 +192,6 @@ class LatestReader(RecordReader):
             message = f"{topic}-{partitions[0]}{more}: {text}"
             return NotCovered(kind=kind, topic=topic, partitions=tuple(partitions), message=message)
 
-        if self.bounds.compacted:
-            text = (
-                "compaction may have removed records before they were archived, so keys that were written again "
-                "after the selected range may be missing or outdated"
-            )
-            yield note(NotCoveredKind.COMPACTED_STATE, self.bounds.compacted, text)
         if grown := [plan.log.partition for plan in self._archived if self._has_grown(plan)]:
             text = "records that were archived after the first run are left out; only a new target gets a later state"
             yield note(NotCoveredKind.FIXED_END, grown, text)

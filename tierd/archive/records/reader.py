@@ -4,12 +4,13 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
+from tierd.archive.records.compacted_state import describe_compacted_state, may_lack_values
 from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import (
@@ -25,7 +26,7 @@ from tierd.archive.records.newest import NewestRecords
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.pieces import PieceReader, report_gap
-from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, plan_partition
+from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, may_match, plan_partition
 from tierd.archive.records.segment_reader import LOST_BEFORE_UPLOAD, SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
@@ -260,9 +261,32 @@ class RecordReader:
             found += _describe_bounds(plan, self._requested_of(plan.log), resume_at)
         if self._where is not None:
             found += self._where.not_covered()
+        if compacted := self._list_compacted():
+            found.append(describe_compacted_state(self.plans[0].log.topic, compacted))
         return [
             note for note in found if note.kind not in _AT_THE_END or not self._unfinished.issuperset(note.partitions)
         ]
+
+    def _list_compacted(self) -> Sequence[int]:
+        """Return the partitions in which a record after the selection may have replaced a selected one."""
+        finished = (plan.log for plan in self.plans if plan.log.partition not in self._unfinished)
+        return [log.partition for log in finished if self._may_lack_values(log)]
+
+    def _may_lack_values(self, log: PartitionLog) -> bool:
+        selection = self._selection_of(log)
+        start = max(log.log_start, selection.from_offset or 0)
+        if log.compacted_below <= start or (selection.to_offset is None and selection.until_ms is None):
+            return False
+        is_recent = partial(may_match, selection=Selection(since_ms=selection.since_ms))
+        rows = log.segments.rows(start, log.log_end, is_recent)
+        return may_lack_values(
+            self.bucket,
+            (row for row in rows if is_recent(row.remote)),
+            log.losses,
+            compacted_below=log.compacted_below,
+            stop=selection.to_offset,
+            until_ms=selection.until_ms,
+        )
 
     def unverified(self) -> list[UnverifiedRange]:
         """Return the unverified ranges that this read or the runs that it resumes have crossed. Call it afterwards."""

@@ -58,6 +58,8 @@ class PartitionRestorePlan:
     evidence: LossEvidence = field(default_factory=LossEvidence)
     incomplete: Mapping[Uuid, int | None] = field(default_factory=dict)
     """The segments in which an offset may have no record, with their record counts if those are known."""
+    compactable: Sequence[CatalogSegment] = ()
+    """All segments, even after a cut, if the partition may have been compacted."""
     emptied: SegmentPrefix | None = None
     """The part of a segment before the cut, if it has no batch. No file is written for it."""
     expired: tuple[int, int] | None = None
@@ -343,6 +345,7 @@ def _partitions(
                 for row in found.rows
                 if not _is_complete(row, found.evidence)
             },
+            compactable=() if found.evidence.compacted_below == 0 else found.rows,
             is_resumed_recovery=part in starts,
             has_vanished=part in contents.inventory.vanished,
             head_gaps=None if head is None else uncovered(head.spans, 0, head.end_offset),

@@ -4,10 +4,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.records.compacted_state import describe_compacted_state, may_lack_values
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.clock import SystemClock, format_utc
 from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.store_factory import Bucket
 from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_groups import read_archived_groups
@@ -24,7 +26,7 @@ from tierd.tools.restore.group_offsets import RestoredOffsets, clamp_offsets
 from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tools.restore.listener import RestoreListener
 from tierd.tools.restore.other_groups import OtherGroups
-from tierd.tools.restore.plan import RestorePlan, make_plan
+from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, make_plan
 from tierd.tools.restore.purged_records import apply_purges
 from tierd.tools.restore.restored_access import RestoredAccess, choose_access
 from tierd.tools.restore.restorer import (
@@ -66,6 +68,7 @@ def plan_restore(
             access = choose_access(archived_access, plan, request, target.data_dir)
         check_ids(plan, job)
         has_keys = _check_keys(bucket, plan, listener, dry_run=dry_run)
+        plan = _add_compaction_notes(bucket, plan, request.until_ms)
         _report_limits(plan, job, listener)
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
         dropped = dict(predicted) if dry_run and target is not None else {}
@@ -171,6 +174,24 @@ def _check_keys(bucket: Bucket, plan: RestorePlan, listener: RestoreListener, *,
         listener.warn(f"WARNING: the restore would fail, and open transactions cannot be listed: {error}")
         return False
     return True
+
+
+def _add_compaction_notes(bucket: Bucket, plan: RestorePlan, until_ms: int | None) -> RestorePlan:
+    def is_affected(part: PartitionRestorePlan) -> bool:
+        return part.is_cut and may_lack_values(
+            bucket,
+            part.compactable,
+            part.evidence.losses,
+            compacted_below=part.evidence.compacted_below or ALL_OFFSETS,
+            stop=part.log_end,
+            until_ms=until_ms,
+        )
+
+    notes = list(plan.topic_notes)
+    for planned in plan.topics:
+        if numbers := [part.name.partition for part in planned.partitions if is_affected(part)]:
+            notes.append(describe_compacted_state(planned.topic.name, numbers))
+    return replace(plan, topic_notes=tuple(notes))
 
 
 def _report_limits(plan: RestorePlan, job: RestoreJournal, listener: RestoreListener) -> None:

@@ -490,6 +490,7 @@ def process_across_a_cut(host, isolated, disk=1):
     host.cut()
     commit_input(host, producer, 20)
     wait_for_markers(host)
+    return producer
 
 
 def test_results_that_a_group_will_repeat_are_reported_until_acknowledged(host):
@@ -556,6 +557,37 @@ def test_groups_keep_their_partitions_if_the_last_one_is_lost_with_the_state_dir
             shutil.rmtree(path)
         daemon.start()
         assert {transactions.committed_offset(daemon.address, "in", group) for group in groups} == {5}
+
+
+@pytest.mark.parametrize("loss", ["snapshot", pytest.param("another disk", marks=full)])
+def test_commits_after_the_cut_that_have_lost_nothing_are_not_reported(host, loss):
+    producer = process_across_a_cut(host, "in")
+    if loss == "snapshot":
+        host.take_live_snapshot()
+        begin(producer, b"3", "a", "b")
+        commit_input(host, producer, 30)
+        host.roll_back()
+    else:
+        host.lose(host.disks[1])
+        host.start("--lost", str(host.disks[1]))
+    assert host.read("a") == host.read("b") == [b"1", b"2"]
+    assert transactions.committed_offset(host.address, "in", "g") == 20
+    assert host.list_reports() == []
+
+
+@pytest.mark.parametrize("outdated", [["b"], ["b", "__transaction_state"]], ids="+".join)
+def test_later_commit_that_one_log_has_lost_is_reported(host, outdated):
+    producer = process_across_a_cut(host, "in")
+    host.take_live_snapshot()
+    begin(producer, b"3", "a", "b")
+    commit_input(host, producer, 30)
+    wait_for_markers(host)
+    host.kill()
+    for topic in outdated:
+        shutil.rmtree(host.disks[0] / f"{topic}-0")
+        copy_sparse(host.root.glob(f"snapshot/*/{topic}-0"), host.disks[0])
+    host.start()
+    assert ("kept tail", "a", 2, 6, ["g"], ["app"]) in host.list_reports()
 
 
 @full

@@ -1,7 +1,7 @@
 """Describes the transactions that committed after the cut, in the logs that survived a loss. Event loop thread only.
 
-`recovery.py` explains the terms. A log does not show which other partitions a transaction had, so each of these may
-have had records or offsets in a lost log. Two kinds of unverified range report that:
+`recovery.py` explains the terms. Each of these may have had records or offsets in a lost log, unless the coordinator's
+log disproves that (`broker/transactions/intact_commits.py`). Two kinds of unverified range report it:
 
 - A *kept tail* has their records. They may be incomplete, or a group that returned to the cut may write them again.
 - A *group ahead* has the input whose offsets they committed. Its results may be lost, and the group does not repeat it.
@@ -11,7 +11,7 @@ If the coordinator's log is lost too, an open transaction has an unknown *transa
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
@@ -19,6 +19,7 @@ from tierd.broker.broker import Broker
 from tierd.broker.groups.transactional_commits import OffsetAdvance, read_offset_advances
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.broker.transactions.intact_commits import find_intact_producers
 from tierd.broker.transactions.log_scan import find_committed
 from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
@@ -29,12 +30,18 @@ log = logging.getLogger(__name__)
 
 
 async def describe_kept_tails(
-    broker: Broker, journal: RecoveryJournal, transactional_ids: Mapping[int, str]
+    broker: Broker, journal: RecoveryJournal, transactional_ids: Mapping[int, str], *, has_one_history: bool
 ) -> list[UnverifiedOffsets]:
-    """*transactional_ids* has the id of each producer, unless the coordinator has lost it."""
+    """*transactional_ids* has the id of each producer, unless the coordinator has lost it.
+
+    Without *has_one_history*, another host may have repeated even the complete transactions.
+    """
     partitions = broker.partitions
     lost = list(filter(None, map(partitions.by_id, journal.lost)))
     committed = await _read_tails(partitions, journal) if lost else {}
+    if has_one_history:
+        intact = await find_intact_producers(partitions, committed, {partition.name for partition in lost})
+        committed = _exclude_producers(committed, intact)
     if not committed:
         return []
     advances = await _read_advances(partitions, committed)
@@ -79,6 +86,16 @@ async def _read_tails(partitions: PartitionManager, journal: RecoveryJournal) ->
         if partition is not None and (found := await find_committed(partition.log, tail)):
             committed.setdefault(partition, []).extend(found)
     return committed
+
+
+def _exclude_producers(
+    committed: Mapping[Partition, Sequence[CompletedTxn]], producer_ids: Container[int]
+) -> dict[Partition, list[CompletedTxn]]:
+    return {
+        partition: kept
+        for partition, transactions in committed.items()
+        if (kept := [txn for txn in transactions if txn.producer_id not in producer_ids])
+    }
 
 
 async def _read_advances(

@@ -307,7 +307,10 @@ class Recovery:
     # --- reports ------------------------------------------------------------------------------------------------------
     async def report_kept_tails(self, repairs: Sequence[Repair]) -> None:
         """The journal has the *repairs*, and the tails from the times when a disk went offline."""
-        await self._record_unverified(await describe_kept_tails(self.broker, self.journal, self._transactional_ids))
+        has_one_history = self._report.has_cut and not self._report.diverged
+        names = self._transactional_ids
+        tails = await describe_kept_tails(self.broker, self.journal, names, has_one_history=has_one_history)
+        await self._record_unverified(tails)
         if self._is_compared and not self._report.has_cut and not self._is_mirror:
             lost = self.journal.lost
             report_missing_cut(self.partitions, [one for one in self.partitions if one.restored or one.id in lost])

@@ -17,7 +17,7 @@ import pytest
 
 from broker.client import batch
 from e2e.disks import connect, sets, tierd
-from kit.clients import transactions
+from kit.clients import java_consumer, transactions
 from kit.clients.transactions import WAIT_S
 from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
@@ -459,6 +459,23 @@ def test_group_does_not_skip_the_next_records_of_a_lost_log(host, reboots):
     if not reboots:
         assert host.list_gaps() == [("in", 100, 110)]
     assert [row["reason"] for row in host.daemon.status()["unverified"]] == ["lost directory"] * reboots
+
+
+@pytest.mark.parametrize("is_evicted", [pytest.param(False, marks=full), True])
+@pytest.mark.kafka
+def test_consumers_reach_the_end_of_a_log_that_ends_with_a_gap(host, is_evicted):
+    host.take_live_snapshot()
+    with connect(host.daemon) as client:
+        client.produce("in", batch(10))
+    host.roll_back()
+    assert len(host.read("in")) == 100
+    if is_evicted:
+        daemon_ops.copy(host.daemon, roll=True)
+        daemon_ops.evict(host.daemon)
+        host.kill()
+        host.start()
+        assert len(host.read("in")) == 100
+    assert len(java_consumer.consume(host.address, ["in"], limit_s=3_600).records) == 100
 
 
 def test_groups_do_not_wait_for_the_members_of_a_snapshot(host):

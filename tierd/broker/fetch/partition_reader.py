@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from tierd.base.errors import TierdError
 from tierd.broker.fetch.remote_reads import RemoteRead, RemoteReadManager, RemoteReadRequest, add_local_aborts
 from tierd.broker.fetch.sessions import FetchContext
+from tierd.broker.fetch.trailing_gap import read_trailing_gap
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
@@ -165,7 +166,14 @@ class PartitionReader:
         return ErrorCode.INCONSISTENT_TOPIC_ID if recreated else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
     def _read(
-        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+        self,
+        state: ReadPass,
+        slot: tuple[int, int],
+        partition: Partition,
+        want: FetchPartition,
+        committed: bool,
+        *,
+        follows_empty_range: bool = False,
     ) -> PartitionFetched:
         error_code = _check_partition(partition, want)
         if error_code:
@@ -179,6 +187,10 @@ class PartitionReader:
             return _row(partition, want, committed, None)
         try:
             records = local_log.read(want.offset, min(want.max_bytes, state.remaining_bytes), committed=committed)
+            is_before_end = follows_empty_range or want.offset < local_log.log_end
+            if not records.length and is_before_end and want.offset >= local_log.local_start:
+                records.release()
+                records = read_trailing_gap(local_log)
         except RepairInProgress:
             return _row(partition, want, committed, None)  # The partition wakes its waiters after the repair.
         except OffsetOutOfRange:
@@ -296,7 +308,7 @@ class PartitionReader:
     ) -> PartitionFetched:
         if want.offset < partition.log.local_start:
             return _row(partition, want, committed, None)  # Evicted meanwhile; the next fetch reads it from the bucket.
-        return self._read(state, slot, partition, want, committed)
+        return self._read(state, slot, partition, want, committed, follows_empty_range=True)
 
 
 _EMPTY = PartitionFetched(-1)

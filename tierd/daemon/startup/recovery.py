@@ -372,7 +372,7 @@ class Recovery:
         while True:
             await asyncio.sleep(RECORD_INTERVAL_S)
             if (current := self.bounds.capture(self.partitions)) != self.bounds.bounds:
-                self._runtime_ends.clear_deleted(self.partitions.exists)
+                self._runtime_ends.follow_partitions(self.partitions)
                 await asyncio.to_thread(self.bounds.try_save, current)
             is_held = self.tierer is not None and self.tierer.claim.state is ClaimState.HELD
             if is_held and not is_finished:
@@ -380,7 +380,7 @@ class Recovery:
 
     async def record_shutdown(self) -> None:
         """Call this after the broker and the tierer have stopped."""
-        self._runtime_ends.clear_deleted(self.partitions.exists)
+        self._runtime_ends.follow_partitions(self.partitions)
         await self.bounds.save_final(self.partitions)
 
     async def _try_finish(self) -> bool:

@@ -10,11 +10,12 @@ import hashlib
 import logging
 import mmap
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.fs.runtime_directory import register_runtime_file
 
@@ -76,10 +77,13 @@ class RuntimeEnds:
         elif self._memory is not None:
             self._memory[position : position + _END.size] = _END.pack(partition.log.high_watermark)
 
-    def clear_deleted(self, exists: Callable[[PartitionId], bool]) -> None:
-        """Clear the rows of deleted partitions, whose records are no loss."""
+    def follow_partitions(self, partitions: PartitionManager) -> None:
+        """Add the rows of new partitions without appends. Clear those of deleted ones, whose records are no loss."""
+        for partition in partitions:
+            if partition.id not in self._positions and partition.id not in partitions.waiting:
+                self.update(partition)
         for part, position in self._positions.items():
-            if self._memory is not None and not exists(part):
+            if self._memory is not None and not partitions.exists(part):
                 self._memory[position : position + _ROW.size] = bytes(_ROW.size)
 
     def _add_row(self, part: PartitionId, end: int) -> None:

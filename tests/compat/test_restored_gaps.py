@@ -43,7 +43,7 @@ def test_restore_of_its_archive_has_the_markers(installation):
     assert read_files(installation.root / "again", installation.ledger) == installation.ledger
 
 
-@pytest.mark.parametrize("partition", [1, 7], ids=["same index", "new index"])
+@pytest.mark.parametrize("partition", [pytest.param(1, marks=pytest.mark.full), 7], ids=["same index", "new index"])
 def test_repair_survives_a_power_failure_at_any_step(installation, partition):
     name, settings = f"middle.accepted-{partition}", TopicSettings(segment_index_bytes=1024)
     original = installation.root / "unopened" / "data"

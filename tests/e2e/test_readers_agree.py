@@ -40,11 +40,9 @@ EXIT_CODES = {
 CI_CASES = [
     Case("first", "purged"),
     Case("middle", "accepted"),
-    Case("middle", "expired"),
     Case("last", "accepted"),
     Case("part", "unaccepted"),
     Case("indexes", "partly"),
-    Case("head", "unaccepted"),
 ]
 
 
@@ -218,7 +216,9 @@ def test_verify(run, case, command):
     for log, row in zip(LOGS, json.loads(run(command))["partitions"], strict=True):
         failed = offsets_in(found for found in row["ranges"] if found["verdict"] == "FAILURE")
         reported = offsets_in(found for found in row["ranges"] if found["verdict"] != "OK")
-        cut = case.list_cut(log)
+        # While the head still lists a missing segment, only that segment fails.
+        is_listed = case.state == "unaccepted" and case.place != "head"
+        cut = [] if is_listed else case.list_cut(log)
         assert [offset for offset in failed if offset in case.lost] == case.unaccepted
         assert set(failed) <= {*case.unaccepted, *log.list_cut(case.unaccepted)}
         if case.state in ("purged", "expired"):

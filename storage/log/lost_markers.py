@@ -11,9 +11,7 @@ from tierd.base.errors import CorruptFile
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.recovery.changed_files import reopen_segment
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
-from tierd.storage.recovery.gap_markers import (
-    encode_markers,
-)
+from tierd.storage.recovery.gap_markers import encode_markers
 from tierd.storage.recovery.txn_index_rebuild import load_producers_at
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span
-from tierd.storage.format.batch import ControlType, encode_control_batch
+from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.format.txn_index import ENTRY_BYTES, AbortedEntry, encode_txn_index, parse_txn_index
@@ -140,7 +140,7 @@ class GapMarkerWriter:
         wanted = unmarked if keeps_index else plan.entries
         extent = self._measure(base, gap[0])
         markers_bytes = sum(map(len, encode_markers(unmarked, (), 0, self.epoch_at)))
-        has_other_batches = extent.file_bytes > extent.valid_bytes + markers_bytes
+        has_other_batches = extent.file_bytes > extent.valid_bytes + markers_bytes or _has_records_after(extent)
         has_markers = self._measure(base, gap[1]).next_offset > unmarked[-1].marker_offset
         is_truncated = extent.next_offset < extent.indexed_to <= gap[0]  # its validation records that loss
         if has_other_batches or is_truncated or (has_markers and keeps_index):
@@ -187,6 +187,15 @@ class GapMarkerWriter:
         else:
             self.disk.unlink(path)
             self.disk.fsync_dir(self.directory)
+
+
+def _has_records_after(extent: SegmentExtent) -> bool:
+    """Return whether the few bytes after *extent* have a batch that is not a marker. A torn one is from a repair."""
+    path = extent.files.path()
+    with path.open("rb") as file, suppress(CorruptFile):
+        file.seek(extent.valid_bytes)
+        return any(not header.control for _, header in iter_batches(memoryview(file.read()), str(path)))
+    return False
 
 
 def _list_producers(entries: Iterable[AbortedEntry]) -> list[int]:

@@ -28,10 +28,7 @@ from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse
 from tierd.storage.recovery.changed_files import create_empty_log
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.recovery.format_check import check_formats
-from tierd.storage.recovery.gap_markers import (
-    GapMarkerWriter,
-    find_unmarked_gap,
-)
+from tierd.storage.recovery.gap_markers import GapMarkerWriter, find_unmarked_gap
 from tierd.storage.recovery.leftover_files import (
     PartitionFiles,
     clean_up_leftovers,

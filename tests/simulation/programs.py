@@ -63,7 +63,7 @@ def install():
     ClusterRequests.describe_acls = ClusterRequests.describe_quotas = ClusterRequests.describe_users = lambda _: []
     store_factory.FileStore = Client
     runtime_directory.open_runtime_directory = lambda: _hosts[kernel.task.process].runtime
-    power_failure.read_boot_id = lambda: host.boot_id if (host := _hosts.get(kernel.task.process)) else None
+    power_failure.read_boot_id = lambda: _hosts[kernel.task.process].boot_id
     Acceptor.open = _listen
     asyncio.create_subprocess_exec = _start_child
     # Locks have no effect here, so a command would remove the scratch directories of all others in a shared parent.

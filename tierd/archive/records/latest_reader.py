@@ -136,9 +136,9 @@ class LatestReader(RecordReader):
 
     def _list_compacted(self) -> Sequence[int]:
         """The scan also finds compaction in segments without a record count. A dry run has no scan."""
-        return (
-            self.bounds.compacted if self._scan.latest else sorted({*self.bounds.compacted, *super()._list_compacted()})
-        )
+        if self._scan.latest:
+            return self.bounds.compacted
+        return sorted({*self.bounds.compacted, *super()._list_compacted()})
 
     def _read_steps(self, *arguments: Any) -> Iterator[Event | None]:
         return self._drop_reported(super()._read_steps(*arguments))

@@ -170,10 +170,9 @@ class SegmentReader:
         outcome = self._outcome(header) if self._may_match(header) else TransactionOutcome.ABORTED
         if self._run.entries and self._run.data is not data:
             yield self._take_run()
-        if header.control and self._lost and not uncovered(self._lost, self._offset, end):
-            yield from self._report(
-                end, MissingCause.GAP, LOST_BEFORE_UPLOAD
-            )  # the marker was written in place of a lost record
+        replaces_lost_record = header.control and self._lost and not uncovered(self._lost, self._offset, end)
+        if replaces_lost_record:
+            yield from self._report(end, MissingCause.GAP, LOST_BEFORE_UPLOAD)
         elif outcome is TransactionOutcome.UNKNOWN and self._outcomes.error is not None:
             yield from self._report_error(end, self._outcomes.error)
         elif outcome is TransactionOutcome.UNKNOWN:

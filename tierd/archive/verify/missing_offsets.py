@@ -129,9 +129,8 @@ def check_record_count(
     count does not tell which offsets are missing, so most findings cover the whole segment."""
     base, stop = span
     start = max(base, evidence.log_start)
-    findings = _report_recorded_loss(
-        intersect(evidence.losses.recorded, start, stop), segment_id
-    )  # markers may fill their offsets
+    recorded = intersect(evidence.losses.recorded, start, stop)  # markers may fill their offsets
+    findings = _report_recorded_loss(recorded, segment_id)
     if records is None or records >= _count_offsets(evidence, base, stop):
         return findings
     missing = stop - base - records

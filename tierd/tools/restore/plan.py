@@ -15,10 +15,10 @@ from tierd.archive.records.unverified import select_unverified
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, subtract, uncovered
+from tierd.base.offset_ranges import Span, intersect, subtract, uncovered
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.claims import OwnerClaim
-from tierd.remote.metadata.heads import Gap
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import HeadKey, Key, ObjectKind, TopicFileKey
 from tierd.remote.segment.manifest import EpochStart
@@ -120,9 +120,7 @@ class PartitionRestorePlan:
     @property
     def lost_end(self) -> tuple[tuple[int, int], ...]:
         """Offsets after the last segment that are recorded as lost, unless the cut comes before them."""
-        after = (
-            (max(start, self.log_end), stop) for start, stop in self.evidence.losses.recorded if stop > self.log_end
-        )
+        after = intersect(self.evidence.losses.recorded, self.log_end, ALL_OFFSETS)
         return () if self.is_cut else self._without_purged(after)
 
     def _without_purged(self, spans: Iterable[Span]) -> tuple[Span, ...]:
@@ -355,9 +353,7 @@ def _partitions(
 def _is_complete(row: CatalogSegment, evidence: LossEvidence) -> bool:
     """The record count includes the markers that were written in place of lost records."""
     segment = row.remote
-    return row.has_all_records and not any(
-        a < segment.next_base and segment.base < b for a, b in evidence.losses.recorded
-    )
+    return row.has_all_records and not intersect(evidence.losses.recorded, segment.base, segment.next_base)
 
 
 def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[SegmentPrefix]:

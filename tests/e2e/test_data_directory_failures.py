@@ -80,12 +80,16 @@ def test_disk_failure_takes_only_its_partitions_offline(tmp_path: Path) -> None:
         disk.mount()
         daemon.start()
         assert {row["state"] for row in daemon.status()["directories"]} == {"online"}
+        lost = {row["partition"]: row["offsets"] for row in daemon.status()["problems"] if row["kind"] == "lost"}
+        assert lost.keys() <= set(bad)  # only unflushed records on the failed disk
         with connect(daemon) as client:
             for number in range(4):
                 end = client.produce("t", batch(), number).base_offset
-                # only unflushed data on the failed disk is lost
-                assert end in (0, 20) if number in bad else end == 23
-                assert read_all(client, "t", number, end + 3) == list(range(end + 3))
+                assert end == (20 if number in bad else 23)
+                _, first = lost.get(number, (0, 0))
+                assert read_all(client, "t", number, end + 3) == list(range(first, end + 3))
+        if lost:
+            daemon.run_command("gaps", "accept", "t", "--why", "not flushed")
         daemon_ops.copy(daemon, roll=True)
         assert daemon.stop() == 0
 

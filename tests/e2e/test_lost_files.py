@@ -211,7 +211,7 @@ def test_transaction_is_aborted_if_its_coordinator_is_lost_before_any_checkpoint
         shutil.rmtree(daemon.data / "__transaction_state-0")
         daemon.start()
         daemon_ops.copy(daemon, roll=True)
-        assert "the directory of __transaction_state-0 was missing" in daemon.run_command("status").stdout
+        assert "lost the latest changes in __transaction_state-0" in daemon.run_command("status").stdout
 
 
 def test_status_reports_an_accepted_gap_until_the_bucket_has_its_acceptance(tmp_path):

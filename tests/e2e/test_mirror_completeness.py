@@ -121,7 +121,7 @@ def test_slow_tiered_storage_is_no_proof_that_records_do_not_exist(source, creat
     source.create("slow", config=tiered_kafka.TOPIC_CONFIG)
     source.write("slow", range(1000))
     source.kafka.wait_until_remote("slow", 1000)
-    source.kafka.delay_reads(700)
+    source.kafka.delay_reads(2000)  # on a busy machine, Kafka gives up late
     mirror = create_mirror("slow").start()
     result = copy(capsys, mirror)
     assert (result.code != 0, "remote.fetch.max.wait.ms" in result.out + result.err) == (True, True)

@@ -25,6 +25,7 @@ from tierd.archive.records.packed_records import PackedRecords, encode_payload, 
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
+from tierd.remote.metadata.loss_map import LossMap
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, encode_header, parse_header
 from tierd.storage.format.compression import Codec, compress
@@ -206,7 +207,7 @@ def test_damaged_and_compacted_archives_give_the_same_events(tmp_path, monkeypat
     ranges = list(pairwise([0, starts[30], starts[60], log.end]))
     if seed % 2:
         log.batches = [raw for raw in log.batches if parse_header(raw).transactional or random.random() < 0.7]
-        evidence = {"lost": [(starts[10], starts[25])], "compacted_below": starts[75]}
+        evidence = {"losses": LossMap(never_uploaded=((starts[10], starts[25]),)), "compacted_below": starts[75]}
         create = segment_reader.SegmentReader.__init__
         monkeypatch.setattr(
             segment_reader.SegmentReader,

@@ -119,6 +119,6 @@ def test_all_readers_see_the_same_records(tmp_path, writer, seed):
         build_owned(log, is_watch_mode=writer == "watch")
     verified, failed, check = verify(bucket)
     assert cat(bucket, tmp_path) == verified == restore(bucket, tmp_path) == rebuild(bucket, tmp_path)
-    accepted = {offset for gap in check.gaps for offset in range(gap.start, gap.stop)}
+    accepted = {offset for gap in check.losses.gaps for offset in range(gap.start, gap.stop)}
     assert failed == set(range(check.log_start, check.copied_to)) - {offset for offset, _ in verified} - accepted
     assert writer != "plugin" or all(epoch != 2 for _, epoch in verified)

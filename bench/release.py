@@ -11,6 +11,7 @@ from bench.archive.testbed import Testbed
 from kit.servers.daemon import LEAN
 
 RELEASE_0_2_0 = "2458e55a"
+RELEASE_0_3_0 = "99abb444"
 CURRENT, RELEASE = "current", "release"
 _REPOSITORY = Path(__file__).parents[1]
 _DESCRIBE = "import tierd, tierd.native; print(tierd.__path__[0]); print(tierd.native.compiled is not None)"

@@ -16,7 +16,7 @@ SECTIONS = {
     "connections": ("Small requests and many connections", ["bench crowd-produce crowd-fetch crowd-produce-tls"]),
     "startup": (
         "Startup, recovery and compaction",
-        ["bench start --rounds 1", "bench recovery compaction-100 compaction-1k"],
+        ["bench start --rounds 1", "bench recovery compaction-100 compaction-1k", "bench.restart"],
     ),
     "transfers": (
         "Transfers at cloud latency",

@@ -13,6 +13,7 @@ from tierd.archive.verify.findings import Verdict
 from tierd.archive.verify.request_budget import Budget
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.plan import plan_conversion
+from tierd.archive.wal.view.snapshot import take_snapshot
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
@@ -90,3 +91,23 @@ def test_objects_that_are_released_during_a_pass_are_no_finding(tmp_path, logs_a
     wal.write_record(first)
     wal.bucket.store.delete(keys[::2])
     assert verify().verdict is Verdict.OK
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_new_partition", [False, True])
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_segment_with_a_commit_after_the_last_object_is_a_failure(tmp_path, restarts, is_new_partition, commits):
+    """A copy has taken the WAL before the other objects. `restore` and `replay` must agree with `verify`."""
+    wal, _, verify = build()
+    if restarts:
+        wal.claim(writes_wal=True)
+    (log,) = wal.create_topic("new") if is_new_partition else wal.partitions.values()
+    log.append(b"value", producer=1)
+    log.end_transaction(1, commits=commits)
+    key = wal.write_object()
+    convert_wal(wal.bucket, plan_conversion(wal.bucket), tmp_path, PosixDisk(), on_segment=wal.upload)
+    assert verify().verdict is Verdict.OK
+
+    wal.bucket.store.delete([key])
+    assert [key in problem for problem in verify(FRESH).problems] == [True] * commits
+    assert take_snapshot(wal.bucket, lambda topic, topic_id: True).plan.has_unknown_end is commits

@@ -261,6 +261,7 @@ class Verifier:
             claims=self._listing.claims,
             checkpoint=self._checkpoint,
             wants=lambda topic, _: not self._topics or matches_any(topic, self._topics),
+            existing=self._listing.partitions,
             allows=lambda cost: self._budget.allows(self._store.cost.plus(cost)),
             on_object=lambda: self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, "WAL")),
         ).run()

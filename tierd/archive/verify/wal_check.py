@@ -85,6 +85,8 @@ class WalCheck:
     claims: Sequence[OwnerClaim]
     checkpoint: VerifyCheckpoint
     wants: Callable[[str, PartitionId], bool]
+    existing: Sequence[PartitionKey]
+    """The partitions that have objects."""
     allows: Callable[[Cost], bool]
     """Returns whether the budget has this much left."""
     on_object: Callable[[], None]
@@ -106,7 +108,7 @@ class WalCheck:
 
     def _check(self) -> None:
         cursor = self.checkpoint.wal
-        plan = plan_conversion(self.bucket, self.wants, self.claims) if cursor is None else self._resume_plan(cursor)
+        plan = self._read_plan(self.claims) if cursor is None else self._resume_plan(cursor)
         if plan is None:
             return
         cursor = cursor or _start_cursor(plan)
@@ -122,6 +124,9 @@ class WalCheck:
             self._result.cursor = cursor
         else:
             self._conclude(plan, cursor)
+
+    def _read_plan(self, claims: Sequence[OwnerClaim] | None = None) -> WalPlan | None:
+        return plan_conversion(self.bucket, self.wants, claims, self.existing)
 
     def _resume_plan(self, cursor: WalCursor) -> WalPlan:
         stored = {item.key.part: StoredLog(end=item.expected[0][0]) for item in cursor.partitions}
@@ -178,7 +183,7 @@ class WalCheck:
         damage = [*cursor.damage, *find_missing_last(keys, plan)]
         is_resumed = self.checkpoint.wal is not None
         if plan.has_unknown_end or is_resumed:  # the segments of any partition may show that objects are missing
-            plan = plan_conversion(self.bucket, self.wants) or plan
+            plan = self._read_plan() or plan
         elif doubtful or damage or plan.tail.errors or plan.tail.record is None:
             plan = plan_conversion(self.bucket, lambda _, part: part in doubtful) or plan
         for item in cursor.partitions:

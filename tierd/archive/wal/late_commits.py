@@ -5,8 +5,10 @@ In own mode, a segment with a COMMIT marker is uploaded only after a cut has pas
 copy of the bucket that took the WAL before the segments. Other partitions may then lack parts of the transaction.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.producer_state import read_seed
@@ -23,28 +25,47 @@ from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import parse_snapshot
 
 
+class _LastCut(NamedTuple):
+    """The last instant of the newest run that the WAL shows. Without an object of that run, it is the run's start."""
+
+    time_ms: int
+    find_end: Callable[[PartitionId], int]
+    next_position: WalPosition
+
+
 def check_for_late_commits(
     bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], segments: Iterable[RemoteSegment]
 ) -> WalTail:
     """Return *tail*, with an unknown end if one of the *segments* has such a marker. Raise RemoteUnavailable."""
-    cut_ms = tail.cut_ms
-    is_mirrored = any(claim.mirror and claim.epoch == tail.last.epoch for claim in claims)
-    has_later_run = any(claim.topics and claim.epoch > tail.last.epoch for claim in claims)
-    if cut_ms is None or tail.has_unknown_end or is_mirrored or has_later_run:
+    if (cut := _find_last_cut(tail, claims)) is None:
         return tail
-    recent = (segment for segment in segments if (segment.largest_timestamp_ms or 0) >= cut_ms)
-    late = [
-        segment for segment in recent if segment.size_bytes and segment.next_base > find_cut_end(tail, segment.part)
-    ]
+    recent = (segment for segment in segments if (segment.largest_timestamp_ms or 0) >= cut.time_ms)
+    late = [segment for segment in recent if segment.size_bytes and segment.next_base > cut.find_end(segment.part)]
     if not late:
         return tail
     has_writer_continued = read_wal_tail(bucket, claims).last > tail.last
     if has_writer_continued:
         return tail
     for segment in late:
-        if _has_commit_since(bucket, segment, find_cut_end(tail, segment.part), cut_ms):
-            return replace(tail, last=WalPosition(tail.last.epoch, tail.last.sequence + 1))
+        if _has_commit_since(bucket, segment, cut.find_end(segment.part), cut.time_ms):
+            return replace(tail, last=cut.next_position, is_continued=False)
     return tail
+
+
+def _find_last_cut(tail: WalTail, claims: Sequence[OwnerClaim]) -> _LastCut | None:
+    """Return None if the end is already unknown, or if the uploads of the newest run did not wait for cuts."""
+    if tail.has_unknown_end:
+        return None
+    epoch = tail.last.epoch
+    run = next((claim for claim in reversed(claims) if claim.topics and claim.epoch > epoch), None)
+    if run is not None:
+        waits_for_cuts = run.writes_wal and not run.mirror
+        start = _LastCut(run.claimed_ms, lambda part: run.first_append(part) or 0, WalPosition(run.epoch, 1))
+        return start if waits_for_cuts else None
+    is_mirrored = any(claim.mirror and claim.epoch == epoch for claim in claims)
+    if tail.cut_ms is None or is_mirrored:
+        return None
+    return _LastCut(tail.cut_ms, partial(find_cut_end, tail), WalPosition(epoch, tail.last.sequence + 1))
 
 
 def find_cut_end(tail: WalTail, part: PartitionId) -> int:

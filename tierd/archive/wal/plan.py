@@ -97,6 +97,8 @@ class WalPlan:
     claims: Sequence[OwnerClaim]
     partitions: Mapping[PartitionId, PartitionPlan]
     """The selected partitions of live topics in the WAL's state, including those to which it adds nothing."""
+    outside_state: Mapping[PartitionId, StoredLog]
+    """The other selected partitions that were read. They had no records at the cut."""
 
     @property
     def cut_ms(self) -> int | None:
@@ -117,32 +119,34 @@ def plan_conversion(
     bucket: Bucket,
     wants: Callable[[str, PartitionId], bool] = lambda topic, part: True,
     claims: Sequence[OwnerClaim] | None = None,
+    existing: Iterable[PartitionKey] = (),
 ) -> WalPlan | None:
     """Like `read_plan`, but return None if the bucket has no WAL."""
     if not has_wal_keys(bucket):
         known_claims = read_last_run(bucket) if claims is None else claims
         if not expects_wal(known_claims):
             return None
-    return read_plan(bucket, wants, claims)
+    return read_plan(bucket, wants, claims, existing)
 
 
 def read_plan(
-    bucket: Bucket, wants: Callable[[str, PartitionId], bool], claims: Sequence[OwnerClaim] | None = None
+    bucket: Bucket,
+    wants: Callable[[str, PartitionId], bool],
+    claims: Sequence[OwnerClaim] | None = None,
+    existing: Iterable[PartitionKey] = (),
 ) -> WalPlan:
     """Plan the conversion of the wanted partitions. Blocking. Raise RemoteUnavailable or NewerFormat.
 
     The segments are read after the state, because the state relies on the segments that existed when it was written.
-    While a daemon is running, they may therefore end after the cut.
+    While a daemon is running, they may therefore end after the cut. *existing* names the partitions that have objects.
+    Those that the state omits are read too, because their segments may show that objects are missing.
     """
     if claims is None:
         claims = _read_claims(bucket)
     tail = read_wal_tail(bucket, claims)
-    wanted = [
-        PartitionKey(state.topic, part.topic_id, part.partition)
-        for part, state in tail.state.items()
-        if wants(state.topic, part)
-    ]
-    stored = read_stored_logs(bucket, wanted, claims)
+    keys = [PartitionKey(state.topic, part.topic_id, part.partition) for part, state in tail.state.items()]
+    keys += (key for key in existing if key.part not in tail.state)
+    stored = read_stored_logs(bucket, [key for key in keys if wants(key.topic, key.part)], claims)
     segments = (row.remote for stored_log in stored.values() for row in stored_log.segments)
     return build_plan(check_for_late_commits(bucket, tail, claims, segments), claims, stored)
 
@@ -154,7 +158,8 @@ def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[Part
     for part, state in tail.state.items():
         if part in stored:
             partitions[part] = _plan_partition(state, later, stored[part])
-    return WalPlan(tail=tail, claims=claims, partitions=partitions)
+    outside_state = {part: stored_log for part, stored_log in stored.items() if part not in tail.state}
+    return WalPlan(tail=tail, claims=claims, partitions=partitions, outside_state=outside_state)
 
 
 def _plan_partition(state: PartitionState, later: LaterRuns, stored: StoredLog) -> PartitionPlan:

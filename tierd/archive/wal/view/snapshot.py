@@ -13,9 +13,8 @@ from functools import partial
 
 from tierd.archive.listing.folders import PartitionKey, list_partitions, list_topics
 from tierd.archive.listing.reported_coverage import ignoring_unreadable
-from tierd.archive.wal.late_commits import check_for_late_commits
 from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan
-from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
+from tierd.archive.wal.stored_logs import StoredLog
 from tierd.archive.wal.tail import list_wal_objects, read_first_needed
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import intersect
@@ -69,10 +68,7 @@ def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
         with_head = {PartitionKey(key.topic, key.topic_id, key.partition) for key in heads.result()}
         topic_ids = {key.topic_id for key in files.result()}
     existing = [key for key in with_objects | with_head if wants(key.topic, key.topic_id)]
-    plan = _plan_cut(bucket, wants)
-    outside_state = _plan_outside_state(bucket, plan, existing) if is_current(plan) else {}
-    segments = (row.remote for item in outside_state.values() for row in item.stored.segments)
-    plan = replace(plan, tail=check_for_late_commits(bucket, plan.tail, plan.claims, segments))
+    plan = _plan_cut(bucket, wants, existing)
     if plan.tail.preamble is None or plan.has_unknown_end:
         confirm_absence(bucket, first_needed)
     return BucketSnapshot(
@@ -82,7 +78,7 @@ def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
         topics=topic_ids | {key.topic_id for key in existing} | {part.topic_id for part in plan.tail.state},
         partitions={key.part for key in existing} | plan.tail.state.keys(),
         with_head={key.part for key in with_head},
-        outside_state=outside_state,
+        outside_state=_plan_outside_state(plan, existing) if is_current(plan) else {},
     )
 
 
@@ -92,20 +88,20 @@ def confirm_absence(bucket: Bucket, first_needed: WalPosition) -> None:
         raise WalChanged("objects of the write-ahead log were deleted while it was being read; try again")
 
 
-def _plan_cut(bucket: Bucket, wants: TopicFilter) -> WalPlan:
+def _plan_cut(bucket: Bucket, wants: TopicFilter, existing: Sequence[PartitionKey]) -> WalPlan:
     """In own mode, a segment that follows a later cut may have only some of a transaction's COMMIT markers.
 
     The first plan is not shortened, because that could drop a segment which was uploaded before the command began.
     """
     for _ in range(2):
-        plan = read_plan(bucket, lambda topic, part: wants(topic, part.topic_id))
+        plan = read_plan(bucket, lambda topic, part: wants(topic, part.topic_id), existing=existing)
         ends = {part: max(state.log_end, state.logged_end) for part, state in plan.tail.state.items()}
         is_overtaken = any(item.stored.end > ends[part] for part, item in plan.partitions.items())
         has_exact_cut = is_current(plan) and not is_mirrored(plan) and not plan.tail.has_unknown_end
         if not (is_overtaken and has_exact_cut and list_wal_objects(bucket, after=plan.tail.last)):
             return plan
     stored = {part: _drop_later_segments(item.stored, ends[part]) for part, item in plan.partitions.items()}
-    return build_plan(plan.tail, plan.claims, stored)
+    return build_plan(plan.tail, plan.claims, {**stored, **plan.outside_state})
 
 
 def _drop_later_segments(stored: StoredLog, cut: int) -> StoredLog:
@@ -119,13 +115,11 @@ def _drop_later_segments(stored: StoredLog, cut: int) -> StoredLog:
     return replace(stored, end=end, segments=kept, holes=intersect(stored.holes, 0, end))
 
 
-def _plan_outside_state(
-    bucket: Bucket, plan: WalPlan, existing: Sequence[PartitionKey]
-) -> Mapping[PartitionId, PartitionPlan]:
-    others = [key for key in existing if key.part not in plan.tail.state]
+def _plan_outside_state(plan: WalPlan, existing: Sequence[PartitionKey]) -> Mapping[PartitionId, PartitionPlan]:
+    others = [key for key in existing if key.part in plan.outside_state]
     empty = partial(PartitionState, log_start=0, logged_end=0, log_end=0, leader_epoch=-1)
     tail = replace(plan.tail, state={key.part: empty(part=key.part, topic=key.topic) for key in others})
-    return build_plan(tail, plan.claims, read_stored_logs(bucket, others, plan.claims)).partitions
+    return build_plan(tail, plan.claims, plan.outside_state).partitions
 
 
 def _pin_documents(bucket: Bucket) -> Bucket:

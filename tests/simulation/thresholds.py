@@ -71,6 +71,8 @@ _SMALL_WAL_VALUES = {
     "broker.wal.backlog.MIN_SEGMENT_BYTES": (1, 400),
     "broker.wal.backlog._CATCH_UP_ROLL_MS": (2_000,),
     "remote.wal.chunks.CHUNK_BYTES": (150, 1_000),
+    "tiering.repair.wal_recovery._MIN_SPOOLED_BYTES": (1, 500),
+    "tiering.repair.wal_recovery._SHARE_OF_FREE_SPACE": (0,),
     "tiering.wal.release_policy.GRACE_MS": (0, 5_000, 20_000),
     "tiering.wal.release_policy.MAX_HOLD_MS": (30_000, 60_000),
 }

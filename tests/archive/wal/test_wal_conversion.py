@@ -15,6 +15,7 @@ from tierd.archive.verify.findings import Verdict
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.plan import WalChanged, plan_conversion
 from tierd.base.errors import DiskFull, RemoteUnavailable
+from tierd.base.offset_ranges import subtract
 from tierd.remote.errors import KeyMissing, ObjectArchived
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import Gap
@@ -265,6 +266,48 @@ def test_a_missing_segment_is_replaced_if_the_wal_has_all_of_it(scene):
     scene.expect([(4, 8), (12, 14)])
     scene.store.delete([keys[3]])
     scene.expect([(12, 14)])
+
+
+def convert_with_little_space(scene, max_spooled_bytes):
+    """Delete the files of each segment, as a recovery does. Return the batches, the losses and the peak size."""
+    batches, sizes = [], []
+    scene.directory /= "staging"
+    scene.directory.mkdir()
+
+    def measure(*_):
+        sizes.append(sum(path.stat().st_size for path in scene.directory.rglob("*.log")))
+
+    def consume(segment):
+        measure()
+        batches.append(segment.log_path.read_bytes())
+        segment.log_path.unlink()
+
+    result = scene.convert(on_segment=consume, on_progress=measure, max_spooled_bytes=max_spooled_bytes)
+    return b"".join(batches), list(result.partitions[scene.log.part].lost), max(sizes)
+
+
+@pytest.mark.parametrize("is_logged_again", [False, True])
+def test_records_after_missing_objects_need_no_more_space(scene, is_logged_again):
+    keys = scene.write(200)
+    scene.store.delete([keys[1], keys[100]])
+    if is_logged_again:
+        scene.log.logged_end = 0
+        scene.write_object()
+    batches, lost, peak_bytes = convert_with_little_space(scene, 1_000)
+    assert lost == ([] if is_logged_again else [(2, 4), (200, 202)])
+    assert batches == b"".join(scene.log.read(*span) for span in subtract([(0, 400)], lost))
+    assert peak_bytes < 3_000 or is_logged_again  # one range is not split
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_replacing_a_missing_segment_needs_no_more_space(scene, is_complete):
+    keys = scene.write(200)
+    stems = scene.archive(segment_bytes=50 * len(scene.log.read(0, 2)))
+    scene.write(100)
+    scene.store.delete([stems[1] + ".log", *([] if is_complete else [keys[99]])])
+    batches, lost, peak_bytes = convert_with_little_space(scene, 1_000)
+    assert (batches, lost) == (scene.log.read(100, 200) * is_complete + scene.log.read(400), [])
+    assert peak_bytes < 3_000
 
 
 @pytest.mark.parametrize("logs_again", [False, True])

@@ -4,6 +4,7 @@
 
 1. `downloads.py` yields the objects in order, `range_filter.py` selects their valid ranges, and `range_splitter.py`
    passes the batches to each partition's `spool.py`. The spool keeps the first copy of each wanted offset.
+   This step is repeated for the offsets that a spool has deferred for lack of space.
 2. `segment_builder.py` checks and indexes each complete file. Only then does a partition need its producer state.
 3. The planned offsets that are in no segment by now are lost, once `confirm_losses` has read the bucket again.
 """
@@ -50,7 +51,7 @@ def convert_wal(
 
     The callbacks run in this thread, and may block or raise. Each partition's segments arrive in offset order.
     A caller that deletes their files soon after can pass *max_spooled_bytes*: when the incomplete segments together
-    exceed it, the largest ones end early. Otherwise *directory* needs space for all segments.
+    exceed it, the largest ones end early or are deferred. Otherwise *directory* needs space for all segments.
 
     Raise WalChanged, DiskFull or OSError. RemoteUnavailable (including KeyMissing), RequestRefused (including
     ObjectArchived), NewerFormat and UnknownFormat are raised too, because they prove no loss.
@@ -68,6 +69,12 @@ def convert_wal(
         spools[key] = PartitionSpool(item, folder, disk, segment_bytes, builders[key].add)
     download = _Download(wanted, spools, on_progress, max_spooled_bytes)
     damage = [*download.run(bucket, plan), *map(str, plan.tail.errors)]
+    while repeated := [key for key, spool in spools.items() if spool.needs_another_pass]:
+        for key in repeated:
+            spools[key].begin_next_pass()
+        deferred = RangeFilter(plan, (wanted.partitions[key] for key in repeated))
+        download = _Download(deferred, spools, on_progress, max_spooled_bytes)
+        damage += download.run(bucket, plan)
     partitions = {part: ConvertedPartition(plan=item) for part, item in plan.partitions.items()}
     with closing(_load_histories(bucket, builders)) as loaded:
         for key, builder in loaded:
@@ -91,7 +98,7 @@ def _load_histories(
 
 
 class _Download:
-    """Fills the spools."""
+    """One pass over the objects, which fills the spools of the *wanted* partitions."""
 
     def __init__(
         self,
@@ -157,11 +164,11 @@ class _Download:
         return chunk
 
     def _release_largest(self, max_bytes: int) -> None:
-        spools = sorted(self._spools.values(), key=lambda spool: spool.releasable_bytes)
-        spooled_bytes = sum(spool.releasable_bytes for spool in spools)
+        spools = sorted(self._spools.values(), key=lambda spool: spool.size_bytes)
+        spooled_bytes = sum(spool.size_bytes for spool in spools)
         while spooled_bytes > max_bytes:
             largest = spools.pop()
-            spooled_bytes -= largest.releasable_bytes
+            spooled_bytes -= largest.size_bytes
             largest.release()
 
 

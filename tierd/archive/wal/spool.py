@@ -3,6 +3,9 @@
 Ranges repeat after a failed upload, and are out of order while a partition is logged again. The spool keeps the first
 copy of each offset that the plan wants. A hole among the segments is filled completely or not at all.
 
+A file after missing offsets waits, because a later range may still have them. If space is short, it is deleted instead,
+and its offsets are *deferred* to another pass over the objects. By then, it is known which offsets no range has.
+
 No file stays open. Blocking; raises DiskFull and OSError.
 """
 
@@ -15,7 +18,7 @@ from pathlib import Path
 from tierd.archive.wal.plan import PartitionPlan
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
-from tierd.base.offset_ranges import Span, intersect, subtract
+from tierd.base.offset_ranges import Span, intersect, merge_spans, subtract
 from tierd.config.topic_settings import KIB
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.file_names import log_file
@@ -49,7 +52,7 @@ class SpooledFile:
 
 
 class PartitionSpool:
-    """Passes each complete file to *on_file*, in offset order. A file after missing offsets waits for `finish`."""
+    """Passes each complete file to *on_file*, in offset order. Call `finish` after the last pass."""
 
     def __init__(
         self,
@@ -66,6 +69,9 @@ class PartitionSpool:
         self._missing: list[Span] = [*plan.holes, *plan.added]
         """The wanted offsets that no closed file has. They include those of the current file."""
         self._closed: list[SpooledFile] = []
+        self._deferred: list[Span] = []
+        self._unchecked_holes = plan.holes
+        """The holes of which it is not known yet whether the ranges fill them."""
         self._limit = 0
         self._file = SpooledFile(directory, -1, -1)
         self._buffer = bytearray()
@@ -94,23 +100,44 @@ class PartitionSpool:
             self._buffer = bytearray()
 
     @property
-    def releasable_bytes(self) -> int:
-        """The size of the current file, or 0 if it would have to wait for missing offsets."""
-        return 0 if self._must_wait(self._file) else self._file.size_bytes + len(self._buffer)
+    def size_bytes(self) -> int:
+        """The size of the current file and of those that wait."""
+        return sum(file.size_bytes for file in (*self._closed, self._file)) + len(self._buffer)
+
+    @property
+    def needs_another_pass(self) -> bool:
+        return bool(self._deferred)
 
     def release(self) -> None:
-        """Complete the current file before it is full."""
+        """Complete the current file before it is full, and defer the files that would have to wait."""
         self._close_file()
         self._file = SpooledFile(self._file.directory, -1, -1)
+        self._deferred = merge_spans([*self._deferred, *((file.base, file.stop) for file in self._closed)])
+        while self._closed:
+            self._delete(self._closed.pop())
+
+    def begin_next_pass(self) -> None:
+        """Collect only the deferred offsets from now on. The first of them wait for nothing, so each pass advances."""
+        self.release()
+        self._missing = subtract(self._deferred, self._list_incomplete_holes())
+        self._deferred = []
+        self._unchecked_holes = ()
 
     def finish(self) -> None:
         self._close_file()
+        incomplete = self._list_incomplete_holes()
         for file in self._closed:
-            hole = next((hole for hole in self._plan.holes if hole[0] < file.stop <= hole[1]), None)
-            if hole is None or not intersect(self._missing, *hole):
+            if intersect(incomplete, file.base, file.stop):
+                self._delete(file)
+            else:
                 self._on_file(file)
-            elif file.size_bytes:
-                self._disk.unlink(file.path)
+
+    def _list_incomplete_holes(self) -> list[Span]:
+        return [hole for hole in self._unchecked_holes if intersect(self._missing, *hole)]
+
+    def _delete(self, file: SpooledFile) -> None:
+        if file.size_bytes:
+            self._disk.unlink(file.path)
 
     def _add_needed(self, start: int, stop: int, batches: memoryview, append_ms: int) -> None:
         for first, end in subtract(self._missing, [(self._file.base, self._file.stop)]):
@@ -154,7 +181,8 @@ class PartitionSpool:
             self._on_file(self._closed.pop(0))
 
     def _must_wait(self, file: SpooledFile) -> bool:
-        return bool(intersect(self._missing, 0, max(file.base, self._plan.stored.end)))
+        stop = max([file.base, *(stop for _, stop in self._unchecked_holes)])
+        return bool(intersect([*self._missing, *self._deferred], 0, stop))
 
 
 def _trim(batches: memoryview, span: Span, wanted: Span, floor: int) -> tuple[int, int, memoryview]:

@@ -546,6 +546,7 @@ def test_input_whose_results_are_lost_is_reported(host, offline):
     assert host.list_reports() == [
         ("group ahead", "in", 10, 20, ["g"], ["app"]),
         ("kept tail", "a", 2, 4, ["g"], ["app"]),
+        ("transaction outcome", "b", 2, 4, [], []),
     ]
 
 

@@ -84,7 +84,7 @@ class Checker:
             if entry.value in found or not reading.selects(entry) or self.ledger.may_be_discarded(entry):
                 continue
             is_uncommitted = entry.is_transactional and not entry.is_committed
-            if reading.is_committed and (is_uncommitted or reading.is_behind_open_transaction(*place, entry.offset)):
+            if reading.is_committed and (is_uncommitted or _is_noted_as_hidden(entry, reading)):
                 continue
             if entry.acknowledged_ms < min(reading.find_pending_ms(*place), reading.until_ms or kernel.now_ms):
                 raise Violation(
@@ -247,6 +247,14 @@ def _awaits_other_marker(entry, reading):
     """In own mode, `tierd copy` covers a plain record, but not the later marker of a transaction before it."""
     is_hidden = reading.is_behind_open_transaction(entry.topic, entry.partition, entry.offset)
     return is_hidden and not entry.is_transactional
+
+
+def _is_noted_as_hidden(entry, reading):
+    """Whether the reader has named an open transaction before *entry*, or the unknown outcome of its own."""
+    place = entry.topic, entry.partition
+    unknown = (one for one in reading.unverified if one.kind == "transaction outcome" and one.is_in(*place))
+    is_unknown = entry.is_transactional and any(one.start <= entry.offset < one.stop for one in unknown)
+    return is_unknown or reading.is_behind_open_transaction(*place, entry.offset)
 
 
 def _list_unreported(entries, reading):

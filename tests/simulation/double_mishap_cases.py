@@ -165,6 +165,31 @@ def coordinator_is_lost_before_a_partition_has_its_marker(case):
     assert case.list_unverified() == [(case.archived_end, len(case.ledger.entries), "transaction outcome")]
 
 
+def _lose_marker_of_uploaded_transaction(case, *, knows_end):
+    node, start = case.node, case.archived_end
+    node.keeps_runtime_files = knows_end
+    assert node.command("topics", "alter", "t", "--set", "internal.segment.bytes=100", "--yes")[0] == 0
+    case.produce(node, _PLACE, transaction := Transaction(node))
+    marker_offset = len(case.ledger.entries)
+    transaction.end(commit=True)
+    kernel.sleep(1)  # the marker has started a segment, so the records are uploaded
+    node.crash()
+    remove(case.directory)
+    for checkpoint in () if knows_end else list(case.directory.parent.glob("re*-offset-checkpoint")):
+        remove(checkpoint)
+    found = case.list_unverified()
+    assert (start, marker_offset + knows_end, "transaction outcome") in found, found
+    case.checker.check_snapshot()
+
+
+def marker_of_an_uploaded_transaction_is_lost_in_a_gap(case):
+    _lose_marker_of_uploaded_transaction(case, knows_end=True)
+
+
+def marker_of_an_uploaded_transaction_is_lost_without_a_known_end(case):
+    _lose_marker_of_uploaded_transaction(case, knows_end=False)
+
+
 def rolled_back_host_takes_writes_without_the_bucket(case):
     node = case.node
     node.crash()

@@ -18,6 +18,11 @@ from simulation.timestamps import Timestamps
 from simulation.watch_ledger import read_values
 
 
+def list_quarantined(node):
+    logs = sorted((node.state / "set-aside").rglob("*.log"))
+    return [value for log in logs for _, value in read_values(log.read_bytes())]
+
+
 class Owner(Node):
     """A host, and the records that its running daemon has in its log."""
 
@@ -72,15 +77,11 @@ class Owner(Node):
             self.ledger.report_archived(evicted, f"an eviction on {self.name}")
 
     def _note_quarantine(self):
-        for value in self._list_quarantined() if self.was_rolled_back else ():
+        for value in list_quarantined(self) if self.was_rolled_back else ():
             entry = self.ledger.entries.get(value)
             if entry is not None and entry.archived_by is None:
                 entry.damaged_by = "its quarantine"
                 (self._held or {}).pop(value, None)
-
-    def _list_quarantined(self):
-        logs = sorted((self.state / "set-aside").rglob("*.log"))
-        return [value for log in logs for _, value in read_values(log.read_bytes())]
 
     def crash(self):
         super().crash()

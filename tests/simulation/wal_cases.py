@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 from simulation import thresholds
 from simulation.kernel import kernel
+from simulation.own_scenario import list_quarantined
 from simulation.own_wal_scenario import Scenario
 from simulation.wal import checks, objects, recoveries
 from simulation.wal.clients import INPUT
@@ -169,6 +170,22 @@ def wal_owner_returns_with_a_transaction_that_was_not_logged(case):
     """Its successor has reused the offsets in one of the partitions."""
     _replace_owner_after_unlogged_transaction(case, [_PLAIN, _OTHER])
     _return_to_reused_offsets(case)
+
+
+def wal_owner_returns_and_quarantines_only_what_the_bucket_lacks(case):
+    """Its log has a segment that it has uploaded, records that its successor has recovered, and unlogged ones."""
+    archived = case.clients.produce(case.a, _PLAIN)
+    assert case.a.command("copy", "--roll", "--wait")[0] == 0
+    archived += case.clients.produce(case.a, _PLAIN)
+    case.await_cut(case.a)
+    case.bucket.unreachable.add("a")
+    unlogged = case.clients.produce(case.a, _PLAIN)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+    case.replace(case.b)
+    _return_to_reused_offsets(case)
+    assert set(archived) <= case.ledger.promised.keys()
+    assert list_quarantined(case.a) == [entry.value for entry in unlogged]
 
 
 def wal_owner_returns_with_the_offset_of_a_discarded_transaction(case):

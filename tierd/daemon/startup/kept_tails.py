@@ -6,7 +6,7 @@ log disproves that (`broker/transactions/intact_commits.py`). Two kinds of unver
 - A *kept tail* has their records. They may be incomplete, or a group that returned to the cut may write them again.
 - A *group ahead* has the input whose offsets they committed. Its results may be lost, and the group does not repeat it.
 
-If the coordinator's log is lost too, an open transaction has an unknown *transaction outcome*.
+An open transaction whose marker or decision may be lost has an unknown *transaction outcome*.
 """
 
 import logging
@@ -63,19 +63,28 @@ async def describe_kept_tails(
     return ranges
 
 
-def describe_unknown_outcomes(partitions: PartitionManager, journal: RecoveryJournal) -> list[UnverifiedOffsets]:
-    """Return the open transactions whose commit only a lost coordinator log may have had. Call it before their abort.
+def describe_unknown_outcomes(
+    partitions: PartitionManager, journal: RecoveryJournal, with_unknown_end: Container[PartitionId]
+) -> list[UnverifiedOffsets]:
+    """Return the open transactions whose commit may have been acknowledged. Call it before their abort.
 
-    A commit can be acknowledged before its markers are written, unless its topic waits for the bucket.
+    The log may have lost the marker. Or the coordinator's log has lost the decision, which is acknowledged before the
+    markers are written. Neither is possible if the topic waits for the bucket.
     """
-    lost = filter(None, map(partitions.by_id, journal.lost))
-    if not any(partition.name.topic == TRANSACTIONS_TOPIC for partition in lost):
-        return []
+    lost = set(filter(None, map(partitions.by_id, journal.lost)))
+    may_lack_decisions = any(partition.name.topic == TRANSACTIONS_TOPIC for partition in lost)
+
+    def is_unknown(partition: Partition) -> bool:
+        if partition.log.first_open is None or partition.internal or partition.log.settings.waits_for_bucket:
+            return False
+        has_later_gap = any(start > partition.log.decided_end for start, _ in partition.log.gaps)
+        may_lack_marker = partition in lost and (has_later_gap or partition.id in with_unknown_end)
+        return may_lack_decisions or may_lack_marker
+
     reason = UnverifiedReason.TRANSACTION_OUTCOME
     return [
         UnverifiedOffsets(partition.name.topic, partition.id, partition.log.decided_end, partition.log.log_end, reason)
-        for partition in partitions
-        if partition.log.first_open is not None and not (partition.internal or partition.log.settings.waits_for_bucket)
+        for partition in filter(is_unknown, partitions)
     ]
 
 

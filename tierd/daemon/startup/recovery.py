@@ -290,7 +290,9 @@ class Recovery:
             unfenced = transactions.list_state_partitions()
         result = await transactions.remove_transactional_ids(unfenced, self._list_replaced_logs())
         self._transactional_ids = result.transactional_ids
-        await self._record_unverified(describe_unknown_outcomes(self.partitions, self.journal) if repairs else ())
+        if repairs:
+            with_unknown_end = {end.part for end in self._lost_directories.list_unverified()}
+            await self._record_unverified(describe_unknown_outcomes(self.partitions, self.journal, with_unknown_end))
         await transactions.abort_orphaned()
         self.journal.record_fenced(result.unavailable)
 

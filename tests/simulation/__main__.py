@@ -184,7 +184,7 @@ def main():
             seeds += 1
             requests += result["requests"]
             scenario = result["seed"].partition(":")[0]
-            schedule.record_end(scenario, result["cpu_s"])
+            schedule.record_end(scenario, result["cpu_s"], has_failed=bool(result["failure"]))
             counts.setdefault(scenario, Counter()).update(result["counts"], seeds=1)
             print_result(result, arguments)
             if result["failure"]:
@@ -198,6 +198,7 @@ def main():
     print_survey(outcomes if arguments.survey else {})
     if not arguments.json and not arguments.quiet:
         print_counts(counts)
+    print(*schedule.format_failure_rates(), sep="\n", file=sys.stderr)
     print(f"{seeds} seeds, {requests} bucket requests, {len(failed)} failed", *failed, file=sys.stderr)
     return int(bool(failed))
 

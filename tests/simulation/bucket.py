@@ -77,6 +77,8 @@ class Bucket:
         """The names of the hosts whose requests all fail."""
         self.before_send = lambda process, operation, key, weight: None
         """Called in the sender's task. It may freeze the sender, which holds the request back, or schedule a crash."""
+        self.observers = []
+        """Called with the operation and the key when a request has taken effect. They must not wait."""
         self.requests = Counter()
         """By host."""
         self.in_flight = 0
@@ -136,6 +138,8 @@ class Bucket:
             note = fault or (type(outcome[0]).__name__ if isinstance(outcome[0], TierdError) else "")
             delay = f" after {arrival_s:.1f} s" if arrival_s > 0.5 else ""
             kernel.record(process.name, f"{operation} {key} {note}{delay}".rstrip(), "request")
+            for observe in () if fault == "failed" else self.observers:
+                observe(operation, key)
 
         self.in_flight += 1
         kernel.call_later(arrival_s, arrive)

@@ -39,6 +39,10 @@ class Case(Scenario):
         self.produce(self.node, _PLACE)
         self.node.crash()
 
+    def lose(self, directory):
+        remove(directory)
+        self.node.forget_held()
+
     def interrupt_startup(self):
         self.before(self.node, "list", "owner/", lambda: kernel.call_later(1e-4, self.node.crash))
         self.node.start()
@@ -47,12 +51,12 @@ class Case(Scenario):
 
     def run_without_the_disk(self):
         disk = self.directory.parent
-        unmounted = disk.rename(disk.with_name("unmounted"))
+        self.node.unmounted[disk] = disk.rename(disk.with_name("unmounted"))
         disk.mkdir()
         self.start()
         self.node.stop()
         remove(disk)
-        unmounted.rename(disk)
+        self.node.unmounted.pop(disk).rename(disk)
 
     def roll_back_state(self):
         self.node.crash()
@@ -71,7 +75,7 @@ class Case(Scenario):
 
 def lost_directory_is_offline_at_the_next_start(case):
     case.write_and_crash()
-    remove(case.directory)
+    case.lose(case.directory)
     case.interrupt_startup()
     case.run_without_the_disk()
     case.require_unknown_end()
@@ -80,20 +84,20 @@ def lost_directory_is_offline_at_the_next_start(case):
 def directory_is_lost_after_a_crash_and_a_run_without_it(case):
     case.write_and_crash()
     case.run_without_the_disk()
-    remove(case.directory)
+    case.lose(case.directory)
     case.require_unknown_end()
 
 
 def directory_is_lost_after_a_shutdown_and_a_run_without_it(case):
     case.node.stop()
     case.run_without_the_disk()
-    remove(case.directory)
+    case.lose(case.directory)
     assert case.list_unverified() == []
 
 
 def state_is_rolled_back_before_a_lost_directory_is_reported(case):
     case.write_and_crash()
-    remove(case.directory)
+    case.lose(case.directory)
     case.interrupt_startup()
     case.roll_back_state()
     case.require_unknown_end()
@@ -101,7 +105,7 @@ def state_is_rolled_back_before_a_lost_directory_is_reported(case):
 
 def state_is_rolled_back_after_a_lost_directory_is_reported(case):
     case.write_and_crash()
-    remove(case.directory)
+    case.lose(case.directory)
     case.start()
     case.roll_back_state()
     case.require_unknown_end()
@@ -109,10 +113,11 @@ def state_is_rolled_back_after_a_lost_directory_is_reported(case):
 
 def _lose_directory_without_uploads(case):
     assert case.node.command("topics", "alter", "t", "--partitions", 2, "--yes")[0] == 0
+    case.ledger.topics["t"] = 2
     case.snapshot = Snapshot(case.node.data.parent)
     case.produce(case.node, ("t", 1))
     case.node.crash()
-    remove(*case.node.data.parent.glob("data*/t-1"))
+    case.lose(*case.node.data.parent.glob("data*/t-1"))
 
 
 def state_is_rolled_back_before_a_directory_without_uploads_is_reported(case):
@@ -136,7 +141,7 @@ def state_is_rolled_back_before_the_bucket_has_a_lost_directory(case):
 def directory_is_lost_again_after_the_acknowledgment(case):
     for _ in range(2):
         case.write_and_crash()
-        remove(*case.node.data.parent.glob("data*/t-0"))
+        case.lose(*case.node.data.parent.glob("data*/t-0"))
         case.start()
         assert [row["start"] for row in case.node.observe()["unverified"]] == [case.archived_end]
         assert case.node.command("gaps", "acknowledge", "t", "--why", "simulated")[0] == 0
@@ -174,7 +179,7 @@ def _lose_marker_of_uploaded_transaction(case, *, knows_end):
     transaction.end(commit=True)
     kernel.sleep(1)  # the marker has started a segment, so the records are uploaded
     node.crash()
-    remove(case.directory)
+    case.lose(case.directory)
     for checkpoint in () if knows_end else list(case.directory.parent.glob("re*-offset-checkpoint")):
         remove(checkpoint)
     found = case.list_unverified()

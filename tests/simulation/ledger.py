@@ -73,6 +73,8 @@ class Ledger:
         """The start time and the node of each takeover."""
         self.observers = []
         """Functions that update the entries from the disks of the hosts."""
+        self.monitor = None
+        """The `PromiseMonitor`, if the scenario has one."""
 
     def refresh(self):
         for observe in self.observers:
@@ -91,9 +93,11 @@ class Ledger:
         return [entry for entry in self.entries.values() if (entry.topic, entry.partition) == (topic, partition)]
 
     def report_archived(self, entries, reporter):
-        for entry in entries:
-            if entry.archived_by is None:
-                entry.archived_by = f"{reporter} at {kernel.format_time()}"
+        new = [entry for entry in entries if entry.archived_by is None]
+        for entry in new:
+            entry.archived_by = f"{reporter} at {kernel.format_time()}"
+        if self.monitor is not None:
+            self.monitor.require(new, f"which was reported by {reporter}")
 
     def is_removable(self, entry):
         return entry.damaged_by is not None or self.is_removable_on_request(entry)

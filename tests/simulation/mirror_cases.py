@@ -410,6 +410,7 @@ def _recover_from_an_incomplete_copy(rng, root, *, has_ends):
     kernel.sleep(70)
     case.copy(node)
     node.wipe()
+    case.ledger.monitor.stop()
     later_keys = {info.key for info in bucket.store.list("")} - earlier_keys
     bucket.store.delete(sorted(key for key in later_keys if key.startswith(("t-", "tierd/partitions/"))))
     if not has_ends:  # as from release 0.2.0

@@ -14,6 +14,7 @@ from simulation.kernel import Violation, kernel
 from simulation.mirror_ledger import MirrorLedger
 from simulation.operations import Operations
 from simulation.programs import Node
+from simulation.promise_monitor import PromiseMonitor
 from simulation.promotion import Promotion
 from simulation.reports import Reports, copy_everything
 from simulation.source_audit import SourceAudit, has_cause
@@ -74,6 +75,7 @@ class Scenario(ClusterHosts):
         super().__init__(rng, root)
         self.ledger = MirrorLedger(self.cluster, self.bucket, list_history_ids)
         self.checker = Checker(self.ledger, self.bucket, self.ledger.add_history)
+        PromiseMonitor(self.ledger, self.bucket)
         settings = {
             **self.choose_index_settings(),
             "mirror.refresh.interval.ms": rng.choice([2_000, 10_000, 60_000, 60_000]),

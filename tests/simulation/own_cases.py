@@ -1,6 +1,7 @@
 """Scripted runs of own mode, for faults that seeds have found and for safety rules. They outlast code changes."""
 
 import json
+import math
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -467,6 +468,8 @@ def topic_is_created_by_another_owner(case):
 
 
 def indexer_crashes_after_it_has_written_erased_keys(case):
+    case.ledger.deleted_below["t", 0] = math.inf
+
     def intercept(process, name, key, _):
         if process.name == "b/index" and name == "put":
             assert case.a.command("erase", "t", "--yes")[0] == 0
@@ -528,6 +531,7 @@ def _during_scheduled_index(case, *words):
 
 
 def erasure_is_no_failure_of_a_scheduled_index_run(case):
+    case.ledger.deleted_below["t", 0] = math.inf
     _during_scheduled_index(case, "erase", "t", "--yes")
     assert not case.bucket.keys(".keys")
     assert not case.a.observe()["failures"]

@@ -13,6 +13,7 @@ from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry, Ledger
 from simulation.operations import Operations
 from simulation.programs import Node
+from simulation.promise_monitor import PromiseMonitor
 from simulation.reports import copy_everything
 from simulation.timestamps import Timestamps
 from simulation.watch_ledger import read_values
@@ -119,6 +120,7 @@ class Scenario(Hosts):
         super().__init__(rng, root)
         self.ledger = Ledger()
         self.checker = Checker(self.ledger, self.bucket)
+        PromiseMonitor(self.ledger, self.bucket)
         settings = {
             "auto.create.topics.enable": "false",
             "log.retention.check.interval.ms": rng.choice([2_000, 10_000]),

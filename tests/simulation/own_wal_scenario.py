@@ -10,6 +10,7 @@ from simulation.data_disk import DataDisk
 from simulation.hosts import Hosts
 from simulation.kernel import Violation, kernel
 from simulation.programs import Node
+from simulation.promise_monitor import PromiseMonitor
 from simulation.target import clients as target_clients
 from simulation.wal import checks, objects, recoveries
 from simulation.wal.clients import INPUT, TRANSACTION_TIMEOUT_S, TRANSACTIONS_PER_GROUP, Clients
@@ -17,6 +18,8 @@ from simulation.wal.ledger import WalLedger
 from simulation.wal.setup import INTERVAL
 
 _NOT_ARCHIVED = "local"
+_DELETE_RECORDS = "DeleteRecords"
+_HEAD_DELAY_S = 8
 _HOUR_MS = 3_600_000
 _WAL_REQUESTS = ("put", objects.FOLDER), ("put", objects.RECORD), ("list", objects.FOLDER)
 
@@ -44,6 +47,8 @@ class Scenario(Hosts):
         self._is_paused = False
         self._deletions = []
         """The daemon and the entries of each acknowledged deletion."""
+        PromiseMonitor(self.ledger, self.bucket)
+        self.bucket.observers.append(self._note_object)
         target_clients.connect()
 
     @property
@@ -283,10 +288,26 @@ class Scenario(Hosts):
         offset = self.rng.choice(served).offset + 1
         kernel.record(node.name, f"DeleteRecords {place} below {offset}")
         for entry in (entry for entry in self.ledger.of(*place) if (entry.offset or 0) < offset):
-            entry.removed_by = "DeleteRecords"
+            entry.removed_by = _DELETE_RECORDS
         with suppress(OSError):
             kafka_client.delete_records(node, *place, offset)
             self._deletions.append((node.daemon, [entry for entry in served if entry.offset < offset]))
+
+    def delete_records_before_a_head(self, node):
+        """Only the WAL has the deletion, and the host may be lost then."""
+        interrupt = self.bucket.before_send
+
+        def delay_heads(process, operation, key, weight):
+            if operation == "put" and key.startswith("tierd/partitions/"):
+                kernel.sleep(_HEAD_DELAY_S)
+            interrupt(process, operation, key, weight)
+
+        self.bucket.before_send = delay_heads
+        self.delete_records(node)
+        kernel.sleep(node.settings[INTERVAL] / 1000 + 1)
+        self.bucket.before_send = interrupt
+        if self.rng.random() < 0.5:
+            self.lose_host(node)
 
     def delete_topic(self, node):
         topic, _ = self.clients.choose_place()
@@ -314,6 +335,23 @@ class Scenario(Hosts):
             checks.require_absent_from_parts(self.bucket, values)
 
     # --- checks ------------------------------------------------------------------------------------------------------
+    def _note_object(self, operation, key):
+        """An object that every successor will find is a promise too: of its records, and of its deletions."""
+        is_stored = operation == "put" and key.startswith(objects.FOLDER) and key in objects.list_keys(self.bucket)
+        if not (is_stored and objects.is_of_newest_claim(self.bucket, key)):
+            return
+        ledger = self.ledger
+        entries = (ledger.entries[record.value] for record in objects.read_records(self.bucket, [key]))
+        ledger.monitor.require(entries, f"which was in {key}", may_be_in_wal=True)
+        starts = objects.read_log_starts(self.bucket, key)
+        acknowledged = (entry for entry in ledger.entries.values() if entry.offset is not None)
+        requested = (entry for entry in acknowledged if entry.removed_by == _DELETE_RECORDS)
+        deleted = [one for one in requested if one.offset < starts.get((one.topic, one.partition), 0)]
+        if not ledger.logged_deletions.keys() >= set(deleted):
+            ledger.logged_deletions |= dict.fromkeys(deleted, f"its deletion, which {key} has")
+            recover = self._choose_recovery(self.bucket.snapshot())
+            kernel.spawn(partial(ledger.check, recover), self._process)
+
     def _choose_recovery(self, bucket):
         return partial(self.rng.choice([recoveries.restore, recoveries.restore, recoveries.replay]), bucket)
 
@@ -331,6 +369,11 @@ class Scenario(Hosts):
         if objects.damage_some(self.rng, copy):
             self.ledger.check(self._choose_recovery(copy), is_damaged=True)
 
+    def stop_monitoring(self):
+        """Call this when objects of the bucket are damaged."""
+        self.bucket.observers.clear()
+        self.ledger.monitor.stop()
+
     def note_lost_commits(self, commits, damaged_keys):
         """The owner has recovered from damaged objects. It reports no gap if segments have all their records."""
         if checks.reports_lost_commits(self.owner):
@@ -341,7 +384,8 @@ class Scenario(Hosts):
         node, ledger = self.owner, self.ledger
         self.other.crash()
         commits = objects.read_commits(self.bucket)
-        damaged = objects.damage_some(self.rng, self.bucket) if self.rng.random() < 0.3 else []
+        if damaged := objects.damage_some(self.rng, self.bucket) if self.rng.random() < 0.3 else []:
+            self.stop_monitoring()
         if is_lost := self.rng.random() < 0.6:
             self.lose_host(node)
         self._await_claim()
@@ -374,6 +418,7 @@ EVENTS = (
     Scenario.create_topic,
     Scenario.upload_segments,
     Scenario.delete_records,
+    *[Scenario.delete_records_before_a_head] * 2,
     Scenario.delete_topic,
 )
 

@@ -9,7 +9,10 @@ CASE = "case"
 _SHARES = {
     CASE: 4,
     "own_clients": 4,
-    "own_wal": 4,
+    "own_wal": 6,
+    "own_mishaps": 8,
+    "own_mishaps+wal": 4,
+    "mirror_mishaps": 4,
     "mirror_wal": 2,
     "watch_outages": 4,
     "mirror_outages": 3,
@@ -18,7 +21,9 @@ _SHARES = {
     "mirror_apps": 2,
     "watch_apps": 2,
 }
-"""Short seeds with strict checks find most faults. Any other scenario has one share."""
+"""Mishaps, and short seeds with strict checks, find most faults. Any other scenario has one share."""
+_SHARES_PER_FAILURE = 4
+"""A scenario that has failed gets more time for the rest of the run."""
 _LEAST_SEED_S = 1
 """Charged when a seed starts, so that the cores do not all choose one scenario."""
 _FULL_CASES = (
@@ -59,13 +64,27 @@ class Schedule:
         self._cases = self._rng.sample(cases, len(cases))
         self._scenarios = scenarios
         self._spent_s = Counter()
+        self._seeds = Counter()
+        self._failures = Counter()
 
     def choose_seed(self):
         """Return a scenario and a seed, or `CASE` and a name."""
         names = [*self._scenarios, CASE] if self._cases else self._scenarios
-        name = min(names, key=lambda name: (self._spent_s[name] + _LEAST_SEED_S) / _SHARES.get(name, 1))
+        name = min(names, key=lambda name: (self._spent_s[name] + _LEAST_SEED_S) / self._count_shares(name))
         self._spent_s[name] += _LEAST_SEED_S
         return name, self._cases.pop() if name == CASE else self._rng.randrange(10**9)
 
-    def record_end(self, name, cpu_s):
+    def _count_shares(self, name):
+        return _SHARES.get(name, 1) + _SHARES_PER_FAILURE * self._failures[name]
+
+    def record_end(self, name, cpu_s, *, has_failed):
         self._spent_s[name] += cpu_s - _LEAST_SEED_S
+        self._seeds[name] += 1
+        self._failures[name] += has_failed
+
+    def format_failure_rates(self):
+        """Return a line for each scenario that has run."""
+        return [
+            f"{name:<22} {self._failures[name]:>4} of {seeds:>5} failed ({self._failures[name] / seeds:.1%})"
+            for name, seeds in sorted(self._seeds.items())
+        ]

@@ -14,6 +14,7 @@ from simulation.kafka.workload import Workload
 from simulation.kernel import Violation, kernel
 from simulation.operations import Operations
 from simulation.programs import Node, command
+from simulation.promise_monitor import PromiseMonitor
 from simulation.reports import Reports
 from simulation.source_audit import SourceAudit, has_cause
 from simulation.watch_displaced import DisplacedChecker
@@ -74,6 +75,7 @@ class Scenario(ClusterHosts):
     def __init__(self, rng, root, brokers=None):
         super().__init__(rng, root, brokers)
         self.ledger = WatchLedger(self.cluster, self.bucket)
+        PromiseMonitor(self.ledger, self.bucket)
         self.checker = Checker(self.ledger, self.bucket, qualify)
         self.displaced = DisplacedChecker(self.ledger, self.bucket)
         settings = self.choose_settings()

@@ -16,6 +16,8 @@ class WalLedger(Ledger):
         """The committed entries that must survive the loss of the host, each with the reason."""
         self.removed = {}
         """The entries that must not return, each with the reason."""
+        self.logged_deletions = {}
+        """More of them, whose deletion perhaps only the WAL has, so that damage can undo it."""
         self.transactions = defaultdict(list)
         """By group, in order. The n-th one commits offset n."""
         self.erasing = None
@@ -26,8 +28,9 @@ class WalLedger(Ledger):
         """The groups and offsets in damaged objects, once a daemon has reported that it may lack commits."""
 
     def promise(self, entries, reason):
-        for entry in entries:
-            self.promised.setdefault(entry, f"{reason} at {kernel.format_time()}")
+        new = [entry for entry in entries if entry not in self.promised]
+        self.promised |= dict.fromkeys(new, f"{reason} at {kernel.format_time()}")
+        self.monitor.require(new, reason, may_be_in_wal=True)
 
     def is_removable(self, entry):
         is_deleted = entry.topic in self.deleted_topics or entry.topic == self.erasing
@@ -41,7 +44,7 @@ class WalLedger(Ledger):
 
     def check(self, recover, *, may_fail=False, is_damaged=False):
         """Call *recover*, and check its `Recovery` against what was known before."""
-        promised, removed = dict(self.promised), dict(self.removed)
+        promised, removed = dict(self.promised), self.removed | ({} if is_damaged else self.logged_deletions)
         recovery = recover()
         if recovery.error is not None:
             if not may_fail:

@@ -54,10 +54,29 @@ def decode(raw):
     data = BytesIO(b"".join(_read_chunks(stream)))
     records = []
     for raw_id, partition, _, _, size_bytes, _ in struct.iter_unpack("<16sIqqqq", decompress_log(sections["ranges"])):
-        topic_id = urlsafe_b64encode(raw_id).decode().rstrip("=")
+        topic_id = _format_id(raw_id)
         batches = (batch for batch in decode_batches(data.read(size_bytes)) if not batch.is_control)
         records += (Logged(topic_id, partition, one.offset, one.value) for batch in batches for one in batch.records)
     return [record for record in records if record.value is not None]
+
+
+def is_of_newest_claim(bucket, key):
+    """Whether no successor has begun, so that any successor will find the object."""
+    *_, claim = bucket.store.list("tierd/owner/")
+    return key.removeprefix(FOLDER)[:10] == claim.key.removeprefix("tierd/owner/")[:10]
+
+
+def read_log_starts(bucket, key):
+    """Return the log start offsets in the state of an object, by topic and partition."""
+    state = BytesIO(decompress_log(_read_sections(BytesIO(bucket.store.get(key)))["state"]))
+    (size_bytes,) = struct.unpack("<I", state.read(4))
+    names = {topic_id: name for name, topic_id in json.loads(state.read(size_bytes))}
+    rows = struct.iter_unpack("<16sIqqqiIQ", state.read())
+    return {(names[_format_id(raw_id)], partition): start for raw_id, partition, start, *_ in rows}
+
+
+def _format_id(raw_id):
+    return urlsafe_b64encode(raw_id).decode().rstrip("=")
 
 
 def read_commits(bucket):

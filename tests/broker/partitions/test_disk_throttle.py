@@ -9,6 +9,7 @@ import pytest
 from broker.client import Client, batch
 from broker.running import running
 from kit.fakes.clock import FakeClock
+from tierd.broker.partitions import disk_throttle
 from tierd.broker.partitions.data_dirs import DataDir, LowSpace
 from tierd.broker.partitions.disk_throttle import MAX_DELAY_MS, MIN_DELAY_MS, DiskThrottle, throttle_delay_ms
 from tierd.storage.fs.disk_space import DiskSpace
@@ -54,7 +55,8 @@ def _disk(name: str, free_bytes: int | None) -> _Disk:
     return disk
 
 
-def test_each_disk_is_polled_periodically_with_hysteresis() -> None:
+def test_each_disk_is_polled_periodically_with_hysteresis(monkeypatch) -> None:
+    monkeypatch.setattr(disk_throttle, "_BURST_BYTES", 0)
     clock, full, empty, offline = FakeClock(), _disk("/f", 1500), _disk("/e", 2000), _disk("/g", None)
     # The throttle only iterates over them.
     throttle = DiskThrottle((full, empty, offline), clock, 2000, 1000)  # type: ignore[arg-type]
@@ -67,6 +69,13 @@ def test_each_disk_is_polled_periodically_with_hysteresis() -> None:
     full.free_bytes, empty.free_bytes = 2250, 1000
     clock.advance(1000)
     assert [throttle.delay_for(disk) for disk in (full, empty)] == [0, MAX_DELAY_MS]
+
+
+def test_burst_cannot_reach_the_reserve_between_two_polls() -> None:
+    disk = _disk("/f", 2000)
+    throttle = DiskThrottle((disk,), FakeClock(), 2000, 1000)
+    disk.free_bytes = 1500
+    assert throttle.delay_for(disk) == 500
 
 
 @pytest.mark.parametrize(("pending_bytes", "expected"), [(0, 0), (400, 0), (600, 200), (5000, 600)])

@@ -16,6 +16,8 @@ from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace
 MAX_DELAY_MS: Final = 1000
 MIN_DELAY_MS: Final = 20
 _POLL_MS: Final = 100
+_BURST_BYTES: Final = 128 * 1024 * 1024
+"""Producers can write this much between two polls. With less above the reserve, every append polls."""
 _FETCH_DIVISOR: Final = 16
 _MIN_FETCH_BYTES: Final = 64 * 1024
 
@@ -112,15 +114,20 @@ class DiskThrottle:
         return [data_dir for data_dir in self.delays_ms if data_dir.find_refusal() is None]
 
     def _poll_if_due(self) -> None:
-        if self.enabled and (now_ms := self._clock.monotonic_ms()) >= self._next_poll_ms:
-            self._next_poll_ms = now_ms + _POLL_MS
-            delays_ms = {data_dir: self.measure_delay_ms(data_dir) for data_dir in self._data_dirs}
-            self.delays_ms = {data_dir: delay_ms for data_dir, delay_ms in delays_ms.items() if delay_ms}
+        if not self.enabled or (now_ms := self._clock.monotonic_ms()) < self._next_poll_ms:
+            return
+        spaces = {data_dir: space for data_dir in self._data_dirs if (space := data_dir.measure()) is not None}
+        is_near_reserve = any(space.free_bytes < self._reserve_bytes + _BURST_BYTES for space in spaces.values())
+        self._next_poll_ms = now_ms if is_near_reserve else now_ms + _POLL_MS
+        delays_ms = {data_dir: self._compute_delay_ms(data_dir, space) for data_dir, space in spaces.items()}
+        self.delays_ms = {data_dir: delay_ms for data_dir, delay_ms in delays_ms.items() if delay_ms}
 
     def measure_delay_ms(self, data_dir: DataDir) -> int:
         """Like `delay_for`, but by the current free space instead of the last poll."""
-        if not self.enabled or (space := data_dir.measure()) is None:
-            return 0
+        space = data_dir.measure() if self.enabled else None
+        return 0 if space is None else self._compute_delay_ms(data_dir, space)
+
+    def _compute_delay_ms(self, data_dir: DataDir, space: DiskSpace) -> int:
         low_space = data_dir.low_space
         limit_bytes = self._limit_bytes
         if self._is_default and low_space is not None:

@@ -9,6 +9,7 @@ import pytest
 
 from kit.golden import golden
 from kit.harnesses.cli import fake_daemon, tierd
+from tierd.cli.commands.status import _may_be_damaged
 from tierd.config.state_files import ARCHIVE_DATA
 
 COLUMNS = {
@@ -406,3 +407,8 @@ def test_outage_is_shown_once(capsys, tmp_path, flags):
     lines = print_status(capsys, tmp_path, *flags, outage=outage, **changes)
     assert lines[-3:] == ["Problems:", f"  {outage}", "  orders-0: offsets 1 to 2 are lost"]
     assert "".join(lines).count("cannot reach") == 1
+
+
+@pytest.mark.parametrize(("failures", "is_advised"), [([], True), ([{"operation": "claim"}], False)])
+def test_pending_claim_suggests_damage_only_if_no_request_has_failed(failures, is_advised) -> None:
+    assert _may_be_damaged({**DOCUMENT, "claim": "pending", "problems": [], "failures": failures}) is is_advised

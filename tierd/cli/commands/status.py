@@ -21,6 +21,7 @@ from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.topic_names import find_unmatched, matches_any
+from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import ClaimState
 from tierd.status.document import StatusDocument
 from tierd.status.problems import ProblemKind
@@ -88,7 +89,9 @@ def status(
 def _may_be_damaged(document: Mapping[str, Any]) -> bool:
     """Whether the daemon misses objects in a bucket that responds. An emptied bucket suspends all archiving."""
     problems = document["problems"]
-    is_suspended = document["claim"] == ClaimState.PENDING or any(
+    has_failed_claim = any(row["operation"] == Operation.CLAIM for row in document.get("failures") or ())
+    is_claim_missing = document["claim"] == ClaimState.PENDING and not has_failed_claim
+    is_suspended = is_claim_missing or any(
         row["kind"] == ProblemKind.UNARCHIVED and row.get("topic") is None for row in problems
     )
     has_losses = any(row["kind"] in (ProblemKind.LOST_IN_BUCKET, ProblemKind.ROTTEN_HEAD) for row in problems)

@@ -50,6 +50,14 @@ class PartitionUpdate(NamedTuple):
     """Why the broker cannot supply the ranges. Only `log_start` and `log_end` count then."""
 
 
+class OfflineEnd(NamedTuple):
+    """The offset up to which an offline partition is known to have acknowledged records."""
+
+    part: PartitionId
+    topic: str
+    log_end: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
     """The changes since the last confirmed cut."""
@@ -61,6 +69,8 @@ class Cut:
     """The partitions that are no longer logged, because they are offline, deleted, retired or not archived."""
     incomplete: tuple[PartitionId, ...] = ()
     """The partitions that lack a COMMIT marker of this cut. Their `log_end` is stored as one higher."""
+    offline: tuple[OfflineEnd, ...] = ()
+    """They are stored as `log_end`, so that a recovery without these disks reports what it lacks."""
     sections: tuple[WalSection, ...] = ()
     is_full: bool = False
     """Whether the sections must not rely on those of earlier objects."""

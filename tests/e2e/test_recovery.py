@@ -89,11 +89,11 @@ class Host:
         with connect(self.daemon) as client:
             assert client.produce("cuts", batch(1), timeout=60_000).error_code == 0
 
-    def isolate(self, topic, disk=1):
-        """Restart with only this topic on the *disk*."""
+    def isolate(self, *topics, disk=1):
+        """Restart with only these topics on the *disk*."""
         assert self.daemon.stop() == 0
         for path in [path for directory in self.disks for path in directory.glob("*-0")]:
-            path.rename(self.disks[disk if path.name == f"{topic}-0" else 1 - disk] / path.name)
+            path.rename(self.disks[disk if path.name.removesuffix("-0") in topics else 1 - disk] / path.name)
         self.start()
         self.cut()
 
@@ -178,12 +178,16 @@ def begin(producer, value, *topics):
     assert producer.flush(WAIT_S) == 0
 
 
-def commit_input(host, producer, offset):
-    """Commit the open transaction, with an offset of the group `g` in the topic `in`."""
+def send_offset(host, producer, offset):
+    """Add an offset of the group `g` in the topic `in` to the open transaction."""
     consumer = confluent_kafka.Consumer({"bootstrap.servers": host.address, "group.id": "g"})
     position = [confluent_kafka.TopicPartition("in", 0, offset)]
     producer.send_offsets_to_transaction(position, consumer.consumer_group_metadata(), WAIT_S)
     consumer.close()
+
+
+def commit_input(host, producer, offset):
+    send_offset(host, producer, offset)
     producer.commit_transaction(WAIT_S)
 
 
@@ -256,6 +260,16 @@ def test_rollback_that_the_bucket_does_not_show_is_a_recovery(host, reboots):
     assert host.list_gaps() == ([] if reboots else [("b", 0, 1)])
     assert ("power failure" in str(host.daemon.status())) is reboots
     assert host.read("a") == []
+
+
+def test_rollback_that_only_a_later_claim_shows_is_reported(host):
+    assert host.daemon.stop() == 0
+    host.take_snapshot()
+    with connect(host.daemon) as client:
+        client.produce("a", batch(1))
+    host.reboot()
+    host.roll_back()
+    assert "later run, so the last records of a-0, b-0, in-0 may be lost" in str(host.daemon.status()["warnings"])
 
 
 @full
@@ -364,6 +378,42 @@ def test_recovery_completes_a_decided_commit_in_the_surviving_logs(host, is_offl
     producer.begin_transaction()
     producer.produce("a", b"fenced")
     require_fenced(producer)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "lost"),
+    [
+        ("commit", ["b"]),
+        ("commit", ["b", "__transaction_state"]),
+        pytest.param("commit", ["a", "b"], marks=full),
+        pytest.param("abort", ["b"], marks=full),
+        ("open", ["b"]),
+    ],
+)
+def test_marker_that_awaits_the_bucket_decides_the_lost_logs(host, outcome, lost):
+    """The bucket has the transaction's records, but only the surviving logs have its markers."""
+    host.daemon.run_command("topics", "alter", "b", "--set", "tierd.acks.durability=bucket")
+    producer = host.create_producer()
+    begin(producer, b"1", "a")
+    commit_input(host, producer, 10)
+    host.isolate(*lost)
+    begin(producer, b"2", "a", "b")
+    send_offset(host, producer, 20)
+    host.cut()
+    host.daemon.run_command("pause")
+    if outcome != "open":
+        with pytest.raises(confluent_kafka.KafkaException):
+            (producer.commit_transaction if outcome == "commit" else producer.abort_transaction)(0.5)
+        until("the markers are written", lambda: host.daemon.partition("a")["last_stable"] == 4)
+    host.lose(host.disks[1])
+    host.start("--lost", str(host.disks[1]))
+    host.daemon.run_command("resume")
+    is_committed = outcome == "commit"
+    assert host.read("b") == [b"2"] * is_committed
+    assert host.read("a") == [b"1", b"2"][: 1 + (is_committed and "a" not in lost)]
+    assert transactions.committed_offset(host.address, "in", "g") == (20 if is_committed else 10)
+    if lost == ["b"]:
+        assert host.list_reports() == []
 
 
 @full
@@ -502,7 +552,7 @@ def process_across_a_cut(host, isolated, disk=1):
     producer = host.create_producer()
     begin(producer, b"1", "a", "b")
     commit_input(host, producer, 10)
-    host.isolate(isolated, disk)
+    host.isolate(isolated, disk=disk)
     begin(producer, b"2", "a", "b")
     host.cut()
     commit_input(host, producer, 20)
@@ -548,6 +598,46 @@ def test_input_whose_results_are_lost_is_reported(host, offline):
         ("kept tail", "a", 2, 4, ["g"], ["app"]),
         ("transaction outcome", "b", 2, 4, [], []),
     ]
+
+
+@pytest.mark.parametrize(
+    ("isolated", "offline"),
+    [
+        ("b", "running"),
+        pytest.param("b", "at a start", marks=full),
+        (OFFSETS, "running"),
+        pytest.param(OFFSETS, "at a start", marks=full),
+    ],
+)
+def test_host_that_is_lost_while_a_disk_is_offline_has_no_common_cut(host, isolated, offline):
+    process_across_a_cut(host, isolated)
+    if offline == "running":
+        shutil.rmtree(host.disks[1])
+        until("it is offline", lambda: "offline" in [row["state"] for row in host.daemon.status()["directories"]])
+    else:
+        host.lose(host.disks[1])
+        host.start()
+    host.cut()
+    host.disks[1].mkdir(exist_ok=True)
+    host.replace()
+    assert host.list_gaps() == [("b", 3, 4)] * (isolated == "b")
+    assert "recovered a-0, b-0 without a common cut" in str(host.daemon.status()["warnings"])
+
+
+def test_rollback_past_a_recovery_needs_no_flag(host):
+    """The snapshot has a record that the recovery has lost, and whose offset it has assigned again."""
+    host.isolate("a")
+    transactions.write(host.create_producer(), "a", [b"lost"], commit=True)
+    host.take_live_snapshot()
+    host.reboot()
+    host.lose(host.disks[1])
+    host.start("--lost", str(host.disks[1]))
+    transactions.write(host.create_producer(), "a", [b"later"], commit=True)
+    wait_for_markers(host)
+    host.cut()
+    host.roll_back()
+    assert host.read("a") == [b"later"]
+    assert any(b"lost" in path.read_bytes() for path in host.state.glob("set-aside/**/*.log"))
 
 
 @pytest.mark.parametrize("keeps_runtime_file", [pytest.param(True, marks=full), False])
@@ -618,6 +708,25 @@ def test_disk_that_returns_leaves_nothing_to_report(host):
     host.lose(host.disks[1])
     host.start("--lost", str(host.disks[1]))
     assert (host.read("b"), host.list_reports()) == ([b"1", b"2"], [])
+
+
+def test_disk_that_returns_after_it_was_declared_lost_does_not_rewind_its_groups(host):
+    """Its log is longer than the one that has replaced it."""
+    host.isolate(OFFSETS)
+    for offset in range(1, 11):
+        commit(host.address, "g", {"in": offset})
+    host.kill()
+    old_disk = host.disks[1].rename(host.root / "old")
+    host.start("--lost", str(host.disks[1]))
+    commit(host.address, "g", {"in": 50})
+    producer = host.create_producer()
+    begin(producer, b"open", "a")
+    assert host.daemon.stop() == 0
+    shutil.rmtree(host.disks[1])
+    old_disk.rename(host.disks[1])
+    host.follow_advice()
+    assert transactions.committed_offset(host.address, "in", "g") == 50
+    require_fenced(producer)
 
 
 def test_offline_groups_are_not_mistaken_for_a_damaged_wal(host):

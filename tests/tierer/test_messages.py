@@ -74,7 +74,15 @@ from tierd.tiering.model.erasure import (
 from tierd.tiering.model.gap_rows import GapRow
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState, SourceTopic
-from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolicy, Role, RunIdentity, TiererOptions
+from tierd.tiering.model.options import (
+    LastCut,
+    OpenReport,
+    OpenRequest,
+    OtherOwnerPolicy,
+    Role,
+    RunIdentity,
+    TiererOptions,
+)
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange
 from tierd.tiering.retention.preview import PreviewRow, RetentionPreview
@@ -173,7 +181,13 @@ def samples() -> list[tuple[Any, ...]]:
         claimed=CLAIM,
     )
     report = OpenReport(
-        claim=CLAIM, remotes={PART: REMOTE}, topics=(TOPIC,), waiting=(PART,), archive_id=PART.topic_id, claimed_ms=5
+        claim=CLAIM,
+        remotes={PART: REMOTE},
+        topics=(TOPIC,),
+        waiting=(PART,),
+        archive_id=PART.topic_id,
+        claimed_ms=5,
+        last_cut=LastCut(4, {PART: 7}),
     )
     swept = SweepResult(outcome=CommandOutcome.DONE, rows=(SweptRow("orphan", ("a", "b"), 4, "why", True),))
     return [

@@ -28,6 +28,10 @@ CASES = {
 }
 
 
+def test_marker_of_the_recovery_counts_if_the_bucket_has_the_records():
+    assert is_intact(BOTH, commit(10, "ab") + commit(20, "ab")[:1], {"b"}, in_bucket={"b"})
+
+
 @pytest.mark.parametrize("name", CASES)
 def test_proof_of_intact_commits(name):
     expected, markers, history = CASES[name]

@@ -15,8 +15,9 @@ from tierd.remote.metadata.heads import Head
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, LogBounds
 from tierd.tiering.model.repairs import RepairKind
-from tierd.tiering.startup.comparison import NEVER, compare, correct_head
+from tierd.tiering.startup.comparison import compare, correct_head
 from tierd.tiering.startup.witnesses import (
+    NEVER,
     BucketWitness,
     DataWitness,
     LocalLog,
@@ -41,6 +42,7 @@ POLICY_KINDS = (
     RepairKind.CONTINUE_AFTER_LOSS,
     RepairKind.REPORT_LOST_DIRECTORY,
     RepairKind.REPORT_POWER_FAILURE,
+    RepairKind.REPORT_ROLLBACK,
     RepairKind.REPORT_KEPT_TAIL,
 )
 """See `test_recovery_policy.py`."""

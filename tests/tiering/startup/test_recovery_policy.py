@@ -12,7 +12,7 @@ from tierd.tiering.startup.witnesses import LocalLog, StoredGroupBackup
 from tiering.startup import test_comparison
 from tiering.startup.test_comparison import COPY, NO_BUCKET, POLICY_KINDS, RECORDED, G, P, U, archived, claim, logs
 
-FENCE, ANY_LOG = "FENCE_PRODUCERS", "CONTINUE_AFTER_LOSS"
+FENCE, ANY_LOG, ROLLBACK = "FENCE_PRODUCERS", "CONTINUE_AFTER_LOSS", "REPORT_ROLLBACK t"
 LOST_GROUPS = FENCE, "CONTINUE_AFTER_LOSS __consumer_offsets", "REPORT_LOST_DIRECTORY __consumer_offsets"
 WAL = {"assigned": {P: 27}}
 COORDINATOR = PartitionId(U.topic_id, 0)
@@ -43,9 +43,9 @@ CASES = {
     "a mirror": case(data=logs(0), start={"is_mirror": True}),
     "a copy of a running host": case(FENCE, ANY_LOG, start={"holder": COPY}),
     "a lost host": case(FENCE, ANY_LOG, data={"has_inherited_logs": True}),
-    "a rollback that only a claim shows": case(FENCE, ANY_LOG, bucket={"claims": (claim(4, 30),)}),
+    "a rollback that only a claim shows": case(FENCE, ANY_LOG, ROLLBACK, bucket={"claims": (claim(4, 30),)}),
     "the same, after a start without the bucket": case(
-        FENCE, ANY_LOG, data={"epoch": 5}, state={"unclaimed": {P: 30}}, bucket={"claims": (claim(4, 30),)}
+        FENCE, ANY_LOG, ROLLBACK, data={"epoch": 5}, state={"unclaimed": {P: 30}}, bucket={"claims": (claim(4, 30),)}
     ),
     "a rollback that only the groups show": case(
         FENCE, ANY_LOG, "CONTINUE_AFTER_LOSS __consumer_offsets", bucket={"groups": StoredGroupBackup(3, {G: 9})}

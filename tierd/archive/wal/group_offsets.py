@@ -55,6 +55,8 @@ class WalGroups:
     file: GroupFile
     is_complete: bool
     """False if some changes may have been in a missing or corrupt object."""
+    has_offline_partitions: bool = False
+    """Whether a part of `__consumer_offsets` was offline at the last cut, so that its offsets are of an earlier one."""
 
     def encode(self) -> bytes:
         file = self.file
@@ -92,7 +94,14 @@ def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim])
     file = replace(newest.file, groups=groups)
     if stored.epoch == epoch:
         file = replace(file, log_ends={**base.log_ends, **file.log_ends}, log_starts=base.log_starts)
-    return WalGroups(epoch, file, is_complete and not lacks_end)
+    return WalGroups(epoch, file, is_complete and not lacks_end, _lacks_partitions(newest.file, base))
+
+
+def _lacks_partitions(section: GroupFile, base: GroupFile) -> bool:
+    """A section has the ends of the online partitions, and a group file those of all."""
+    online = {part.partition for part in section.log_ends}
+    known = [part.partition for part in (*section.log_ends, *base.log_ends)]
+    return len(online) <= max(known, default=0)
 
 
 def _is_last_object_lost(tail: WalTail) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from tierd.base.ids import PartitionId
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.wal.cut import WalSection
+from tierd.remote.wal.cut import OfflineEnd, WalSection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,6 +19,8 @@ class CutDemands:
     """The offsets below these are never left out as a backlog."""
     incomplete: Set[PartitionId] = frozenset()
     """See `Cut.incomplete`."""
+    offline: Sequence[OfflineEnd] = ()
+    """See `Cut.offline`."""
     catching_up: Set[PartitionId] = frozenset()
     """The partitions of a mirror that are far behind the source. Their new batches count as a backlog."""
 
@@ -29,6 +31,7 @@ class CutDemands:
             needs_claim_check=self.needs_claim_check or other.needs_claim_check,
             required_ends={**self.required_ends, **ends},
             incomplete=self.incomplete | other.incomplete,
+            offline=(*self.offline, *other.offline),
             catching_up=self.catching_up | other.catching_up,
         )
 

@@ -40,19 +40,36 @@ async def find_intact_producers(
     except (TierdError, OSError) as error:
         log.warning("cannot check which of the last transactions are complete: %s", error)
         return set()
-    return {producer for producer, times in markers.items() if is_intact(times, histories.get(producer, ()), lost)}
+    in_bucket = {one.name for one in partitions if one.log.settings.waits_for_bucket and not one.internal}
+    return {
+        producer
+        for producer, times in markers.items()
+        if is_intact(times, histories.get(producer, ()), lost, in_bucket)
+    }
 
 
-def is_intact(markers: MarkerTimes, history: Sequence[TransactionMetadata], lost: Set[TopicPartition]) -> bool:
-    """*history* has the producer's PREPARE_COMMIT and COMPLETE_COMMIT states, in log order. Pure."""
+def is_intact(
+    markers: MarkerTimes,
+    history: Sequence[TransactionMetadata],
+    lost: Set[TopicPartition],
+    in_bucket: Set[TopicPartition] = frozenset(),
+) -> bool:
+    """*history* has the producer's PREPARE_COMMIT and COMPLETE_COMMIT states, in log order. Pure.
+
+    The recovery writes the markers of a commit that is not complete. In a lost log, such a marker proves nothing unless
+    the log is *in_bucket*, which has every acknowledged record.
+    """
     times_ms = [state.changed_ms for state in history]
-    if not history or not history[-1].is_complete or times_ms != sorted(times_ms):
+    if not history or times_ms != sorted(times_ms):
+        return False
+    if not history[-1].is_complete and (history[-1].partitions & lost) - in_bucket:
         return False
     first_ms = min(min(times) for times in markers.values())
     last_ms = max(max(times) for times in markers.values())
     decisions = [state for state in history if state.state is State.PREPARE_COMMIT]
     since_ms = max((state.changed_ms for state in decisions if state.changed_ms <= first_ms), default=None)
-    if since_ms is None or times_ms[-1] < last_ms:  # the coordinator lacks the first or the last decision
+    lacks_last_decision = history[-1].is_complete and times_ms[-1] < last_ms
+    if since_ms is None or lacks_last_decision:
         return False
     expected = Counter(name for state in decisions if state.changed_ms >= since_ms for name in state.partitions)
     return all(len(markers.get(name, ())) == expected[name] for name in {*markers, *(expected.keys() & lost)})

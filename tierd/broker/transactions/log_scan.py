@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator
 from tierd.base.errors import TierdError
 from tierd.base.offset_ranges import Span
 from tierd.broker.common.tasks import iter_yielding
-from tierd.storage.format.batch import BatchHeader
+from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
+from tierd.storage.format.records import iter_records
 from tierd.storage.log.log import Log
 from tierd.storage.state.producer_state import CompletedTxn, apply_batch
 
@@ -51,6 +52,17 @@ async def _read_committed(local_log: Log, start: int, stop: int) -> list[Complet
         if txn is not None and not txn.aborted and start <= txn.marker_offset and txn.first_offset < stop:
             committed.append(txn)
     return committed
+
+
+async def list_committers(local_log: Log, start: int, time_ms: int) -> set[int]:
+    """Return the producers with a COMMIT marker from offset *start* and *time_ms* on. Raise TierdError or OSError."""
+    found = set()
+    async for header, batch in read_batches(local_log, start):
+        if header.control and header.base_offset >= start and header.max_timestamp_ms >= time_ms:
+            kinds = (kind for kind, _ in map(parse_control, iter_records(batch, header)))
+            if ControlType.COMMIT in kinds:
+                found.add(header.producer_id)
+    return found
 
 
 async def has_marker_since(local_log: Log, producer_id: int, time_ms: int) -> bool:

@@ -8,7 +8,9 @@ state continues:
 2. Commits that were decided are completed in the surviving logs, because they may have been acknowledged.
 3. The transactional ids are removed. Their producers then get PRODUCER_FENCED, which is fatal and claims no outcome. A
    new producer gets a new producer id, so no log has seen its epochs or sequence numbers.
-4. The remaining open transactions are aborted.
+4. Commits that only the surviving logs show are completed in the lost ones, if those have all their records
+   (`daemon/startup/unconfirmed_commits.py`).
+5. The remaining open transactions are aborted.
 """
 
 import asyncio
@@ -124,8 +126,19 @@ class TransactionRecovery:
         decided_ms = max(txn.changed_ms, (txn.started_ms or 0) + 1)  # the previous marker may have the start time
         return not await has_marker_since(partition.log, txn.producer_id, decided_ms)
 
+    async def end_open(self, partition: Partition, producer: ProducerEntry, *, commit: bool) -> None:
+        """Write the marker of one open transaction, for step 4 or 5."""
+        marker = Marker(producer.producer_id, producer.epoch, 0, commit=commit, from_local_coordinator=True)
+        codes = await self.markers.write(marker, [partition.name])
+        outcome = "is committed, as in the surviving logs" if commit else "is aborted"
+        if codes[partition.name]:
+            outcome = "stays open"
+        fields = {"partition": str(partition), "producer": producer.producer_id, "first": producer.txn_first_offset}
+        log.warning("restored transaction without an end marker %s", outcome, extra=fields)
+        await flush_log(partition)
+
     async def abort_orphaned(self) -> None:
-        """Do step 4. Call it whenever logs have begun, because some may have been unavailable during the recovery.
+        """Do step 5. Call it whenever logs have begun, because some may have been unavailable during the recovery.
 
         A mirrored log then becomes an ordinary one.
         """
@@ -147,12 +160,7 @@ class TransactionRecovery:
             is_suspect = is_fenced or has_lost_marker or was_mirrored
             if not is_suspect or await self.coordinator.may_end_transaction(producer.producer_id, partition.name):
                 continue
-            marker = Marker(producer.producer_id, producer.epoch, 0, commit=False, from_local_coordinator=True)
-            codes = await self.markers.write(marker, [partition.name])
-            outcome = "stays open" if codes[partition.name] else "is aborted"
-            fields = {"partition": str(partition), "producer": producer.producer_id, "first": first_offset}
-            log.warning("restored transaction without an end marker %s", outcome, extra=fields)
-            await flush_log(partition)
+            await self.end_open(partition, producer, commit=False)
 
 
 def _list_open(partition: Partition) -> list[tuple[ProducerEntry, int]]:

@@ -240,6 +240,7 @@ class WalCutter:
             partitions=tuple(step.update for step in plan.steps.values()),
             removed=plan.removed,
             incomplete=tuple(demands.incomplete),
+            offline=tuple(demands.offline),
             sections=await _collect_sections(listener_demands),
             is_full=self._needs_full_sections,
             is_forced=self._needs_object,

@@ -217,7 +217,8 @@ class DataDirectories:
         needed = [known_id for known_id in missing if known_id in with_partitions or self._known[known_id] is None]
         if self._select_undeclared(needed):
             problem = f"{self.state_dir} was last used with {self._describe(self._known)}"
-            raise self._explain_missing(f"{problem}: {self._describe(needed)} is missing; pass every --data", needed)
+            remedy = "pass every --data, and check which disks are mounted"
+            raise self._explain_missing(f"{problem}: {self._describe(needed)} is missing; {remedy}", needed)
 
     def _forget(self, registry: Registry, lost_id: str) -> None:
         partitions = [partition for partition, directory_id in registry.placements().items() if directory_id == lost_id]

@@ -33,8 +33,9 @@ def find_baseline(partitions: PartitionManager, local_epoch: int) -> GroupBaseli
     topic = partitions.topic(OFFSETS_TOPIC)
     logs = {} if topic is None else {number: partition.log for number, partition in topic.partitions.items()}
     ends = {number: local_log.log_end for number, local_log in logs.items()}
+    epochs = {number: local_log.leader_epoch for number, local_log in logs.items()}
     damaged = {number for number, local_log in logs.items() if _is_damaged(local_log)}
-    return GroupBaseline(epoch=local_epoch, ends=ends, damaged=tuple(sorted(damaged)))
+    return GroupBaseline(epoch=local_epoch, ends=ends, epochs=epochs, damaged=tuple(sorted(damaged)))
 
 
 def _is_damaged(local_log: Log) -> bool:
@@ -52,9 +53,12 @@ def load_baselines(registry: Registry) -> dict[int, GroupBaseline]:
 
 
 def _parse_baseline(fields: Mapping[str, Any]) -> GroupBaseline:
-    ends = {int(number): end for number, end in fields["ends"].items()}
     return GroupBaseline(
-        epoch=fields["epoch"], ends=ends, damaged=tuple(fields["damaged"]), is_claimed=fields.get("is_claimed", False)
+        epoch=fields["epoch"],
+        ends={int(number): end for number, end in fields["ends"].items()},
+        epochs={int(number): epoch for number, epoch in fields.get("epochs", {}).items()},
+        damaged=tuple(fields["damaged"]),
+        is_claimed=fields.get("is_claimed", False),
     )
 
 

@@ -113,17 +113,22 @@ class LogBoundsRecord:
 
     def capture(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
         """Return the current bounds. Offline partitions and those that have not begun keep the recorded ones."""
-        unavailable = (*partitions.waiting, *(part for part, _ in partitions.offline_partitions))
         current = {
             partition.id: LogBounds(partition.log.log_start, max(partition.log.high_watermark, partition.fetched_end))
             for partition in partitions
             if (partition.log.log_end or partition.fetched_end) and partition.id not in partitions.waiting
         }
-        current |= {part: self.bounds[part] for part in unavailable if part in self.bounds}
+        current |= {part: self.bounds[part] for part in partitions.waiting if part in self.bounds}
+        return current | self.capture_offline(partitions)
+
+    def capture_offline(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
+        found = {}
         for part, offline in partitions.offline_partitions:
             if offline.log is not None:  # its disk has failed during this run
-                current[part] = current.get(part, _EMPTY).merge(LogBounds(end=offline.log.high_watermark))
-        return current
+                found[part] = self.bounds.get(part, _EMPTY).merge(LogBounds(end=offline.log.high_watermark))
+            elif part in self.bounds:
+                found[part] = self.bounds[part]
+        return found
 
     def save(self, bounds: Mapping[PartitionId, LogBounds]) -> None:
         if bounds != self.bounds:

@@ -55,11 +55,13 @@ from tierd.daemon.startup.kept_tails import describe_kept_tails, describe_unknow
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.log_corrections import list_corrections
 from tierd.daemon.startup.lost_directory_files import LostDirectoryFiles
+from tierd.daemon.startup.offline_ends import OfflineEnds
 from tierd.daemon.startup.promotion import Promotion
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
 from tierd.daemon.startup.repair_reports import report_missing_cut, report_notes, report_repairs
 from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
 from tierd.daemon.startup.runtime_ends import RuntimeEnds
+from tierd.daemon.startup.unconfirmed_commits import find_unconfirmed_commits
 from tierd.remote.status.unverified import UnverifiedOffsets
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.storage.fs.runtime_directory import remove_orphaned_files
@@ -291,10 +293,22 @@ class Recovery:
         result = await transactions.remove_transactional_ids(unfenced, self._list_replaced_logs())
         self._transactional_ids = result.transactional_ids
         if repairs:
+            await self._complete_unconfirmed_commits()
             with_unknown_end = {end.part for end in self._lost_directories.list_unverified()}
             await self._record_unverified(describe_unknown_outcomes(self.partitions, self.journal, with_unknown_end))
         await transactions.abort_orphaned()
         self.journal.record_fenced(result.unavailable)
+
+    async def _complete_unconfirmed_commits(self) -> None:
+        """Each becomes a tail, because its group may have returned to the cut."""
+        report = self._report
+        if report.last_cut is None or report.diverged:
+            return
+        tails = select_repairs(report.repairs, RepairKind.REPORT_KEPT_TAIL)
+        commits = await find_unconfirmed_commits(self.partitions, self.journal.lost, tails, report.last_cut)
+        for partition, producer in commits:
+            self.journal.add_tails([(partition.id, (partition.log.log_end, partition.log.log_end))])
+            await self.broker.components.transaction_recovery.end_open(partition, producer, commit=True)
 
     def _fence_earlier_ids(self) -> None:
         last_start_ms = max(self._started_ms, self._report.claimed_ms or 0)
@@ -313,7 +327,8 @@ class Recovery:
         names = self._transactional_ids
         tails = await describe_kept_tails(self.broker, self.journal, names, has_one_history=has_one_history)
         await self._record_unverified(tails)
-        if self._is_compared and not self._report.has_cut and not self._is_mirror:
+        has_left_out_logs = self.lost_host is not None and self._report.is_cut_incomplete
+        if self._is_compared and (has_left_out_logs or not self._report.has_cut) and not self._is_mirror:
             lost = self.journal.lost
             report_missing_cut(self.partitions, [one for one in self.partitions if one.restored or one.id in lost])
 
@@ -337,7 +352,9 @@ class Recovery:
             await self.promotion.complete(self.broker)
         if not self._is_mirror:
             self._begin_runtime_ends()
-        self._report = replace(self._report, remotes={}, topics=(), repairs=())  # frees their memory
+            if (wal := self.broker.components.wal) is not None:
+                wal.listeners.append(OfflineEnds(self.bounds, self.partitions))
+        self._report = replace(self._report, remotes={}, topics=(), repairs=(), last_cut=None)  # frees their memory
 
     def _begin_runtime_ends(self) -> None:
         """Offline logs and those that have not begun keep the ends of the last run."""

@@ -37,6 +37,10 @@ _NOTES = {
         "the host restarted without a clean shutdown of tierd, as after a power failure: the last records of {} may be "
         "lost, and their offsets reused. tierd.acks.durability=disk prevents this"
     ),
+    RepairKind.REPORT_ROLLBACK: (
+        "this host was rolled back: the bucket shows a later run, so the last records of {} may be lost, and their "
+        "offsets reused"
+    ),
     RepairKind.REPORT_RECENT_STATE_LOST: "the disk has lost the latest changes in {}; only backed up offsets return",
     RepairKind.REPORT_GROUP_CHANGES_LOST: (
         "a missing or corrupt object of the write-ahead log may have had changes of {}, so consumer groups may "
@@ -71,8 +75,8 @@ def report_missing_cut(partitions: PartitionManager, recovered: Iterable[Partiti
     """Report that the *recovered* logs end at different times, if they have transactions."""
     if names := sorted(str(one) for one in recovered if not one.internal and one.log.has_transactions):
         note = (
-            f"recovered {list_some(names)} without a write-ahead log: the last transactions may be incomplete, and "
-            "their groups may skip or repeat input"
+            f"recovered {list_some(names)} without a common cut, because the write-ahead log was off or had left out "
+            "partitions: the last transactions may be incomplete, and their groups may skip or repeat input"
         )
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
 

@@ -34,7 +34,7 @@ from tierd.tiering.engine.local_logs import LocalLogs
 from tierd.tiering.metadata.group_and_acl_backups import describe_access_backup, describe_groups_backup
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.metadata.wal_group_tracker import WalGroupTracker
-from tierd.tiering.model.options import OpenReport, OpenRequest
+from tierd.tiering.model.options import LastCut, OpenReport, OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind, list_added_logs, select_repairs
 from tierd.tiering.repair.checker import IntegrityChecker
 from tierd.tiering.reports.notice_tracker import NoticeTracker
@@ -42,6 +42,7 @@ from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconcilia
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.encryption_key_check import require_key_ids
 from tierd.tiering.startup.response_timer import ResponseTimer
+from tierd.tiering.startup.witnesses import NEVER
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
 
@@ -352,6 +353,10 @@ class OwnStartup:
             claims = result.reconciliation.claims
         earlier_claims = [claim for claim in claims if claim.incarnation != request.identity.incarnation]
         last_run = next((claim for claim in reversed(earlier_claims) if claim.wal_last is not None), None)
+        last_cut, is_cut_incomplete = None, False
+        if result.reconciliation is not None and result.repairs and last_run is not None:
+            last_cut = _describe_last_cut(result.reconciliation.wal.tail, last_run)
+            is_cut_incomplete = _is_cut_incomplete(result.reconciliation, last_run)
         archive_id = context.catalog.get(ARCHIVE_ID)
         return OpenReport(
             claim=result.claim,
@@ -362,8 +367,23 @@ class OwnStartup:
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=max((claim.claimed_ms for claim in earlier_claims), default=None),
             has_cut=last_run is not None and bool(last_run.writes_wal),
+            is_cut_incomplete=is_cut_incomplete,
+            last_cut=last_cut,
             was_mirrored=any(claim.mirror for claim in claims),
         )
+
+
+def _describe_last_cut(tail: WalTail, last_run: OwnerClaim) -> LastCut | None:
+    if tail.cut_ms is None or tail.has_unknown_end or tail.state_position.epoch != last_run.epoch:
+        return None
+    return LastCut(tail.cut_ms, {part: state.logged_end for part, state in tail.state.items()})
+
+
+def _is_cut_incomplete(found: Reconciliation, last_run: OwnerClaim) -> bool:
+    has_unlogged = any(state.log_end > state.logged_end for state in found.wal.tail.state.values())
+    was_offline = any(NEVER in topic.first_append.values() for topic in last_run.topics)
+    lacks_groups = found.wal_groups is not None and found.wal_groups.has_offline_partitions
+    return has_unlogged or was_offline or lacks_groups
 
 
 def _compare_topics_with_catalog(reconciler: BucketReconciler, request: OpenRequest) -> _CatalogTopics:

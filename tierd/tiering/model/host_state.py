@@ -25,6 +25,8 @@ class GroupBaseline:
     """The highest leader epoch in the data directories, or -1."""
     ends: Mapping[int, int] = field(default_factory=dict)
     """The log end offset of each partition."""
+    epochs: Mapping[int, int] = field(default_factory=dict)
+    """The leader epoch of each partition."""
     damaged: tuple[int, ...] = ()
     """The partitions that were missing or have lost records below their end."""
     is_claimed: bool = False
@@ -34,6 +36,7 @@ class GroupBaseline:
         return GroupBaseline(
             epoch=min(self.epoch, earlier.epoch),
             ends={number: min(end, self.ends.get(number, end)) for number, end in earlier.ends.items()},
+            epochs={**self.epochs, **earlier.epochs},
             damaged=tuple(sorted({*self.damaged, *earlier.damaged})),
         )
 

@@ -172,6 +172,14 @@ class OpenRequest:
         return self.may_take_over or self.lost_host
 
 
+@dataclass(frozen=True, slots=True)
+class LastCut:
+    """The newest state of the write-ahead log."""
+
+    time_ms: int
+    logged_ends: dict[PartitionId, int]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenReport:
     """The tierer's startup report to the broker: the state of the claim, and the bucket's partitions and topics."""
@@ -192,6 +200,10 @@ class OpenReport:
     """Whether a mirror has ever claimed the bucket."""
     has_cut: bool = False
     """Whether the last run wrote a write-ahead log, so that the bucket has all partitions as of one instant."""
+    is_cut_incomplete: bool = False
+    """Whether the last cut has left out a backlog or an offline partition."""
+    last_cut: LastCut | None = None
+    """Set only if there are repairs, the last run wrote that cut, and no later one is missing."""
 
     @property
     def diverged(self) -> set[PartitionId]:

@@ -60,6 +60,8 @@ class RepairKind(Enum):
     """The partition's directory was missing, and no witness knows where its log had ended."""
     REPORT_POWER_FAILURE = auto()
     """The host went down while the log may have had acknowledged records only in the page cache."""
+    REPORT_ROLLBACK = auto()
+    """The host has missed a run of its own, so no witness knows where the log had ended."""
     REPORT_REUSED_OFFSETS = auto()
     """A run without the bucket has assigned the offsets a second time."""
     REPORT_KEPT_TAIL = auto()
@@ -162,6 +164,7 @@ RULES: Mapping[RepairKind, RepairRule] = {
     RepairKind.REWRITE_HEAD: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
     RepairKind.REWRITE_OBJECT: RepairRule(Phase.COMPARISON, deadline=Deadline.NONE),
     RepairKind.REPORT_POWER_FAILURE: RepairRule(Phase.COMPARISON),
+    RepairKind.REPORT_ROLLBACK: RepairRule(Phase.COMPARISON),
     RepairKind.REPORT_REUSED_OFFSETS: RepairRule(Phase.COMPARISON),
     RepairKind.REPORT_HIDDEN_TOPIC: RepairRule(Phase.COMPARISON),
     RepairKind.REPORT_RECENT_STATE_LOST: RepairRule(Phase.COMPARISON),

@@ -199,7 +199,7 @@ class BucketReconciler:
             retired=set(self._retired),
             files=metadata.topic_files,
             claims=[claim for claim in claims if claim.incarnation != request.identity.incarnation],
-            diverged=self._check_divergence(request),
+            diverged=self._check_divergence(request, claims),
             assigned=wal.assigned,
             groups=groups_in_wal or metadata.groups,
             access=metadata.access,
@@ -389,7 +389,7 @@ class BucketReconciler:
             raise
         return found
 
-    def _check_divergence(self, request: OpenRequest) -> dict[PartitionId, int]:
+    def _check_divergence(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> dict[PartitionId, int]:
         """Return the diverged logs. Raise StartRefused unless it is clear that the bucket has the right records."""
         claimed = request.claimed
         held_epoch = claimed.epoch if claimed is not None and claimed.state is ClaimState.HELD else None
@@ -404,15 +404,18 @@ class BucketReconciler:
                 f"{self.bucket.url} has different records than these directories at the same offsets: "
                 f"{', '.join(names.values())}. Import them under another prefix (--remote), with another --state"
             )
-        # An outdated host that has served without the bucket is repaired. Otherwise, the bucket may be the wrong one.
+        # A log that has missed a run of this host, or has served without the bucket, is repaired. Otherwise, the bucket
+        # may be the wrong one.
         unclaimed = unclaimed_first_appends(self.catalog)
-        ends = {view.id: view.log_end for view in request.views if view.id in found}
-        is_explained = all(unclaimed.get(part, end) < end for part, end in ends.items())
+        last_run = next((claim for claim in reversed(claims) if claim.topics), None)
+        own_epoch = -1 if last_run is None or is_foreign(last_run, request.identity.holder) else last_run.epoch
+        current_logs = (view for view in request.views if view.id in found and view.leader_epoch >= own_epoch)
+        is_explained = all(unclaimed.get(view.id, view.log_end) < view.log_end for view in current_logs)
         if not (is_explained or request.role is Role.MIRROR or request.may_take_over):
             raise WrongStartOptions(
                 f"{self.bucket.url} has different records than the local log at the same offsets: "
-                f"{', '.join(names.values())}. A run that never claimed the bucket accepted these writes, and only "
-                "one version can be kept. To keep the bucket's records and quarantine the local ones",
+                f"{', '.join(names.values())}. Only one version can be kept. To keep the bucket's records and "
+                "quarantine the local ones",
                 ["--take-over"],
             )
         for view in request.views if request.may_take_over and held_epoch is None else ():

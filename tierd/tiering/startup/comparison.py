@@ -22,6 +22,7 @@ from tierd.tiering.model.repairs import Repair, RepairKind, list_added_logs
 from tierd.tiering.startup.recovery_policy import RecoveryPolicy
 from tierd.tiering.startup.topic_merge import merge_topic
 from tierd.tiering.startup.witnesses import (
+    NEVER,
     BucketWitness,
     DataWitness,
     LocalLog,
@@ -30,8 +31,6 @@ from tierd.tiering.startup.witnesses import (
     StoredGroupBackup,
 )
 
-NEVER = 2**63 - 1
-"""The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
 _EMPTY = LogBounds()
 
 
@@ -323,7 +322,7 @@ class _Comparison:
 
     def _compare_groups(self) -> Iterator[Repair]:
         backup = None if self.bucket is None else self.bucket.groups
-        if self.data.groups is None or backup is None:
+        if self.data.groups is None or self.bucket is None or backup is None:
             return
         baseline = self._choose_baseline(self.data.groups, backup)
         logs = {part: local for part, local in self.data.logs.items() if local.topic == OFFSETS_TOPIC}
@@ -333,7 +332,7 @@ class _Comparison:
             end = min(baseline.ends.get(part.partition, 0), local.bounds.end)
             backed_up = backup.log_ends.get(part)
             shared: int | None
-            if backup.epoch > baseline.epoch:
+            if backup.epoch > baseline.epoch or self.bucket.is_replaced(part, baseline.epochs.get(part.partition)):
                 shared = end
             elif backed_up is None:  # from an earlier release, or another `__consumer_offsets`
                 shared = end if part.partition in baseline.damaged or not baseline.ends else None

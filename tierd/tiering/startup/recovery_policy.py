@@ -10,6 +10,7 @@ from functools import cached_property
 
 from tierd.base.ids import PartitionId
 from tierd.config.topic_names import TRANSACTIONS_TOPIC
+from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.tiering.model.repairs import Repair, RepairKind, list_added_logs
 from tierd.tiering.startup.witnesses import BucketWitness, DataWitness, StartKind, StateWitness
@@ -43,6 +44,8 @@ class RecoveryPolicy:
             yield self._build(RepairKind.REPORT_LOST_DIRECTORY, part)
         for part in sorted(self._unflushed_logs):
             yield self._build(RepairKind.REPORT_POWER_FAILURE, part)
+        for part in sorted(self._list_rolled_back_logs()):
+            yield self._build(RepairKind.REPORT_ROLLBACK, part)
         yield from self._find_tails()
 
     def _build(self, kind: RepairKind, part: PartitionId, start: int = 0, stop: int = 0) -> Repair:
@@ -71,7 +74,7 @@ class RecoveryPolicy:
             return missing
         # An interrupted startup has created these, which a registry that was rolled back since then does not know.
         behind = self._select_logs(RepairKind.ADVANCE_LOG)
-        never_begun = {part for part in behind if not self.data.logs[part].has_leader_epoch}
+        never_begun = {part for part in behind if self.data.logs[part].leader_epoch == -1}
         return {*missing, *never_begun, *self._added_logs}
 
     @cached_property
@@ -93,7 +96,15 @@ class RecoveryPolicy:
         behind_registry = {part for part in recorded.keys() & logs.keys() if recorded[part].end > logs[part].bounds.end}
         behind_bucket = self._select_logs(RepairKind.ADVANCE_LOG)
         behind_groups = set(filter(self._is_behind_group_backup, self._select_logs(RepairKind.RESTORE_GROUPS)))
-        return self._missing_logs | self._shortened_logs | behind_registry | behind_bucket | behind_groups
+        behind = behind_registry | behind_bucket | behind_groups
+        return self._missing_logs | self._shortened_logs | behind | self._list_replaced_logs()
+
+    def _list_replaced_logs(self) -> set[PartitionId]:
+        """Return the internal logs of a disk that has returned after it was declared lost."""
+        if (bucket := self.bucket) is None:
+            return set()
+        internal = ((part, local) for part, local in self.data.logs.items() if is_internal(local.topic))
+        return {part for part, local in internal if bucket.is_replaced(part, local.leader_epoch)}
 
     def _is_behind_group_backup(self, part: PartitionId) -> bool:
         """A backup is applied at every startup until the next one is stored. Only the first of those is a recovery."""
@@ -146,6 +157,14 @@ class RecoveryPolicy:
             return True
         may_follow_logs = run.epoch > self.data.epoch or bool(self.state.unclaimed)  # unclaimed epochs are unordered
         return may_follow_logs and run.epoch > self.state.claimed_epoch
+
+    def _list_rolled_back_logs(self) -> set[PartitionId]:
+        """Return the logs to which a later run of this very host may have appended records that nothing else knows."""
+        own_runs = (run for run in self._earlier_runs if run.holder == self.start.holder)
+        if not any(map(self._is_unknown, own_runs)):
+            return set()
+        logs = {part for part, local in self.data.logs.items() if not is_internal(local.topic)}
+        return set(filter(self._has_unknown_end, logs)) - self._missing_logs - self._unflushed_logs
 
     # --- what the other logs have after the cut -----------------------------------------------------------------------
     def _find_tails(self) -> Iterator[Repair]:

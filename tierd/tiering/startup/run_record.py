@@ -24,8 +24,8 @@ from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim, TopicStart, next_epoch
 from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
-from tierd.tiering.startup.comparison import NEVER
 from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed
+from tierd.tiering.startup.witnesses import NEVER
 
 _LAST_EPOCH_KEY = "last_epoch"
 _RUN_KEY = "run"
@@ -108,10 +108,9 @@ def _choose_first_appends(catalog: Catalog, request: OpenRequest, repairs: Seque
     # Continue after the local log, unless it contradicts the bucket and is about to be quarantined.
     diverged = {repair.part for repair in repairs if repair.kind is RepairKind.DISCARD_LOG}
     for view in request.views:
-        if is_internal(view.name.topic):  # never uploaded
-            continue
         topic_names[view.id.topic_id] = view.name.topic
-        if view.id not in diverged:
+        is_uploaded = not is_internal(view.name.topic)  # an internal topic is listed only to show what is offline
+        if is_uploaded and view.id not in diverged:
             first_appends[view.id] = max(view.log_end, view.reserved_end, first_appends.get(view.id, 0))
 
     # Continue after the offsets that were once assigned, but whose records are lost or deleted.

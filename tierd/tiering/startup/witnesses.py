@@ -13,6 +13,9 @@ from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.host_state import AccessBaseline, GroupBaseline, HostState, LogBounds
 
+NEVER = 2**63 - 1
+"""The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
+
 
 @dataclass(frozen=True, slots=True)
 class LocalLog:
@@ -22,7 +25,8 @@ class LocalLog:
     """The end of a gap that the log's own recovery has found after its last record."""
     stable_end: int | None = None
     """The last stable offset, or None if the log has no transactional producer."""
-    has_leader_epoch: bool = True
+    leader_epoch: int | None = None
+    """That of the last run in which it has begun, or -1. None if the comparison is about to create it."""
     waits_for_bucket: bool = False
 
     @property
@@ -60,7 +64,7 @@ def describe_data(
             LogBounds(view.log_start, view.log_end),
             reserved_end=view.reserved_end,
             stable_end=host.stable_ends.get(view.id),
-            has_leader_epoch=view.leader_epoch >= 0,
+            leader_epoch=view.leader_epoch,
             waits_for_bucket=view.settings.waits_for_bucket,
         )
     return DataWitness(
@@ -146,6 +150,16 @@ class BucketWitness:
     """The log end offsets according to the write-ahead log."""
     groups: StoredGroupBackup | None = None
     access: StoredAccessBackup | None = None
+
+    def is_replaced(self, part: PartitionId, leader_epoch: int | None) -> bool:
+        """Return whether the run that backed up the groups had another copy of this internal log.
+
+        The end offsets do not show that, because a log that replaces a lost one starts at offset 0.
+        """
+        if self.groups is None or leader_epoch is None or not 0 <= leader_epoch < self.groups.epoch:
+            return False
+        runs = (claim for claim in self.claims if claim.epoch == self.groups.epoch)
+        return any(run.first_append(part) not in (None, NEVER) for run in runs)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.object_keys import WalPosition
+from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.wal.cut import Cut, PartitionUpdate
 from tierd.remote.wal.tables import PartitionState
 
@@ -51,11 +51,15 @@ class StateTable:
         return StateTable(rows, self.unlogged - dropped)
 
     def build_state(self, cut: Cut) -> State:
-        """Return the rows to store, in which a partition that lacks a COMMIT marker is not logged to its end."""
+        """Return the rows to store. An offline partition, or one that lacks a COMMIT marker, may be incomplete."""
         incomplete = filter(None, map(self.rows.get, cut.incomplete))
         # The row of an offline partition comes from the previous run, which may have raised it already.
         unraised = (row for row in incomplete if row.log_end != row.logged_end + 1)
         raised = {row.part: replace(row, log_end=row.log_end + 1) for row in unraised}
+        for part, topic, log_end in cut.offline:
+            row = raised.get(part) or self.rows.get(part) or _create_row(part, topic, WAL_START)
+            if log_end > row.log_end:
+                raised[part] = replace(row, log_end=log_end)
         return {**self.rows, **raised} if raised else self.rows
 
 

@@ -131,6 +131,20 @@ def test_only_disk_has_lost_its_identity(host):
 
 
 @pytest.mark.full
+def test_only_disk_returns_after_it_was_replaced(host, tmp_path):
+    host.fill("--data a")
+    host.lose("a")
+    assert host.configure("--data a --lost a").start().stop() == 0
+    shutil.rmtree(tmp_path / "a")
+    (tmp_path / "a.away").rename(tmp_path / "a")
+    output = daemon_ops.expect_startup_refused(host.configure("--data a"))
+    (command,) = re.findall("moved these files away, run `(tierd serve.*?)`", output)
+    host.lose("a")
+    host.start_with(command)
+    assert host.partition("t")["log_end"] == 5
+
+
+@pytest.mark.full
 def test_disks_can_still_be_mounted_after_a_refusal(host, tmp_path):
     host.fill("--data a --data b")
     host.lose("a b")

@@ -73,7 +73,9 @@ def _explain_unknown_data(state_dir: Path, expected: Mapping[str, Path | None], 
     if _is_any_omitted(expected, given):
         return _advise_data(f"{problem}: {remedy}", state_dir, expected.values())
     if any(map(has_partitions, given)):
-        return StartRefused(f"{problem}: {remedy}, or an empty one if that is lost")
+        problem = f"{problem}, but the partitions here are of another disk: mount the right one, or {remedy}"
+        condition = "If the right disk is permanently lost, and you have moved these files away"
+        return advise_lost(f"{problem}, or an empty one if that is lost", expected.values(), condition)
     return advise_lost(f"{problem}: mount its disk, or {remedy}", expected.values())
 
 
@@ -91,12 +93,14 @@ def _advise_data(problem: str, state_dir: Path, paths: Iterable[Path | None]) ->
     )
 
 
-def advise_lost(problem: str, paths: Collection[Path | None]) -> StartRefused:
+def advise_lost(
+    problem: str, paths: Collection[Path | None], condition: str = "If the data there is permanently lost"
+) -> StartRefused:
     """Return an error with the command that declares *paths* lost. Older versions did not record a path."""
     if not paths or None in paths:
         return StartRefused(problem)
     words = [word for path in paths for word in ("--lost", str(path))]
-    return WrongStartOptions(f"{problem}. If the data there is permanently lost", words, ["--recover"])
+    return WrongStartOptions(f"{problem}. {condition}", words, ["--recover"])
 
 
 def has_partitions(path: Path) -> bool:

@@ -1,10 +1,11 @@
 """Scripted runs of own mode in which a second mishap could hide the first."""
 
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
-from simulation import readers
-from simulation.kernel import kernel
+from simulation import kafka_client, readers
+from simulation.kernel import Violation, kernel
 from simulation.own_scenario import Scenario, Transaction
 from simulation.snapshots import Snapshot, remove
 from tierd.broker.transactions.marker_writer import MarkerWriter
@@ -131,11 +132,34 @@ def state_is_rolled_back_before_the_bucket_has_a_lost_directory(case):
     _lose_directory_without_uploads(case)
     case.bucket.unreachable.add(case.node.name)
     case.start()
-    case.produce(case.node, ("t", 1))
     case.roll_back_state()
     case.bucket.unreachable.clear()
     assert case.list_unverified() == [(0, 1, "lost directory")]
     assert not any(case.node.data.parent.glob("data*/tierd-lost-directories.json"))
+
+
+def lost_directory_takes_no_writes_without_the_bucket(case):
+    """The bucket has a segment that the catalog does not know, so the offsets would be assigned twice."""
+    node, place = case.node, ("t", 1)
+    assert node.command("topics", "alter", "t", "--partitions", 2, "--yes")[0] == 0
+    case.ledger.topics["t"] = 2
+    case.produce(node, place)
+    case.before(node, "put", ".rsm-manifest", lambda: kernel.call_later(1e-4, node.crash))
+    node.command("copy", "--roll", "--wait")
+    case.bucket.drain()
+    case.lose(*node.data.parent.glob("data*/t-1"))
+    case.bucket.unreachable.add(node.name)
+    for _ in range(2):
+        case.start()
+        with suppress(kafka_client.KafkaError):
+            case.produce(node, place)
+            raise Violation("7: the lost partition takes writes")
+    case.bucket.unreachable.clear()
+    kernel.sleep(30)
+    assert node.wait_until_ready()
+    case.produce(node, place)
+    assert node.copy()[0] == 0
+    case.checker.check_snapshot()
 
 
 def directory_is_lost_again_after_the_acknowledgment(case):

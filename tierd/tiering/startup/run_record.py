@@ -139,12 +139,13 @@ def _group_by_topic(first_appends: Mapping[PartitionId, int], names: Mapping[Uui
 
 # --- waiting partitions -----------------------------------------------------------------------------------------------
 def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
-    """Return the tiered partitions that are not in the catalog, because it was lost or the data came from elsewhere.
+    """Return the tiered partitions for which the bucket may be ahead, so that offsets would be assigned twice.
 
-    The bucket may be ahead of the disk for these, and an offset must never be assigned twice.
+    Either the catalog lacks them, because it was lost or the data came from elsewhere. Or their log has never begun,
+    because it replaces a lost one.
     """
     tiered = (view for view in request.views if view.settings.remote_storage_enable)
-    return [view.id for view in tiered if catalog.partition(view.id) is None]
+    return [view.id for view in tiered if view.leader_epoch < 0 or catalog.partition(view.id) is None]
 
 
 def list_damaged_logs(request: OpenRequest, repairs: Sequence[Repair]) -> set[PartitionId]:

@@ -139,10 +139,10 @@ class Host:
         (self.root / "snapshot").mkdir()
         copy_sparse([*self.disks, self.state], self.root / "snapshot")
 
-    def roll_back(self):
+    def roll_back(self, *flags):
         self.lose(*self.disks, self.state)
         copy_sparse((self.root / "snapshot").iterdir(), self.root)
-        self.start()
+        self.start(*flags)
 
     def create_producer(self):
         """librdkafka hangs in `send_offsets_to_transaction` after it has bootstrapped again."""
@@ -801,3 +801,29 @@ def test_refused_start_prints_a_command_that_works(host, lost, flags, advised):
     assert transactions.values(host.address, "wide", partitions=4) == [b"v"] * 4
     assert transactions.committed_offset(host.address, "in", "g") == 50
     assert host.daemon.status()["problems"] == []
+
+
+def test_transaction_that_is_aborted_after_lost_offsets_stays_aborted_after_a_failback(host):
+    """The host is lost before the head has its empty segment for those offsets. The failback adds that segment."""
+    host.take_live_snapshot()
+    begin(host.create_producer(), "aborted", "a")
+    host.cut()
+    with connect(host.daemon) as client:
+        client.produce("a", batch(1))
+    host.roll_back()
+    until("the empty segment is in the catalog", lambda: host.daemon.partition("a")["copied_to"] == 2)
+    begin(producer := host.create_producer(), "committed", "a")
+    producer.commit_transaction(WAIT_S)
+    wait_for_markers(host)
+    host.cut()
+    shutil.rmtree(host.root / "snapshot")
+    host.take_live_snapshot()
+    host.kill()
+    next(host.bucket.glob("tierd/partitions/a-*/0.json")).unlink()
+    host.replace()
+    host.roll_back("--take-over")
+    assert host.read("a") == [b"committed"]
+    assert host.daemon.stop() == 0
+    host.replace()
+    assert host.read("a") == [b"committed"]
+    host.daemon.run_command("verify", "--deep")

@@ -18,6 +18,9 @@ The producer's later transactions are whole. A partial one is hidden by a *marke
 transactions, which covers its batches in one segment and says that the outcome is unknown. If its marker is an ABORT in
 the same segment, it gets an ordinary entry. The batches stay in the log in either case.
 
+An ABORT marker that is the producer's first batch after the loss gets the index entry of the transaction that was open
+at the gap, as in the log that wrote it. Readers need that entry once the head has an empty segment in place of the gap.
+
 Only this partition is protected. The transaction's records in other partitions stay visible, so a recovery with a loss
 warns that transactions may be incomplete.
 """
@@ -25,7 +28,13 @@ warns that transactions may be incomplete.
 from dataclasses import replace
 from typing import NamedTuple
 
-from tierd.archive.segments.transaction_history import OpenTransaction, TransactionOutcome, merge_entries, read_marker
+from tierd.archive.segments.transaction_history import (
+    OpenTransaction,
+    TransactionOutcome,
+    list_open,
+    merge_entries,
+    read_marker,
+)
 from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format.batch_header import TRANSACTIONAL, BatchHeader
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs, parse_epochs
@@ -60,6 +69,8 @@ class LogHistory:
         """For each producer that has appeared since the loss, whether its current transaction may lack batches."""
         self._hidden: dict[int, OpenTransaction] = {}
         """By producer id, the batches of partial transactions in the current segment."""
+        self._interrupted: dict[int, OpenTransaction] = {}
+        """By producer id, the transactions that were open at a loss, until their producer appears again."""
 
     @property
     def leader_epoch(self) -> int:
@@ -71,6 +82,7 @@ class LogHistory:
             self._follows_loss = True
             self._expected = self._list_next_batches()
             self._is_partial = {}
+            self._interrupted |= {item.producer_id: item for item in list_open(self._producers.entries())}
         self._producers = ProducerStateManager()
 
     def _list_next_batches(self) -> dict[int, _NextBatch]:
@@ -89,6 +101,7 @@ class LogHistory:
             self._epochs.append(EpochEntry(header.leader_epoch, header.base_offset))
         if not header.has_producer:
             return
+        interrupted = self._interrupted.pop(header.producer_id, None)
         if self._follows_loss and header.transactional:
             if header.control:
                 self._is_partial[header.producer_id] = False  # Its next transaction begins after the gap.
@@ -99,6 +112,8 @@ class LogHistory:
         ended = apply_batch(self._producers, header, batch, 0)
         if header.control:
             index_entry = self._end_hidden(header, batch)
+            if interrupted is not None and _is_abort(header, batch):
+                index_entry = self._build_abort_entry(interrupted, header)
             if index_entry is None:
                 index_entry = aborted_entry(ended)
             if index_entry is not None:
@@ -139,8 +154,15 @@ class LogHistory:
         transaction = self._hidden.pop(marker.producer_id, None)
         if transaction is None:
             return None
-        if read_marker(marker, batch).outcome is not TransactionOutcome.ABORTED:
+        if not _is_abort(marker, batch):
             return transaction.markerless_entry(TransactionOutcome.UNKNOWN)
+        return self._build_abort_entry(transaction, marker)
+
+    def _build_abort_entry(self, transaction: OpenTransaction, marker: BatchHeader) -> AbortedEntry:
         oldest_open = self._producers.first_open
         last_stable = marker.next_offset if oldest_open is None else oldest_open[0]
         return AbortedEntry(marker.producer_id, transaction.first_offset, marker.base_offset, last_stable)
+
+
+def _is_abort(marker: BatchHeader, batch: bytes | memoryview) -> bool:
+    return read_marker(marker, batch).outcome is TransactionOutcome.ABORTED

@@ -1,5 +1,7 @@
 """Uploads record each segment's smallest timestamp, and reads by time use it to skip segments."""
 
+from itertools import pairwise
+
 import pytest
 
 from kit.builders import legacy
@@ -7,6 +9,7 @@ from kit.builders.plugin_bucket import PartitionBuilder
 from kit.builders.small_partitions import RequestLog
 from kit.harnesses.own_tierer import KEYS, REMOTE
 from kit.harnesses.records import T0_MS, open_reader, read_all, upload_with_tierer
+from tierd.archive.records.selection import Selection
 from tierd.base.ids import Uuid
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
@@ -99,3 +102,30 @@ def test_segment_with_only_a_marker_does_not_end_a_read_with_a_maximum_lateness(
     with open_reader(bucket, tmp_path) as archive:
         records, missing = read_all(archive, "t", until_ms=T0_MS + 1000, max_lateness_ms=0)
     assert ([record.offset for record in records], missing) == ([0, 2], [])
+
+
+@pytest.mark.parametrize(
+    ("bases", "until_ms", "filters", "is_noted"),
+    [
+        ([0, 5], 15, {}, True),
+        ([0, 5], 15, {"latest_per_key": True}, True),
+        ([0, 2, 5], 15, {}, True),
+        ([0, 1, 2, 3, 4, 5], 25, {}, True),
+        ([0, 1, 5], 5, {}, False),
+        ([0, 4, 5], 35, {}, False),
+        ([0, 5], 35, {}, False),
+        ([0, 5], 15, {"read_committed": False}, False),
+        ([0, 5], None, {}, False),
+    ],
+)
+def test_transaction_in_progress_at_the_end_time_is_noted(tmp_path, bases, until_ms, filters, is_noted):
+    log = PartitionBuilder("t")
+    log.data(T0_MS)
+    log.data(T0_MS + 10, producer=(7, 0))
+    log.data(T0_MS + 20, producer=(7, 0), sequence=1)
+    log.marker(T0_MS + 30, (7, 0))
+    log.data(T0_MS + 40)
+    segments = {base: log.log(base, stop) for base, stop in pairwise([*bases, log.end])}
+    with open_reader(upload_with_tierer(tmp_path, TOPIC_ID, segments), tmp_path) as archive:
+        reader = archive.read("t", Selection(until_ms=until_ms and T0_MS + until_ms, **filters))
+        assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted

@@ -65,7 +65,9 @@ def test_options_select_records_in_every_output_form(capsys, tmp_path):
         for encoding in ("utf8", "base64"):
             command = ("cat", "t", f"--remote=file:{tmp_path}", "--encoding", encoding, *words.split())
             text, lines = tierd(capsys, *command), tierd(capsys, *command, "--json")
-            assert (text.code, text.other_err, lines.code, lines.other_err) == (0, "", 0, "")
+            assert (text.code, lines.code, lines.other_err) == (0, 0, text.other_err)
+            notes = ["in progress at the end time" in line for line in text.other_err.splitlines()]
+            assert notes == ([True] if "--until" in words else [])
             assert parse_text_lines("t", text.out, encoding) == parse_json_lines(lines.out, encoding) == expected
 
 

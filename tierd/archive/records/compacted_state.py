@@ -9,10 +9,9 @@ from collections.abc import Iterable, Sequence
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.records.events import UNREADABLE
-from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
+from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions
 from tierd.archive.segments.segment_objects import SegmentObjects
 from tierd.base.offset_ranges import uncovered
-from tierd.base.text import counted
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.store_factory import Bucket
 
@@ -47,10 +46,9 @@ def may_lack_values(
 
 
 def describe_compacted_state(topic: str, partitions: Sequence[int]) -> NotCovered:
-    more = f" and {counted(len(partitions) - 1, 'more partition')}" if partitions[1:] else ""
     message = (
-        f"{topic}-{partitions[0]}{more}: compaction may have removed records before they were archived, so keys that "
-        "were written again after the selected range may be missing or outdated"
+        f"{name_partitions(topic, partitions)}: compaction may have removed records before they were archived, so "
+        "keys that were written again after the selected range may be missing or outdated"
     )
     return NotCovered(kind=NotCoveredKind.COMPACTED_STATE, topic=topic, partitions=tuple(partitions), message=message)
 

@@ -19,7 +19,7 @@ from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
 from tierd.archive.records.key_scan import KeyScan
-from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
+from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions
 from tierd.archive.records.packed_records import take, view_offsets
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog
 from tierd.archive.records.plan import ReadPlan, SegmentRead, find_time_bounds, plan_partition
@@ -188,8 +188,7 @@ class LatestReader(RecordReader):
         topic = self._archived[0].log.topic
 
         def note(kind: NotCoveredKind, partitions: Sequence[int], text: str) -> NotCovered:
-            more = f" and {counted(len(partitions) - 1, 'more partition')}" if partitions[1:] else ""
-            message = f"{topic}-{partitions[0]}{more}: {text}"
+            message = f"{name_partitions(topic, partitions)}: {text}"
             return NotCovered(kind=kind, topic=topic, partitions=tuple(partitions), message=message)
 
         if grown := [plan.log.partition for plan in self._archived if self._has_grown(plan)]:

@@ -37,6 +37,7 @@ class NotCoveredKind(StrEnum):
     ARCHIVE_START = "archive_start"
     DELETED = "deleted"
     OPEN_TRANSACTION = "open_transaction"
+    PARTIAL_TRANSACTION = "partial_transaction"
     REPLACED = "replaced"
     COMPACTED_START = "compacted_start"
     UNKNOWN_START = "unknown_start"
@@ -109,6 +110,12 @@ def find_not_covered(
                 found += [end, describe_wal_records(contents.inventory, topic, end.partitions)]
             found.append(_describe_unknown_partitions(contents, topic, selection))
     return list(filter(None, found))
+
+
+def name_partitions(topic: str, partitions: Sequence[int]) -> str:
+    """Name the first of the *partitions*, and count the others."""
+    more = f" and {counted(len(partitions) - 1, 'more partition')}" if partitions[1:] else ""
+    return f"{topic}-{partitions[0]}{more}"
 
 
 def describe_early_cut(topic: str, partition: int, offset: int, timestamp_ms: int, older_stop: int) -> NotCovered:

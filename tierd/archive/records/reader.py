@@ -24,6 +24,7 @@ from tierd.archive.records.events import (
 )
 from tierd.archive.records.newest import NewestRecords
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
+from tierd.archive.records.partial_transactions import describe_partial_transactions, may_split_transaction
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.pieces import PieceReader, report_gap
 from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, may_match, plan_partition
@@ -263,9 +264,20 @@ class RecordReader:
             found += self._where.not_covered()
         if compacted := self._list_compacted():
             found.append(describe_compacted_state(self.plans[0].log.topic, compacted))
+        if split := self._list_split():
+            found.append(describe_partial_transactions(self.plans[0].log.topic, split))
         return [
             note for note in found if note.kind not in _AT_THE_END or not self._unfinished.issuperset(note.partitions)
         ]
+
+    def _list_split(self) -> Sequence[int]:
+        """Return the partitions in which the end time may be inside a transaction."""
+        if self.selection.until_ms is None:
+            return ()
+        finished = [plan for plan in self.plans if plan.log.partition not in self._unfinished]
+        with self.task_group() as group:
+            results = group.imap(partial(may_split_transaction, self.bucket), finished, _PLANS_IN_FLIGHT)
+            return [plan.log.partition for plan, is_split in zip(finished, results, strict=True) if is_split]
 
     def _list_compacted(self) -> Sequence[int]:
         """Return the partitions in which a record after the selection may have replaced a selected one."""

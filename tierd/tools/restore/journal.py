@@ -176,6 +176,10 @@ class ConsistentTime:
     """The time that the cut would have had, if `time_ms` is earlier because the bucket lacks objects."""
     absent: tuple[AbsentRange, ...] = ()
     """The ranges that may have records from before that time."""
+    skewed_clocks: tuple[str, ...] = ()
+    """The partitions whose markers show that the brokers' clocks differ by more than the cut assumes."""
+    long_transactions: tuple[str, ...] = ()
+    """The partitions with an open transaction that began so early that its other markers may not have been read."""
 
     @property
     def has_loss_outside_logs(self) -> bool:

@@ -17,9 +17,10 @@ from kit.harnesses.verify import flip, replaced
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import parse_header
 from tierd.tools.restore.cut.consistent.cut_finder import ConsistentCutFinder
+from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.end_offset_history import ClusterEnds, EndOffsetHistory
 from tierd.tools.restore.cut.transaction_scan import CutPointUnreadable
-from tierd.tools.restore.journal import ConsistentTime
+from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan
 from tierd.tools.restore.restorer import RestoreProgress
 
@@ -363,3 +364,37 @@ def test_history_with_future_timestamps_is_not_read(tmp_path: Path) -> None:
         part.append_ms[part.end] = time_ms
     plans, _ = find_cut(bucket_of([(part, list(pairwise(range(0, 101, 2))))]), tmp_path, time_ms + 1, seen)
     assert (plans[0].log_end, len(seen)) == (100, 1)
+
+
+def list_limits(cut: ConsistentTime) -> list[str]:
+    return CutReport(cut, RestoreRequest(url="memory:")).document()["limits"]
+
+
+@pytest.mark.parametrize("topics", [("a", "b"), ("a", "a")], ids=["by epoch", "by offset"])
+@pytest.mark.parametrize(("behind_ms", "is_reported"), [(500, False), (501, True)])
+def test_commits_that_are_dated_out_of_order_limit_the_guarantee(
+    tmp_path: Path, topics: tuple[str, str], behind_ms: int, is_reported: bool
+) -> None:
+    logs = {name: PartitionBuilder(name) for name in topics}
+    for number, time_ms in enumerate([START_MS, START_MS - behind_ms]):
+        producer_id, epoch = (7, number) if len(logs) > 1 else (number, 0)
+        logs[topics[number]].data(time_ms, producer=(producer_id, epoch))
+        logs[topics[number]].marker(time_ms, (producer_id, epoch + 1))
+    _, cut = find_cut(bucket_of((log, [(0, log.end)]) for log in logs.values()), tmp_path, START_MS + 1000)
+    assert cut.skewed_clocks == (tuple(f"{name}-0" for name in logs) if is_reported else ())
+    assert any("clocks" in limit for limit in list_limits(cut)) == is_reported
+
+
+@pytest.mark.parametrize(("open_ms", "is_reported"), [(10 * MINUTE_MS, False), (30 * MINUTE_MS, True)])
+def test_transaction_that_is_open_for_too_long_limits_the_guarantee(
+    tmp_path: Path, open_ms: int, is_reported: bool
+) -> None:
+    committed, delayed = PartitionBuilder("a"), PartitionBuilder("b")
+    for log, marker_ms in ((committed, START_MS + 1), (delayed, START_MS + 60 * MINUTE_MS)):
+        log.data(START_MS, producer=(7, 0))
+        log.marker(marker_ms, (7, 1))
+        log.append_ms = {1: START_MS, 2: marker_ms}
+    bucket = bucket_of([(committed, [(0, 2)]), (delayed, [(0, 1), (1, 2)])])
+    plans, cut = find_cut(bucket, tmp_path, START_MS + open_ms)
+    is_split = [plan.log_end == 2 for plan in plans] == [True, False]
+    assert any("open for over 15 minutes" in limit for limit in list_limits(cut)) == is_split == is_reported

@@ -34,6 +34,7 @@ from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.wal.mirror_sections import SNAPSHOT_INTERVAL_MS
+from tierd.tools.restore.cut.consistent.clock_check import find_skewed_partitions
 from tierd.tools.restore.cut.consistent.commit_boundaries import MAX_SEARCH_MS, CommitBoundaries, CommitCuts
 from tierd.tools.restore.cut.consistent.end_offset_history import ClusterEnds, EndOffsetHistory
 from tierd.tools.restore.cut.consistent.log_scanner import LogScanner
@@ -126,7 +127,18 @@ class ConsistentCutFinder:
             end = chosen.offsets[log.id]
             truncated.append(placed_log.truncate(end, unlowered_end=log.end if has_removed_commit else end))
         lacking = (plan for plan in truncated if plan.source in with_gaps or plan.missing)
-        return truncated, self._describe(chosen, lacking, has_transactions=boundaries.has_commits)
+        found = self._describe(chosen, lacking, has_transactions=boundaries.has_commits)
+        return truncated, self._check_assumptions(logs, found)
+
+    def _check_assumptions(self, logs: Sequence[ScannedLog], found: ConsistentTime) -> ConsistentTime:
+        """Add the partitions that disprove the assumed limits of the clock skew and of a transaction's duration."""
+        ended = (txn for log in logs for txn in log.list_ended())
+        skewed = find_skewed_partitions(ended, since_ms=(found.end_ms or found.time_ms) - _CONTEXT_MS)
+        return replace(
+            found,
+            skewed_clocks=tuple(str(log.plan.name) for log in logs if log.id in skewed),
+            long_transactions=tuple(str(log.plan.name) for log in logs if log.has_long_transaction),
+        )
 
     def _describe(
         self, chosen: _ChosenEnds, with_gaps: Iterable[PartitionRestorePlan], *, has_transactions: bool

@@ -60,6 +60,8 @@ The cut refuses, moves back, or states its limit. `cut_report.py` prints those l
 | Commits overlap without a pause for 30 s                 | Later commits stay, which gives up rule 3; not guaranteed |
 | A segment that decides the cut is unreadable             | Fails with CutPointUnreadable                             |
 | Markers cannot be matched with certainty                 | Moves back by up to 30 s; beyond that, not guaranteed     |
+| Markers are dated out of order (`clock_check.py`)        | Not guaranteed                                            |
+| A transaction has been open for over 15 minutes          | Not guaranteed                                            |
 | Only producers' timestamps show where a log ended        | Uses a recent snapshot's high watermarks if one fits;     |
 |                                                          | otherwise not guaranteed, unless snapshots confirm them   |
 | The commit history ends before the time                  | With transactions, moves back by up to 5 minutes, or a    |

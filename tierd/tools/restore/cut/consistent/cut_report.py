@@ -12,8 +12,10 @@ from typing import Any
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.base.clock import format_utc
 from tierd.base.text import printable
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
+from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS
 from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactGroup, InexactReason, RestoreRequest
 
 _SNAPSHOT_REASONS = {
@@ -141,6 +143,16 @@ class CutReport:
             yield f"offsets are missing in {list_names(sorted(gaps))}"
         if self.cut.is_estimate:
             yield "the markers of a producer without epoch bumps could be matched only by their times"
+        if self.cut.skewed_clocks:
+            yield (
+                f"the commits in {list_names(self.cut.skewed_clocks)} are dated out of order, so the brokers' clocks "
+                f"differ by over {MAX_CLOCK_SKEW_MS} ms"
+            )
+        if self.cut.long_transactions:
+            yield (
+                f"a transaction in {list_names(self.cut.long_transactions)} had been open for over "
+                f"{MAX_DELAY_MS // 60_000} minutes, and may be committed in other partitions"
+            )
         yield from self.other_limits
 
     def _order_limits(self) -> Iterator[str]:

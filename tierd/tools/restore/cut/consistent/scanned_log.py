@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId
 from tierd.tiering.download.segment_prefix import SegmentPrefix
-from tierd.tools.restore.cut.consistent.segment_timeline import EndPoint, SegmentTimeline, Window
+from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS, EndPoint, SegmentTimeline, Window
 from tierd.tools.restore.cut.transaction_scan import Transaction
 from tierd.tools.restore.plan import PartitionRestorePlan
 
@@ -87,6 +87,12 @@ class ScannedLog:
     @property
     def is_misdated(self) -> bool:
         return any(timeline.is_misdated for timeline in self.timelines.values())
+
+    @property
+    def has_long_transaction(self) -> bool:
+        """Whether an unfinished transaction began over `MAX_DELAY_MS` before the time, by its segment's append time."""
+        first_segments = (self.prefixes[max(0, self.index_of(txn.first))].segment for txn in self.unfinished)
+        return any(segment.append_ms < self.until_ms - MAX_DELAY_MS for segment in first_segments)
 
     @property
     def has_gap(self) -> bool:

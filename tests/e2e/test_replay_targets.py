@@ -23,8 +23,9 @@ from tierd.remote.metadata.kafka_snapshots import put_snapshot
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.tools.replay import target_history
+from tierd.tools.replay.planner import ReplayPlanner
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
-from tierd.tools.replay.target_records import ProgressAppender
+from tierd.tools.replay.target_records import ProgressAppender, read_progress
 
 pytestmark = pytest.mark.e2e
 _NAMES = (f"standby-{number}" for number in count())
@@ -223,6 +224,46 @@ def test_single_record_in_a_partition_without_spans_is_reported(run, replay, sou
     assert "no checkpoint describes" in run().err
 
 
+def test_single_record_after_a_run_without_transactions_is_reported(run, replay, source, target, topic):
+    source.fill(1)
+    replay("--at-least-once")
+    assert "no checkpoint describes" not in run().err
+    target.produce(topic, b"other", partition=0)
+    assert "no checkpoint describes" in run().err
+
+
+def test_dry_run_does_not_report_the_records_of_a_run_in_progress(run, replay, source, monkeypatch):
+    source.fill(3)
+    replay()
+    source.fill(3)
+
+    def read_and_continue(*arguments):
+        records = read_progress(*arguments)
+        monkeypatch.setattr(target_history, "read_progress", read_progress)
+        replay()
+        return records
+
+    monkeypatch.setattr(target_history, "read_progress", read_and_continue)
+    result = run("--dry-run")
+    assert "no checkpoint describes" not in result.err
+    assert "another run is writing to" in result.err
+
+
+@pytest.mark.parametrize("is_concurrent", [True, False])
+def test_replay_that_begins_during_the_checks_of_another_is_reported(run, replay, source, monkeypatch, is_concurrent):
+    source.fill(3)
+    create = ReplayPlanner.create
+
+    def create_and_replay(*arguments):
+        create(*arguments)
+        monkeypatch.setattr(ReplayPlanner, "create", create)
+        replay("--limit", "2" if is_concurrent else "0")
+
+    monkeypatch.setattr(ReplayPlanner, "create", create_and_replay)
+    result = run()
+    assert (result.code, "after this run had found it empty" in result.err) == (0, is_concurrent)
+
+
 def test_aborted_records_after_the_last_checkpoint_are_not_reported(run, replay, source, target, topic, monkeypatch):
     source.fill(3)
     replay()
@@ -238,3 +279,12 @@ def test_aborted_records_after_the_last_checkpoint_are_not_reported(run, replay,
 def test_restart_of_a_new_topic_can_be_repeated(replay, source):
     source.fill(3)
     assert [replay("--restart")["records"] for _ in range(2)] == [3, 0]
+
+
+def test_last_marker_of_an_unreadable_target_is_not_reported(run, replay, source, monkeypatch):
+    source.fill(3)
+    replay()
+    denied = TargetError("denied", KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    monkeypatch.setattr(target_history, "find_with_records_from", Mock(side_effect=denied))
+    result = run()
+    assert (result.code, "denied" in result.err, "no checkpoint describes" in result.err) == (0, False, False)

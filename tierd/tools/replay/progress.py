@@ -55,7 +55,7 @@ An unclean election removes the newest checkpoints, or lets another producer rep
 The filters change
     That is another replay, and the rule holds for each one separately. It refuses a target that has records when it
     begins, unless `--append` accepts the risk of duplicates. Two replays that differ only in their times also
-    fence each other.
+    fence each other. If two others begin at the same time, the second to write to a partition warns.
 Records cannot be read from the archive
     Their partition stops before them, unless `--skip-missing` is set or the archive records them as lost for good (an
     *accepted gap*). If it continues, the checkpoint lists them, and every later run reports them again.
@@ -251,6 +251,8 @@ class TargetHistory:
     """Set if this run restarts. It must be stored before anything else."""
     start_offsets: Mapping[int, int] = field(default_factory=dict)
     """The target's log start offsets."""
+    empty_ends: Mapping[int, int] | None = None
+    """The target's end offsets, if this run has required it to be empty."""
     has_unknown_records: bool = False
     """Whether this run resumes, although committed records follow the spans of all replays."""
 

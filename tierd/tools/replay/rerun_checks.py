@@ -9,6 +9,7 @@ which of them apply.
     the target starts above a replayed span                  those records are not sent again              warning
     committed records follow the last span                   their checkpoints may be lost                 warning
     the target has records, but none from this replay        it may already have the selected ones         refusal
+    another producer has written since the target was empty  it may be a replay of the same records        warning
     a relative time, such as `--since 1h`, is repeated       it is a new replay that overlaps the old one  refusal
     another replay of the source may have the same records   the target may get duplicates                 warning
 """
@@ -62,11 +63,14 @@ def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping
 
 
 def find_unknown_starts(history: TargetHistory, end_offsets: Mapping[int, int]) -> dict[int, int]:
-    """Return the offset after the last span and its commit marker, for each partition that ends later."""
+    """Return the offset after the last span, for each partition that ends later.
+
+    Usually only the span's commit marker follows, but a run with `--at-least-once` writes none.
+    """
     starts = dict(history.start_offsets)
     for progress in history.replays.values():
         for span in progress.spans:
-            starts[span.partition] = max(starts.get(span.partition, 0), span.target_stop + 1)
+            starts[span.partition] = max(starts.get(span.partition, 0), span.target_stop)
     return {partition: start for partition, start in starts.items() if end_offsets.get(partition, 0) > start}
 
 
@@ -76,6 +80,21 @@ def describe_unknown_records(targets: Iterable[str]) -> str:
         f"{list_some(sorted(targets))}. Unless another producer or a run with --at-least-once wrote them, the target "
         "cluster has lost data, as in an unclean leader election; then replay into a new topic"
     )
+
+
+def concurrency_warnings(key: ReplayKey, history: TargetHistory) -> Iterator[str]:
+    """After a run that began in an empty target, report that its first records do not follow the checked end offsets.
+
+    Replays with different filters do not fence each other. Of two that begin together, the second to write sees this.
+    """
+    if history.empty_ends is None:
+        return
+    first_offsets = {span.partition: span.target_start for span in reversed(history.replays[key].spans)}
+    if any(first > history.empty_ends.get(partition, 0) for partition, first in first_offsets.items()):
+        yield (
+            f"another producer wrote to {key.target} after this run had found it empty; if that was a replay of the "
+            "same topic, the target may have duplicates"
+        )
 
 
 def deletion_warnings(key: ReplayKey, progress: Progress, start_offsets: Mapping[int, int]) -> Iterator[str]:

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 
 from tierd.base.errors import StartRefused
+from tierd.base.text import list_some
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay import rerun_checks
 from tierd.tools.replay.progress import ProgressRecord, ReplayKey, TargetHistory, encode_restart, parse_history
@@ -164,21 +165,38 @@ class HistoryLoader:
         for key, history in resumed.items():
             for partition, start in rerun_checks.find_unknown_starts(history, states[key].ends).items():
                 starts[key.target, partition] = start
-        found = self._find_with_records_from([states[key].topic for key in resumed], starts)
+        resumed_states = {key.target: states[key] for key in resumed}
+        found = self._find_with_records_from(resumed_states, starts)
+        if found and not self.is_fenced:
+            found -= self._find_advancing({name: resumed_states[name] for name in found})
         for key, history in resumed.items():
             history.has_unknown_records = key.target in found
         found_earlier = {key.target for key, history in resumed.items() if history.replays[key].after_unknown}
         if found or found_earlier:
             self.warn(rerun_checks.describe_unknown_records(found | found_earlier))
 
-    def _find_with_records_from(self, topics: list[TargetTopic], starts: Mapping[tuple[str, int], int]) -> set[str]:
-        if not starts:  # the usual case
+    def _find_with_records_from(
+        self, states: Mapping[str, _TargetState], starts: Mapping[tuple[str, int], int]
+    ) -> set[str]:
+        if not starts:
             return set()
+        topics = [states[name].topic for name in sorted({name for name, _ in starts})]
         try:
             return find_with_records_from(self.cluster, topics, starts)
         except TargetError as error:  # resuming must not need the permission to read the target
-            self.warn(f"{error}; assuming that the records after the last checkpoint are committed")
-            return {name for name, _ in starts}
+            # A single offset is assumed to be a commit marker.
+            found = {name for (name, number), start in starts.items() if states[name].ends[number] > start + 1}
+            if found:
+                self.warn(f"{error}; assuming that the records after the last checkpoint are committed")
+            return found
+
+    def _find_advancing(self, states: Mapping[str, _TargetState]) -> set[str]:
+        """Return and report the targets whose checkpoints have changed since *states* were read."""
+        records = self._read_progress(self.progress_topic, list(states))
+        advancing = {name for name, state in states.items() if records.get(name, state.records) != state.records}
+        if advancing:
+            self.warn(f"another run is writing to {list_some(sorted(advancing))}, so the progress is out of date")
+        return advancing
 
     def _inspect_contents(self, states: list[_TargetState]) -> None:
         """Set `contents` for the targets that are not empty."""
@@ -211,6 +229,8 @@ class HistoryLoader:
             raise rerun_checks.explain_not_empty(key, history.replays, state.contents, namesakes(key))
         for warning in rerun_checks.overlap_warnings(key, history.replays):
             self.warn(warning)
+        if not self.append:
+            history.empty_ends = state.ends
         return history
 
     def _restart(self, state: _TargetState) -> TargetHistory:
@@ -226,4 +246,5 @@ class HistoryLoader:
         record = encode_restart(name, state.topic.topic_id, state.ends)
         history = state.parse(record)
         history.restart_record = record
+        history.empty_ends = state.ends
         return history

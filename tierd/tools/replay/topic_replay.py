@@ -35,6 +35,7 @@ from tierd.tools.replay.offset_translation import SourceOffset, Translation, cut
 from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
 from tierd.tools.replay.record_checker import RecordChecker
 from tierd.tools.replay.request import ReplayRequest, ReplayResult
+from tierd.tools.replay.rerun_checks import concurrency_warnings
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
@@ -400,6 +401,8 @@ class TopicReplay:
         finally:
             result.records = self._progress.records - result.earlier_records
             result.size_bytes = sum(span.size_bytes for span in self._progress.spans) - self._earlier_bytes
+            for warning in concurrency_warnings(self.key, self.history):
+                self._context.warn(warning)
         if isinstance(result.error, StartRefused) and self._progress.records:
             replayed = counted(self._progress.records, "record is", "records are")
             raise StartRefused(f"{result.error}. So far, {replayed} replayed; the same command resumes")

@@ -6,6 +6,9 @@ from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.records import T0_MS, open_reader, read_all
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.base.errors import StartRefused, UsageError
+from tierd.remote.metadata.kafka_snapshots import put_snapshot
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.object_keys import KafkaSeries
 
 
 def partition(topic, records, append_ms=1, **fields):
@@ -47,3 +50,12 @@ def test_unknown_topic_gets_a_suggestion(tmp_path, name):
 def test_empty_bucket_is_not_an_unknown_topic(tmp_path):
     with open_reader(bucket_of([]), tmp_path) as archive, pytest.raises(StartRefused, match="contains no archive"):
         archive.topic("t")
+
+
+def test_topic_that_only_kafkas_settings_list_is_explained(tmp_path):
+    bucket = bucket_of([partition("orders", 1)])
+    described = KafkaTopicSettings(topic="order", topic_id=None, partitions=1, replication_factor=1, overrides={})
+    raw = encode_kafka_topics(KafkaTopicFile(T0_MS, (described,)))
+    put_snapshot(bucket.store, bucket.keys, KafkaSeries.TOPICS, 0, raw)
+    with open_reader(bucket, tmp_path) as archive, pytest.raises(UsageError, match="has only its settings"):
+        archive.topic("order")

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import tierd as package
-from kit.builders.plugin_bucket import EPOCH
+from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.builders.watch_archive import MINUTE_MS, START_MS, WatchArchive
 from kit.harnesses.cli import tierd
 from tierd.base.errors import RemoteUnavailable
@@ -214,6 +214,14 @@ def test_range_of_an_earlier_history_is_not_shown_under_the_name_of_its_successo
     archive.put_unverified(add_days(archive, 1, topic_id=AN_ID), 10, None)
     add_days(archive, 2, topic_id=Uuid(b"\3" * 16))
     assert f"t.{AN_ID}-0: offsets from 10 on are unverified" in run(command).out
+
+
+def test_readers_explain_a_topic_of_which_only_a_report_is_archived(archive, run, tmp_path):
+    add_days(archive, 1)
+    archive.put_unverified(PartitionBuilder("deleted"), 0, None)
+    for words in (("cat", "deleted"), ("restore", "--topic", "deleted", "--to", tmp_path / "data")):
+        result = run(*words)
+        assert (result.code, "topic 'deleted' were not archived: deleted-0: " in result.err) == (2, True)
 
 
 def test_every_reader_shows_an_unverified_range(archive, run, tmp_path, caplog):

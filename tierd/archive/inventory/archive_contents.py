@@ -26,6 +26,7 @@ from tierd.archive.inventory.partition_scanner import PartitionScanner
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.segment_list import OlderSegments, SegmentList, SegmentWindow, TimeFilter
+from tierd.archive.listing.unverified_ranges import describe_unverified
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
@@ -34,12 +35,14 @@ from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.remote.errors import AccessRefused
 from tierd.remote.metadata.displaced_topics import is_displaced, is_displaced_from
 from tierd.remote.metadata.heads import ALL_OFFSETS
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_histories import next_history_id
 from tierd.remote.object_keys import HeadKey, SegmentName
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
+from tierd.storage.format.file_names import is_topic
 
 log = logging.getLogger(__name__)
 
@@ -162,6 +165,17 @@ class ArchiveContents:
                     return f"topic {name!r} was deleted, and cannot be recovered because {corrupt[0]} is corrupt"
                 state = describe_deleted_topic(file, self.deleted_ranges(topic) if topic else (), self.now_ms)
                 return f"topic {name!r} {state}" + ("; add --include-deleted to read it" if topic else "")
+        return None
+
+    def explain_unarchived(self, name: str) -> str | None:
+        """If Kafka has had a topic *name* of which the bucket has only settings or a report, say so."""
+        bucket, prefix = self.inventory.bucket, f"the records of topic {name!r} were not archived"
+        with suppress(AccessRefused, CorruptFile):  # the topic is unknown in any case
+            settings = read_kafka_topic_settings(bucket.store, bucket.keys)
+            if settings and any(topic.topic == name and topic.deleted_ms is None for topic in settings.topics):
+                return f"{prefix}: {bucket.url} has only its settings, which `tierd restore --dry-run` prints"
+            if is_topic(name) and (unverified := read_unverified_ranges(bucket, name)):
+                return f"{prefix}: {describe_unverified(unverified[0])}"
         return None
 
     def describe_unknown_loss(self, topic: ArchivedTopic) -> Iterator[str]:

@@ -210,6 +210,8 @@ class ArchiveReader:
             return topic
         if (deleted := contents.explain_deleted(name)) is not None:
             raise UsageError(deleted)
+        if (unarchived := contents.explain_unarchived(name)) is not None:
+            raise TopicNotArchived(unarchived)
         others = {*list_topic_names(self.inventory.bucket), *topics}
         if not others:
             self.require_archive()

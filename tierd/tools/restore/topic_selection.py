@@ -10,7 +10,6 @@ from tierd.archive.inventory.deleted_records import DeletedRange, describe_delet
 from tierd.base.errors import ArchiveNotFound, StartRefused, TopicNotArchived, UsageError
 from tierd.base.ids import Uuid
 from tierd.config.topic_names import MAX_CHARS, find_unmatched
-from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import advise_on_empty_location
@@ -121,14 +120,8 @@ def _check_names(contents: ArchiveContents, request: RestoreRequest, found: Mapp
 def _explain_missing_topic(contents: ArchiveContents, name: str, found: Mapping[str, ArchivedTopic]) -> str:
     bucket = contents.inventory.bucket
     renamed = next((item.name for item in found.values() if name == f"{item.name}.{item.topic_id}"), None)
-    if renamed is None and (deleted := contents.explain_deleted(name)) is not None:
-        return deleted
-    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
-    if settings is not None and any(topic.topic == name and topic.deleted_ms is None for topic in settings.topics):
-        return (
-            f"the records of topic {name!r} were not archived: {bucket.url} has only its settings, which a --dry-run "
-            "without --topic prints"
-        )
+    if renamed is None and (explanation := contents.explain_deleted(name) or contents.explain_unarchived(name)):
+        return explanation
     close = [renamed] if renamed else get_close_matches(name, found, n=1)
     return f"{bucket.url} has no topic {name!r}" + (f": did you mean {close[0]}?" if close else "")
 

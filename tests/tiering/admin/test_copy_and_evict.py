@@ -13,6 +13,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
+from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.tiering.model.command_results import CommandOutcome
@@ -73,17 +74,22 @@ def test_copy_dry_run_lists_the_eligible_segments(tmp_path: Path) -> None:
     run_with_tierer(tmp_path, work)
 
 
-def test_evict_dry_run_lists_verified_segments_and_deletes_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["deleted", "replaced"])
+def test_evict_dry_run_lists_verified_segments_and_deletes_nothing(tmp_path: Path, is_replaced: bool) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
         await harness.open(run_identity())
         await harness.copy()
         lost = harness.catalog.segments(view.id)[2].remote
+        other = bytes(harness.store.head(lost.indexes_key).size)
         harness.store.delete([lost.indexes_key])
+        if is_replaced:
+            harness.store.put(lost.indexes_key, other, crc32c=crc32c(other))
         plan = await harness.tierer.evict_command.plan_evict()
         (row,) = plan.planned
         assert (row.start, row.stop, row.segments) == (0, lost.base, 2)
         assert harness.local.views[view.id].closed == view.closed
+        assert not harness.tierer.context.losses.ids(view.id)
         evicted = await harness.tierer.evict_command.evict(no_report)
         assert (evicted.segments, evicted.bytes) == (plan.segments, plan.bytes)
 

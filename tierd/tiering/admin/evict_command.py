@@ -46,7 +46,7 @@ class EvictCommand:
 
         async def plan(part: PartitionId, listing: Listing) -> None:
             view = self._context.views.get(part, views[part])
-            segments, fault = self._retention.evictor.plan(view, listing)
+            segments, fault = await self._retention.evictor.plan(view, listing)
             if fault is not None:
                 damaged[part] = self._reports.unfinished_row(view, Waiting(WaitReason.LOST, fault))
             elif (loss := self._reports.find_local_loss(view)) is not None:

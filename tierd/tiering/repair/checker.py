@@ -114,11 +114,14 @@ class IntegrityChecker:
         if self._context.losses.ids(part):
             self.on_attention(part)
 
-    def find_faults(self, part: PartitionId, listing: Listing) -> dict[Uuid, Fault]:
-        """Return the fault of each missing or corrupt segment. For dry runs: nothing is recorded or repaired."""
+    async def find_faults(self, view: PartitionView, listing: Listing) -> dict[Uuid, Fault]:
+        """Return the faults that `check` and `confirm` would find. For dry runs: nothing is recorded or repaired."""
         losses = self._context.losses
-        corrupt = {loss.segment_id: loss.fault for loss in losses.of(part) if losses.is_corrupt(loss.segment_id)}
-        return corrupt | find_faults(listing.rows, listing.objects)
+        corrupt = {loss.segment_id: loss.fault for loss in losses.of(view.id) if losses.is_corrupt(loss.segment_id)}
+        found = corrupt | find_faults(listing.rows, listing.objects)
+        local = (row for row in listing.rows if row.remote.next_base > view.local_start)
+        complete = [row for row in local if row.remote.segment_id not in found]
+        return found | await self._suspects.find_replaced(complete, listing.objects)
 
     async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: Fault) -> bool:
         """Rewrite the segment's manifest if nothing else is wrong with it. Return whether it is intact now."""

@@ -3,9 +3,11 @@
 A corrupt segment is recorded as lost, like a missing one, and is uploaded again if the local file still exists.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.lost_segments import Fault, FaultKind
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
@@ -95,6 +97,28 @@ class ContentChecker:
 
         A different object is recorded as a loss. Raises RemoteUnavailable.
         """
+        await self._compare_objects(rows, listed, self._context.catalog, self._record, is_evicting=is_evicting)
+
+    async def find_replaced(self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, Fault]:
+        """Return the losses that `check_objects` would record before an eviction. Nothing is recorded."""
+        found: dict[Uuid, Fault] = {}
+
+        def collect(row: CatalogSegment, why: str) -> None:
+            found.setdefault(row.remote.segment_id, Fault(FaultKind.DAMAGED, why))
+
+        await self._compare_objects(rows, listed, None, collect, is_evicting=True)
+        return found
+
+    async def _compare_objects(
+        self,
+        rows: Iterable[CatalogSegment],
+        listed: Iterable[ObjectInfo],
+        catalog: Catalog | None,
+        on_fault: Callable[[CatalogSegment, str], None],
+        *,
+        is_evicting: bool,
+    ) -> None:
+        """*catalog* gets the evidence for the intact objects."""
         context = self._context
         etags = {info.key: info.etag for info in listed}
         unconfirmed = ((row, find_unconfirmed_kinds(row, etags, is_evicting=is_evicting)) for row in rows)
@@ -104,9 +128,9 @@ class ContentChecker:
             for kind in kinds:
                 if context.losses.is_corrupt(row.remote.segment_id):
                     return
-                check = partial(check_object, context.bucket, context.catalog, row, kind)
+                check = partial(check_object, context.bucket, catalog, row, kind)
                 if (why := await context.blocking(check, Priority.BACKGROUND)) is not None:
-                    self._record(row, why)
+                    on_fault(row, why)
 
         await context.bucket.transfers.for_each((item for item in unconfirmed if item[1]), compare)
 

@@ -134,9 +134,9 @@ class Evictor:
             if loss.next_base > view.local_start:
                 raise RemoteUnavailable(f"{view.name}: a segment must be uploaded again: {loss.fault}")
 
-    def plan(self, view: PartitionView, listing: Listing) -> tuple[list[SegmentView], str | None]:
+    async def plan(self, view: PartitionView, listing: Listing) -> tuple[list[SegmentView], str | None]:
         """Return the segments that `tierd evict` would delete, and the first fault in *listing*. Changes nothing."""
-        faults = self._integrity.find_faults(view.id, listing)
+        faults = await self._integrity.find_faults(view, listing)
         copies = self.intact_copies(view, lost=faults.keys())
         evictable = _list_closed_below(view, self._plan_from_copies(view, copies, everything=True))
         faulty = next((row.remote for row in listing.rows if row.remote.segment_id in faults), None)

@@ -20,6 +20,7 @@ from tierd.remote.backends import describe_backend
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus, WaitReason
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.admin.key_rotation import warn_of_missing_kept_keys
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.bucket_probe import has_conditional_writes, report_capabilities
 from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
@@ -215,6 +216,7 @@ class WatchTierer(BaseTierer):
         """
         context = self.context
         require_key_ids(context.catalog, context.bucket.ring)
+        warn_of_missing_kept_keys(context.catalog, context.bucket.ring)
         if describe_backend(context.bucket.url).needs_probe and not await has_conditional_writes(context):
             raise StartRefused(
                 f"{context.bucket.url} does not support conditional writes (If-Match, If-None-Match), so the tierd "

@@ -27,7 +27,7 @@ from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.admin.key_rotation import KeyRotation
+from tierd.tiering.admin.key_rotation import KeyRotation, warn_of_missing_kept_keys
 from tierd.tiering.model.command_results import CommandOutcome, CommandProgress
 
 
@@ -271,7 +271,7 @@ def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(
     installation.run(ring(*BOTH, active="new"), work)
 
 
-def test_superseded_segment_needs_its_key_while_it_has_the_only_copy(installation: Installation) -> None:
+def test_superseded_segment_needs_its_key_while_it_has_the_only_copy(installation: Installation, caplog) -> None:
     async def work(harness: TiererHarness, view: PartitionView) -> None:
         rotation = harness.tierer.rotation
         await rotation.rotate(no_report)
@@ -283,6 +283,8 @@ def test_superseded_segment_needs_its_key_while_it_has_the_only_copy(installatio
         only_copy, expired = harness.catalog.segments(view.id)[1:3]
         harness.catalog.mark_delete_started(only_copy, replace(expired, released_ms=installation.clock.now_ms()))
         assert {use.key_id: use.segments for use in rotation.list_keys()}["old"] == 1
+        warn_of_missing_kept_keys(harness.catalog, ring("new", active="new"))
+        assert "lacks key 'old', which 1 superseded segment needs" in caplog.text
         for result in (await rotation.plan(), await rotation.rotate(no_report)):
             assert (result.outcome, result.segments) == (CommandOutcome.DONE, 1)
         assert b'"dataKey":"new:' in installation.store.get(only_copy.remote.manifest_key)

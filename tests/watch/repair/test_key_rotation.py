@@ -67,3 +67,19 @@ async def test_missing_manifest_of_a_displaced_segment_fails_the_rotation(watche
     result = await rotate(watched)
     assert (result.outcome, result.segments) == (CommandOutcome.FAILED, 2)
     assert "the old key remains on 1 segment" in result.detail
+
+
+@with_watched_replica()
+async def test_rotation_names_the_partitions_that_this_node_does_not_lead(watched):
+    await use_keys(watched, "old")
+    await archive(watched, 2, 2)
+    await use_keys(watched, "old", "new")
+    watched.report_ends(leader=2)
+    await watched.cycle(60_000)
+    for result in (await watched.tierer.rotation.plan(), await rotate(watched)):
+        assert (result.outcome, result.segments) == (CommandOutcome.DONE, 0)
+        assert "2 segments of orders-0, which this node does not lead" in result.detail
+    watched.report_ends()
+    await watched.cycle(60_000)
+    result = await rotate(watched)
+    assert (result.outcome, result.segments, result.detail) == (CommandOutcome.DONE, 2, "")

@@ -7,11 +7,13 @@ it is kept; see `kept_segments`.
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
 
+from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.kept_segments import is_only_copy, list_kept
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -21,6 +23,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.text import counted
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
+from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.segment.manifest import parse_manifest, replace_data_key
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
@@ -242,6 +245,18 @@ class KeyRotation:
         catalog = self._context.catalog
         current = catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
         return current is None or not (current.state is CopyState.COPY_FINISHED or is_only_copy(catalog, current))
+
+
+def warn_of_missing_kept_keys(catalog: Catalog, ring: KeyRing) -> None:
+    """Superseded segments are not read, so a missing key of those that are kept does not prevent a startup."""
+    uses = Counter(row.remote.key_id for row in list_kept(catalog) if row.remote.key_id is not None)
+    for key_id in sorted(uses.keys() - ring.ids):
+        log.warning(
+            "remote.encryption.key.files lacks key %r, which %s for the only copy of some records; add its file again, "
+            "and run `tierd keys rotate`",
+            key_id,
+            counted(uses[key_id], "superseded segment needs", "superseded segments need"),
+        )
 
 
 def add_key_use(uses: dict[str, tuple[int, int]], key_id: str | None, stored_bytes: int | None) -> None:

@@ -28,6 +28,7 @@ from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.status.views import ClaimState, TopicOrigin
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.admin.key_rotation import warn_of_missing_kept_keys
 from tierd.tiering.core.bucket_probe import report_capabilities
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.engine.local_logs import LocalLogs
@@ -138,6 +139,7 @@ class OwnStartup:
     def _prepare_state_directory(self) -> None:
         context = self.context
         require_key_ids(context.catalog, context.bucket.ring)
+        warn_of_missing_kept_keys(context.catalog, context.bucket.ring)
         staging = context.options.state_dir / WAL_STAGING
         shutil.rmtree(staging, ignore_errors=True)  # a crash may have left records there
 

@@ -1,21 +1,28 @@
-"""`tierd keys` in watch mode, which also covers the displaced topics. They have no leader, so any node rotates them."""
+"""`tierd keys` in watch mode, which also covers the displaced topics. They have no leader, so any node rotates them.
+
+A node cannot rotate the other partitions that it does not lead, so its result names those that still have an old key.
+"""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.errors import ClaimLost
+from tierd.base.text import counted, list_some
+from tierd.remote.errors import ClaimLost, NotFound
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import Head, list_heads, list_replaced_pages, read_head, update_head
+from tierd.remote.object_keys import HeadKey
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.admin.key_rotation import KeyRotation, add_key_use
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 
 
 class WatchKeyRotation(KeyRotation):
@@ -27,6 +34,8 @@ class WatchKeyRotation(KeyRotation):
         self._displaced: list[list[CatalogSegment]] = []
         self._rewrapped: list[CatalogSegment] = []
         """The displaced segments whose heads still name the old key."""
+        self._elsewhere: list[list[CatalogSegment]] = []
+        """By partition, the segments with an old key that only another node can rotate."""
 
     def _count_uses(self) -> dict[str, tuple[int, int]]:
         uses = super()._count_uses()
@@ -37,8 +46,22 @@ class WatchKeyRotation(KeyRotation):
                 add_key_use(uses, entry.key_id, entry.stored_bytes)
         return uses
 
+    async def _run(self, work: Callable[[str], Awaitable[CommandResult]]) -> CommandResult:
+        result = await super()._run(work)
+        if result.outcome is not CommandOutcome.DONE or not self._elsewhere:
+            return result
+        segments = counted(sum(map(len, self._elsewhere)), "segment")
+        names = sorted(f"{rows[0].remote.topic}-{rows[0].remote.part.partition}" for rows in self._elsewhere)
+        detail = (
+            f"an old key remains on {segments} of {list_some(names)}, which this node does not lead; run the command "
+            "on the other nodes too. Deleted and excluded topics keep needing their key"
+        )
+        return replace(result, detail=detail)
+
     async def _begin(self, active: str) -> None:
-        self._displaced = await self._context.blocking(partial(self._read_displaced, active), Priority.BACKGROUND)
+        found = await self._context.blocking(partial(self._read_outdated, active), Priority.BACKGROUND)
+        self._displaced = [rows for rows in found if _is_of_displaced_topic(rows[0])]
+        self._elsewhere = [rows for rows in found if not _is_of_displaced_topic(rows[0])]
 
     async def _finish(self, active: str) -> None:
         by_partition: dict[PartitionId, list[CatalogSegment]] = {}
@@ -55,15 +78,24 @@ class WatchKeyRotation(KeyRotation):
         yield from self._displaced
 
     # --- blocking ----------------------------------------------------------------------------------------------------
-    def _read_displaced(self, active: str) -> list[list[CatalogSegment]]:
-        store, keys, found = self._context.bucket.store, self._context.bucket.keys, []
-        for key in list_heads(store, keys):
-            if not is_displaced(key.topic, key.topic_id):
-                continue
-            if (stored := read_head(store, keys, key.topic, key.topic_id, key.partition)) is not None:
-                rows = rows_from_head(keys, stored.head, except_for=())
-                found.append([row for row in rows if row.remote.key_id not in (None, active)])
-        return list(filter(None, found))
+    def _read_outdated(self, active: str) -> list[list[CatalogSegment]]:
+        """Return the segments with an old key of each partition that is not in this node's catalog."""
+        bucket, catalog = self._context.bucket, self._context.catalog
+
+        def read(key: HeadKey) -> list[CatalogSegment]:
+            if catalog.partition(PartitionId(key.topic_id, key.partition)) is not None:
+                return []
+            try:
+                stored = read_head(bucket.store, bucket.keys, key.topic, key.topic_id, key.partition)
+                rows = [] if stored is None else list(rows_from_head(bucket.keys, stored.head, except_for=()))
+            except (CorruptFile, NotFound):
+                if is_displaced(key.topic, key.topic_id):
+                    raise
+                return []  # its leader reports the damage, which must not stop this node's rotation
+            return [row for row in rows if row.remote.key_id not in (None, active)]
+
+        with bucket.transfers.group() as group:
+            return list(filter(None, group.imap(read, list_heads(bucket.store, bucket.keys))))
 
     def _record_rewrap(self, row: CatalogSegment, active: str, manifest_bytes: int) -> None:
         if _is_of_displaced_topic(row):

@@ -53,12 +53,14 @@ def drop_connection(_):
 
 
 @either_client
-def test_failed_leader_gives_an_error_and_not_an_offset(cluster, properties):
+def test_failed_leader_gives_an_error_and_not_an_offset(cluster, properties, caplog):
     cluster.proxies[1].responders[LIST_OFFSETS] = drop_connection
     admin = connect(cluster, properties)
     results = admin.list_offsets(PARTITIONS, OffsetSpec.earliest)
     assert outcomes(results) == [log_start(TOPIC, 0), KafkaError._TRANSPORT, log_start(TOPIC, 2)]
     assert (admin._offset_client is None) == bool(properties)
+    admin.list_offsets(PARTITIONS[:1])
+    assert caplog.text.count("listing offsets with librdkafka") == bool(properties)
 
 
 def test_offsets_are_not_listed_with_librdkafka(cluster, monkeypatch):

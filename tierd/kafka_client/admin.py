@@ -3,6 +3,7 @@
 Caching and retry policy belong to the callers.
 """
 
+import logging
 import struct
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -32,6 +33,8 @@ from tierd.kafka_client.token_login import create_token_cache, is_token_login
 
 if TYPE_CHECKING:
     from tierd.kafka_client.offset_query_client import OffsetQueryClient, OffsetResults
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -83,6 +86,7 @@ class KafkaAdmin:
         self._client_tls: TlsConfig | None = None
         self._client_servers = ""
         self._offset_client: OffsetQueryClient | None = None
+        self._has_warned_of_fallback = False
 
     def open(self) -> AdminClient:
         """Return the underlying client. Raises like `create_client`.
@@ -223,7 +227,10 @@ class KafkaAdmin:
         with self._opening:
             try:
                 self._offset_client = self._offset_client or OffsetQueryClient(self.properties, self.timeout_s)
-            except UsageError:
+            except UsageError as error:  # not remembered, because a TLS file may be unreadable only for now
+                if not self._has_warned_of_fallback:
+                    log.warning("listing offsets with librdkafka, which can crash after a timeout: %s", error)
+                self._has_warned_of_fallback = True
                 return None
             return self._offset_client
 

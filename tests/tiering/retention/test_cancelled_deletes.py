@@ -244,6 +244,28 @@ def test_loss_of_a_kept_segment_is_reported(tmp_path):
     run(tmp_path, test)
 
 
+@pytest.mark.parametrize("loses_state", [False, True])
+@pytest.mark.parametrize("number", [0, 1, -1])
+def test_loss_of_a_kept_segment_can_be_accepted(tmp_path, number, loses_state):
+    async def test(log):
+        await log.limit()
+        lost = log.segments[number]
+        log.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
+        await log.restart_without_limit(loses_state=loses_state)
+        await log.pass_time()
+        gaps = log.host.tierer.gaps
+        assert [(gap.start, gap.stop, gap.accepted) for gap in await gaps.list_gaps()] == [
+            (lost.base, lost.next_base, False)
+        ]
+        await gaps.accept_topic(log.topic.topic, who="operator", why="deleted", dry=False)
+        await log.pass_time()
+        assert [gap.accepted for gap in await gaps.list_gaps()] == [True]
+        assert Verdict.FAILURE not in [verdict for verdict, *_ in verdicts(VerifyHarness(log.bucket)())]
+        assert log.read()[0] == [record for record in log.records if not lost.base <= record.offset < lost.next_base]
+
+    run(tmp_path, test)
+
+
 def test_objects_that_are_put_back_survive_the_sweep_and_are_adopted(tmp_path):
     async def test(log):
         await log.pass_time()

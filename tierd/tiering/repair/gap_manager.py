@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from tierd.archive.catalog.catalog import MAX_OFFSET
-from tierd.archive.catalog.lost_segments import LostSegment
+from tierd.archive.catalog.lost_segments import LostSegment, find_faults
 from tierd.archive.catalog.schema import CatalogPartition
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.segments.open_transactions import read_aborted
@@ -30,6 +30,7 @@ from tierd.tiering.model.gap_rows import (
     subtract_accepted,
     unaccepted_row,
 )
+from tierd.tiering.repair.listings import list_segments
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)
@@ -61,15 +62,18 @@ class GapManager:
         unreachable = False
         for row in live:
             accepted: tuple[Gap, ...] = ()
+            lost_kept: list[MissingRange] = []
             try:
-                accepted = () if unreachable else await self._read_accepted(row)
+                if not unreachable:
+                    accepted = await self._read_accepted(row)
+                    lost_kept = await self._find_lost_kept(row.part)
             except RemoteUnavailable:
                 if not has_dropped:
                     raise
                 unreachable = True
             accepted = self._all_accepted(row.part, accepted)
             rows += [(row.part, accepted_row(row.topic, row.part.partition, gap)) for gap in accepted]
-            unaccepted = subtract_accepted(self._missing(row), accepted)
+            unaccepted = subtract_accepted(lost_kept + self._missing(row), accepted)
             rows += [(row.part, unaccepted_row(row.topic, row.part.partition, lost)) for lost in unaccepted]
         return rows
 
@@ -109,7 +113,7 @@ class GapManager:
         name = f"{row.topic}-{row.part.partition}"
         await self._read_accepted(row)  # the head may record losses that this host has forgotten
         inside = self._inside_segments(row, start, stop) or await self._unknown_outcomes(row, start, stop)
-        found = select_ranges(self._missing(row) + inside, start, stop, name)
+        found = select_ranges(await self._find_lost_kept(row.part) + self._missing(row) + inside, start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
             raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
         archive_end = max(row.copied_to or 0, row.log_start or 0)
@@ -193,6 +197,21 @@ class GapManager:
         found = [*lost, *(MissingRange(*span, why) for span in expired)]
         found += find_holes([*ranges, *expired], log_start, row.copied_to or 0)
         return sorted((gap for gap in found if gap.stop > log_start), key=lambda gap: gap.start)
+
+    async def _find_lost_kept(self, part: PartitionId) -> list[MissingRange]:
+        """Return the lost segments among those whose deletes are cancelled. Raises RemoteUnavailable.
+
+        `tierd verify` requires them, but the periodic checks list only the segments above the log start offset.
+        """
+        catalog = self._context.catalog
+        kept_from = catalog.expiries.find_kept_from(part)
+        if kept_from is None:
+            return []
+        rows = catalog.segments(part, CopyState.COPY_FINISHED)
+        kept = [row for row in rows if row.released_ms is not None and row.remote.next_base > kept_from]
+        faults = find_faults(kept, (await list_segments(self._context, kept)).objects)
+        lost = (row.remote for row in kept if row.remote.segment_id in faults)
+        return [MissingRange(segment.base, segment.next_base, faults[segment.segment_id].why) for segment in lost]
 
     def _inside_segments(self, row: CatalogPartition, start: int | None, stop: int | None) -> list[MissingRange]:
         """The range [start, stop), if intact segments span it and their record counts leave that many offsets empty.

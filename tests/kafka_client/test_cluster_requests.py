@@ -1,13 +1,15 @@
 """Admin requests to a tierd broker, and to a server that does not respond."""
 
 import socket
+from unittest.mock import Mock
 
 import pytest
 
 from kit.servers.daemon import Daemon
-from tierd.kafka_client.cluster_requests import ClusterRequests, GroupListing, classify_failure
+from tierd.kafka_client.cluster_requests import ClusterRequests, ErrorResponse, GroupListing, classify_failure
 from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.tiering.kafka_metadata.access_merge import merge_access
+from tierd.wire.errors import ErrorCode
 
 
 def test_unresponsive_server_costs_one_timeout():
@@ -15,6 +17,14 @@ def test_unresponsive_server_costs_one_timeout():
         requests = ClusterRequests({"bootstrap.servers": f"127.0.0.1:{server.getsockname()[1]}"}, 0.2)
         (failure,) = set(requests.describe_access().values())
     assert classify_failure(failure) is ReadState.FAILED
+
+
+def test_users_are_not_requested_without_the_permission_to_describe_the_cluster(monkeypatch):
+    requests = ClusterRequests({"bootstrap.servers": "127.0.0.1:1"}, 0.2)
+    denied = ErrorResponse(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, "denied")
+    monkeypatch.setattr(requests, "describe_acls", Mock(side_effect=denied))
+    monkeypatch.setattr(requests, "describe_quotas", list)
+    assert requests.describe_access() == {"acls": denied, "quotas": [], "users": denied}
 
 
 @pytest.mark.e2e

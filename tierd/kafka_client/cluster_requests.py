@@ -200,11 +200,11 @@ class ClusterRequests:
         acls = try_request(self.describe_acls)
         if isinstance(acls, RequestFailed) and not isinstance(acls, ErrorResponse | UnsupportedRequest):
             return {"acls": acls, "quotas": acls, "users": acls}  # each further request could take another timeout
-        return {
-            "acls": acls,
-            "quotas": try_request(self.describe_quotas),
-            "users": try_request(self.describe_users),
-        }
+        quotas = try_request(self.describe_quotas)
+        if isinstance(acls, RequestFailed) and classify_failure(acls) is ReadState.DENIED:
+            # Both need Describe on the cluster, and a denied request for all users can time out instead of failing.
+            return {"acls": acls, "quotas": quotas, "users": acls}
+        return {"acls": acls, "quotas": quotas, "users": try_request(self.describe_users)}
 
     def _send(self, api: tuple[int, range], **fields: Any) -> Any:
         return self._run(lambda client: client.send(api, **fields))

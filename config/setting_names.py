@@ -13,6 +13,8 @@ DATA_DIRS = "data.dirs"
 """The name under which `config show --json` prints `data` as an array. Like every name there, it can be set."""
 FIELDS: Mapping[str, SettingField] = {field.setting.path: field for field in daemon_settings()}
 CLIENT_TABLES = tuple(path for path, field in FIELDS.items() if isinstance(field.setting.kind, Properties))
+FILE_TABLES = ("watch", "watch.client", "mirror", "listener", "http", "remote", "remote.s3", "remote.azure", "defaults")
+"""The tables for which the sample file and `tierd init` write a header, in that order."""
 _ENDPOINT = {field.setting for field in daemon_settings(Endpoint)}
 LISTENER_FIELDS: Mapping[str, SettingField] = {
     path: field for path, field in FIELDS.items() if field.setting in _ENDPOINT
@@ -41,3 +43,8 @@ def describes_installation(path: str) -> bool:
     """Whether the setting is a directory, an address or the identity of one daemon."""
     tables = {"data", "state", "mode", "node", "watch", "mirror", "listener", "listeners", "http"}
     return path.partition(".")[0] in tables
+
+
+def find_table(path: str) -> str:
+    """Return the table under which the sample file and `tierd init` write a setting, or "" for the top of the file."""
+    return max((table for table in FILE_TABLES if path.startswith(f"{table}.")), key=len, default="")

@@ -9,15 +9,13 @@ from collections.abc import Iterable
 from difflib import SequenceMatcher, get_close_matches
 
 from tierd.config.kafka_names import EQUIVALENTS, describe_equivalent, find_kafka_advice
-from tierd.config.setting_names import FIELDS, find_field
+from tierd.config.setting_names import FIELDS, find_field, find_table
 from tierd.config.topic_definitions import BY_NAME
 
 UNKNOWN = "unknown setting"
 _MAX_NAME_CHARS = 200
 _KNOWN = frozenset({*FIELDS, *BY_NAME})
 _TABLES = frozenset(path[: dot.start()] for path in FIELDS for dot in re.finditer(r"\.", path)) - {"log"}
-_USUAL_TABLES = ("listener", "http", "mirror", "watch", "remote", "remote.s3", "remote.azure")
-"""Those for which the sample file and `tierd init` write a header."""
 _S3_PREFIX = re.compile(r"(remote\.)?(s3\.)?(aws\.)?(s3\.)?")
 _S3_SYNONYMS = {
     **{path.removeprefix("remote.s3."): path for path in FIELDS if path.startswith("remote.s3.")},
@@ -83,8 +81,8 @@ def _describe(name: str, value: object, *, in_topic_table: bool) -> str:
 def _describe_place(name: str) -> str:
     """TOML rejects a dotted key at the top of a file that also has a header for its table."""
     at_top = "put it before the first [table] of the file"
-    table = max((table for table in _USUAL_TABLES if name.startswith(f"{table}.")), key=len, default=None)
-    if table is None:
+    table = find_table(name)
+    if not table:
         return at_top
     return f"write {name.removeprefix(f'{table}.')} under [{table}], or without that table, {at_top}"
 

@@ -127,3 +127,11 @@ class WrongBucket(ArchiveNotFound):
 
 class HistoryUnavailable(ArchiveNotFound):
     """The bucket cannot be read as of a time: it had no archive then, or the metadata of that time is gone."""
+
+
+def check_read(key: str, etag: str, size: int, start: int | None, if_match: str | None) -> None:
+    """Refuse a GET as S3 does, for a store that has the object in memory."""
+    if if_match and if_match != etag:
+        raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
+    if start is not None and start >= size:
+        raise RequestRefused(key, "InvalidRange", f"position {start} is beyond the object's {size} bytes")

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.remote import crc
-from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused
+from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, check_read
 from tierd.remote.object_limits import check_object_size
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadData, UploadInfo
 from tierd.remote.upload_data import verified_pieces
@@ -136,12 +136,7 @@ class MemoryStore:
     ) -> bytes:
         self.before("get", key)
         found = self._find(key, version_id)
-        if if_match and found.info.etag != if_match:
-            raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
-        if start is not None and start >= found.info.size:
-            raise RequestRefused(
-                key, "InvalidRange", f"position {start} is beyond the object's {found.info.size} bytes"
-            )
+        check_read(key, found.info.etag, found.info.size, start, if_match)
         self.after("get", key)
         check_object_size(key, len(range(found.info.size)[start:stop]))
         return found.data[start:stop]

@@ -76,7 +76,9 @@ class Archive:
 
     def __init__(self, settings: Settings, url: str, *, include_deleted: bool = False) -> None:
         """Use `open_archive` instead."""
-        resources, self._settings = ExitStack(), settings
+        self.settings = settings
+        """The settings that the commands use. They are not part of the stable API."""
+        resources = ExitStack()
         inventory = resources.enter_context(open_inventory(settings, url))
         self._finalizer = weakref.finalize(self, resources.close)
         self.reader = ArchiveReader(

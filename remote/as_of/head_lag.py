@@ -15,7 +15,7 @@ from tierd.remote.as_of.version_index import KeyState, VersionIndex
 from tierd.remote.as_of.version_reads import read_head_version
 from tierd.remote.errors import NotFound, RequestRefused
 from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.heads import Head, page_key
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, SegmentName
 
 _LATER_HEADS = 4
@@ -81,7 +81,7 @@ class HeadLag:
 
     def _read_page(self, head: Head, page: Page) -> tuple[HeadEntry, ...]:
         """Any version with the page's SHA-256 will do."""
-        key = self.keys.page(head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id)
+        key = page_key(self.keys, head, page)
         for version in self.index.find(key).newest:
             if not version.marker:
                 with suppress(NotFound, CorruptFile, RequestRefused):

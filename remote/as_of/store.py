@@ -13,7 +13,7 @@ from tierd.remote.as_of.head_view import HeadView
 from tierd.remote.as_of.time_check import check_time
 from tierd.remote.as_of.version_index import KeyState, VersionIndex
 from tierd.remote.as_of.version_reads import READ_PERMISSION, naming_permission
-from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused
+from tierd.remote.errors import NotFound, PreconditionFailed, check_read
 from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatus
 from tierd.remote.features.versioning import NULL_VERSION, ObjectVersion, VersionReader, VersionThawer
 from tierd.remote.http.conditional_put import is_same_etag
@@ -55,7 +55,9 @@ class AsOfStore(WriteRefusingStore):
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         if self._is_head(key):
-            return _select_range(*self.get_with_info(key), start, stop, if_match)
+            info, raw = self.get_with_info(key)
+            check_read(key, info.etag, len(raw), start, if_match)
+            return raw[start:stop]
         with self._reading(self._find(key), if_match) as version:
             condition = if_match or _null_condition(version)
             return self.version_reader.get(key, start, stop, if_match=condition, version_id=version.version_id)
@@ -207,11 +209,3 @@ def _null_condition(version: ObjectVersion) -> str | None:
 def _check_null_version(version: ObjectVersion, info: ObjectInfo) -> None:
     if (etag := _null_condition(version)) and not is_same_etag(etag, info.etag):
         raise NotFound(version.key)
-
-
-def _select_range(info: ObjectInfo, raw: bytes, start: int | None, stop: int | None, if_match: str | None) -> bytes:
-    if if_match and if_match != info.etag:
-        raise PreconditionFailed(info.key, f"the object does not have ETag {if_match}")
-    if start is not None and start >= len(raw):
-        raise RequestRefused(info.key, "InvalidRange", f"position {start} is beyond the object's {len(raw)} bytes")
-    return raw[start:stop]

@@ -230,7 +230,7 @@ def load_head_as(
 
 def read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[HeadEntry, ...]:
     """Return the entries in one of the head's pages. Raise CorruptFile or NewerFormat."""
-    key = _page_key(keys, head, page)
+    key = page_key(keys, head, page)
     try:
         return parse_page(store.get(key), page, key)
     except NotFound as error:
@@ -240,18 +240,18 @@ def read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[H
 def _write_pages(store: ObjectStore, keys: Keys, head: Head, old: Sequence[Page]) -> Iterator[Page]:
     for page, raw in paginate(head.entries, old, lambda: Uuid(os.urandom(16))):
         if raw is not None:
-            store.put(_page_key(keys, head, page), raw, crc32c=crc32c(raw))
+            store.put(page_key(keys, head, page), raw, crc32c=crc32c(raw))
         yield page
 
 
-def _page_key(keys: Keys, head: Head, page: Page) -> str:
+def page_key(keys: Keys, head: Head, page: Page) -> str:
     return keys.page(head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id)
 
 
 def list_replaced_pages(keys: Keys, old_pages: Iterable[Page], head: Head) -> list[str]:
     """Return the keys of those *old_pages* that *head* no longer has."""
     current = {page.page_id for page in head.pages}
-    return [_page_key(keys, head, page) for page in old_pages if page.page_id not in current]
+    return [page_key(keys, head, page) for page in old_pages if page.page_id not in current]
 
 
 def update_head(

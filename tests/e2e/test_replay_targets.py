@@ -113,7 +113,7 @@ def test_kafka_settings_apply_until_a_mirror_is_promoted(replay, source, monkeyp
     put_snapshot(source.store, KEYS, KafkaSeries.TOPICS, 0, encode_kafka_topics(file))
     named = {"name": "cleanup.policy", "value": "compact", "reason": "it would delete replayed records"}
     assert replay("--dry-run")["not_applied"] == [named]
-    monkeypatch.setattr("tierd.tools.restore.archived_metadata.is_promoted", lambda _: True)
+    monkeypatch.setattr("tierd.tools.restore.archived_metadata.has_promotion_backup", lambda _: True)
     assert replay("--dry-run")["not_applied"] == []
 
 

@@ -4,6 +4,9 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import Protocol
 
+END_OF_TIME_MS = 2**63
+"""Later than any timestamp, and so too large for a Kafka or SQLite integer."""
+
 
 class Clock(Protocol):
     def now_ms(self) -> int:

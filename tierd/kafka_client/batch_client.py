@@ -11,7 +11,7 @@ from tierd.base.ids import NO_ID
 from tierd.kafka_client.broker_connection import BrokerConnection
 from tierd.kafka_client.cluster_connections import METADATA_VERSIONS, ClusterConnections
 from tierd.kafka_client.fetch_request import FETCH_VERSIONS, FetchRequest
-from tierd.kafka_client.fetch_response import FetchResponse, decode_fetch_response, known
+from tierd.kafka_client.fetch_response import FetchResponse, decode_fetch_response
 from tierd.kafka_client.fetch_session import FetchSession, SessionRequest
 from tierd.kafka_client.messages import Request
 from tierd.kafka_client.source_cluster import (
@@ -29,6 +29,7 @@ from tierd.kafka_client.source_cluster import (
 )
 from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import ErrorCode
+from tierd.wire.primitives import none_if_negative
 
 _LIST_OFFSETS_VERSIONS: Final = range(4, 12)
 _DESCRIBE_CONFIGS: Final = ApiKey.DESCRIBE_CONFIGS, range(1, 5)
@@ -100,7 +101,7 @@ class BatchClient(ClusterConnections):
         )
         offsets = {
             (topic.name, row.partition_index): EpochOffset(
-                known(row.offset), known(row.leader_epoch), int(row.error_code)
+                none_if_negative(row.offset), none_if_negative(row.leader_epoch), int(row.error_code)
             )
             for topic in response.topics
             for row in topic.partitions

@@ -10,7 +10,6 @@ from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.kafka_client.broker_connection import BrokerConnection
 from tierd.kafka_client.connection_settings import connection_settings
-from tierd.kafka_client.fetch_response import known
 from tierd.kafka_client.messages import Response, build_request, decode_response
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
@@ -23,6 +22,7 @@ from tierd.kafka_client.source_cluster import (
 )
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import BadFrame
+from tierd.wire.primitives import none_if_negative
 
 METADATA_VERSIONS: Final = range(4, 14)
 """Earlier versions would create the topics that they query."""
@@ -154,7 +154,10 @@ def _decode_metadata(version: int, body: bytes) -> ClusterMetadata:
 def _to_topic_metadata(topic: Any) -> TopicMetadata:
     partitions = {
         row.partition_index: PartitionMetadata(
-            known(row.leader_id), known(getattr(row, "leader_epoch", -1)), int(row.error_code), row.isr_nodes
+            none_if_negative(row.leader_id),
+            none_if_negative(getattr(row, "leader_epoch", -1)),
+            int(row.error_code),
+            row.isr_nodes,
         )
         for row in topic.partitions
     }

@@ -11,6 +11,7 @@ from tierd.wire.errors import BadFrame, ErrorCode
 from tierd.wire.primitives import (
     I32,
     TopicKey,
+    none_if_negative,
     read_compact_topic,
     read_string,
     read_topic_id,
@@ -31,11 +32,6 @@ class FetchResponse(NamedTuple):
     error: int
     session_id: int
     partitions: dict[tuple[TopicKey, int], FetchedPartition]
-
-
-def known(number: int) -> int | None:
-    """Convert the protocol's -1 to None."""
-    return None if number < 0 else number
 
 
 def decode_fetch_response(version: int, body: memoryview) -> FetchResponse:
@@ -89,12 +85,12 @@ def _read_partition(
         size, position = read_uvarint(body, position)
         if tag == _DIVERGING_TAG:
             epoch, end_offset = _DIVERGING.unpack_from(body, position)
-            diverging = EpochOffset(end_offset, known(epoch)) if end_offset >= 0 else None
+            diverging = EpochOffset(end_offset, none_if_negative(epoch)) if end_offset >= 0 else None
         position += size
     if records is None:
         return index, FetchedPartition(ErrorCode.CORRUPT_MESSAGE), position
-    offsets = known(high), known(stable), known(start)
-    return index, FetchedPartition(error, *offsets, records, aborted, diverging, known(replica)), position
+    offsets = none_if_negative(high), none_if_negative(stable), none_if_negative(start)
+    return index, FetchedPartition(error, *offsets, records, aborted, diverging, none_if_negative(replica)), position
 
 
 def _trim_to_whole_batches(records: memoryview) -> memoryview | None:

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
 from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import I16, I32, compact_string, read_string, string, uvarint
+from tierd.wire.primitives import I16, I32, compact_string, none_if_negative, read_string, string, uvarint
 from tierd.wire.record_cursor import RecordCursor
 
 _I64: Final = struct.Struct(">q")
@@ -115,10 +115,6 @@ def decode_commit(raw: bytes, where: str, record_offset: int = 0) -> OffsetCommi
         )
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise CorruptFile(where, 0, f"cannot decode committed offset: {error}") from error
-
-
-def none_if_negative(value: int) -> int | None:
-    return None if value < 0 else value
 
 
 class VersionedInput(RecordCursor):

@@ -182,3 +182,8 @@ def as_name(topic: TopicKey) -> str:
     """Narrow *topic* to a name, in a message version that has no topic ids."""
     assert isinstance(topic, str)
     return topic
+
+
+def none_if_negative(number: int) -> int | None:
+    """Convert the protocol's -1 to None."""
+    return None if number < 0 else number

@@ -121,6 +121,11 @@ class CatalogPartition:
     delete_delay_ms: int | None
     head_dirty: bool
 
+    @property
+    def end_offset(self) -> int:
+        """The offset below which everything is uploaded or deleted, like `Head.end_offset`."""
+        return max(self.copied_to or 0, self.log_start or 0)
+
 
 def to_row(segment: CatalogSegment) -> tuple[Any, ...]:
     """Return the values in the order of COLUMNS."""

@@ -16,7 +16,7 @@ from tierd.archive.inventory.head_summary import EntryBlock, HeadSummary
 from tierd.archive.inventory.partition_scanner import PartitionScanner, RunsAfter
 from tierd.archive.listing.known_segments import list_bases
 from tierd.archive.listing.request_plan import PAGE_SEGMENTS
-from tierd.archive.segments.append_time import END_OF_TIME_MS
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry

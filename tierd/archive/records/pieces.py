@@ -20,8 +20,8 @@ from tierd.archive.records.segment_indexes import load_sparse_indexes
 from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.transactions import TransactionOutcomes
-from tierd.archive.segments.append_time import END_OF_TIME_MS
 from tierd.archive.segments.segment_objects import SegmentObjects
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.config.topic_settings import MIB
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.store_factory import Bucket

@@ -14,7 +14,8 @@ from tierd.archive.inventory.segment_list import KEPT_SEGMENTS, SegmentWindow, T
 from tierd.archive.records.events import end_with_error
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.selection import Selection
-from tierd.archive.segments.append_time import END_OF_TIME_MS, latest_plausible_ms
+from tierd.archive.segments.append_time import latest_plausible_ms
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import TierdError
 from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.remote.byte_range import ByteRange

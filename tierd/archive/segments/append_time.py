@@ -1,8 +1,8 @@
 """Tells possible record timestamps from impossible ones, by the time of their segment's last append."""
 
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 
-END_OF_TIME_MS = 2**63
 _FIRST_KAFKA_MS = 1_293_840_000_000
 """The year 2011. An earlier append time comes from a file that has lost its modification time."""
 

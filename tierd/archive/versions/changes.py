@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
+from tierd.remote.as_of.version_index import iter_key_versions
 from tierd.remote.errors import NotFound, ObjectArchived
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.json_document import DocumentCodec
@@ -48,7 +49,7 @@ def iter_changes(history: History) -> Iterator[Change]:
 
 
 def list_history(reader: VersionReader, key: str) -> History:
-    return next((versions[::-1] for versions in reader.list_versions(key) if versions[0].key == key), ())
+    return tuple(iter_key_versions(reader, key))[::-1]
 
 
 def read_version(reader: VersionReader, version: ObjectVersion) -> bytes:

@@ -15,6 +15,7 @@ from tierd.archive.versions.head_history import HeadHistory
 from tierd.archive.versions.partition_evidence import PartitionEvidence
 from tierd.archive.versions.series_evidence import find_foreign_deletes
 from tierd.archive.versions.wal_evidence import WalEvidence
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.purge_record import PURGE_RECORD, Damage, PurgeRecord, merge_damage
 from tierd.remote.object_keys import (
@@ -32,7 +33,6 @@ from tierd.remote.object_keys import (
 )
 from tierd.remote.store_factory import Bucket
 
-_END_OF_TIME_MS = 2**63 - 1
 _HISTORY_VERSIONS = 1_000
 """A key with more versions is checked in pieces, which bounds memory and lets them run in parallel."""
 
@@ -64,7 +64,7 @@ def read_purge_record(bucket: Bucket, reader: VersionReader) -> tuple[PurgeRecor
 
 
 def find_damage(
-    bucket: Bucket, reader: VersionReader, since_ms: int = 0, until_ms: int = _END_OF_TIME_MS
+    bucket: Bucket, reader: VersionReader, since_ms: int = 0, until_ms: int = END_OF_TIME_MS
 ) -> list[Damage]:
     """Return the damage after *since_ms*, up to and including *until_ms*, in ascending order."""
     checks = _Search(reader, bucket.keys, since_ms, until_ms).iter_checks(bucket.keys.prefix)
@@ -79,7 +79,7 @@ def iter_foreign_changes(
 
     Each of the *prefixes* must cover whole folders.
     """
-    search = _Search(reader, bucket.keys, since_ms, _END_OF_TIME_MS)
+    search = _Search(reader, bucket.keys, since_ms, END_OF_TIME_MS)
     with bucket.transfers.group() as group:
         yield from group.imap(lambda check: list(check()), chain.from_iterable(map(search.iter_checks, prefixes)))
 

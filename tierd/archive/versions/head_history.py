@@ -15,7 +15,7 @@ from tierd.archive.versions.changes import (
 )
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
-from tierd.remote.metadata.heads import HEAD, Head
+from tierd.remote.metadata.heads import HEAD, Head, page_key
 from tierd.remote.metadata.version_links import VersionLink, find_unlinked
 from tierd.remote.object_keys import Keys
 
@@ -64,9 +64,7 @@ class HeadHistory:
         entries = list(head.entries)
         for page in head.pages:
             if page.start <= offset < page.stop:
-                key = self._keys.page(
-                    head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id
-                )
+                key = page_key(self._keys, head, page)
                 if (older := self._read_page(key, page)) is None:
                     raise MissingEvidence
                 entries += older

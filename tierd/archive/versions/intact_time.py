@@ -12,6 +12,7 @@ from itertools import chain, groupby
 from tierd.archive.versions.changes import Change, History
 from tierd.archive.versions.damage_search import iter_foreign_changes, read_purge_record
 from tierd.archive.versions.unrepaired_damage import DamageTimeline
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import TierdError
 from tierd.config.topic_names import matches_any
 from tierd.config.topic_settings import HOUR_MS
@@ -21,7 +22,6 @@ from tierd.remote.store_factory import Bucket
 
 _MAX_DAMAGED_KEYS = 200_000
 """Bounds the memory of a search."""
-_END_OF_TIME_MS = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class IntactTimeSearch:
     def _choose(self, as_of_ms: int | None) -> None:
         timeline = self._timeline
         first = None if as_of_ms is None else timeline.find_first(as_of_ms)
-        first = first or timeline.find_first(_END_OF_TIME_MS)
+        first = first or timeline.find_first(END_OF_TIME_MS)
         if first is None:
             self.result = None
             return
@@ -135,7 +135,7 @@ class IntactTimeSearch:
 
     def _find_later_time(self, first: Change) -> int | None:
         """Return the last time before the damage that reached segments which were uploaded after the *first* change."""
-        later = self._timeline.find_first(_END_OF_TIME_MS, uploaded_from_ms=first.time_ms)
+        later = self._timeline.find_first(END_OF_TIME_MS, uploaded_from_ms=first.time_ms)
         if later is None:
             return None
         start_ms = self._timeline.find_burst_start(later.time_ms)

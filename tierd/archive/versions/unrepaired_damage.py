@@ -10,7 +10,7 @@ from tierd.archive.versions.head_history import HeadHistory, MissingEvidence
 from tierd.archive.versions.wal_evidence import WalEvidence
 from tierd.config.topic_settings import MIB
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
-from tierd.remote.metadata.heads import HEAD, Head
+from tierd.remote.metadata.heads import HEAD, Head, page_key
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import (
     CommitFileKey,
@@ -153,10 +153,7 @@ class DamageTimeline:
         head = read_document(self._reader, HEAD, version) if is_head else None
         if head is None:
             return []
-        keys = (
-            self._keys.page(head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id)
-            for page in head.pages
-        )
+        keys = (page_key(self._keys, head, page) for page in head.pages)
         return [list_history(self._reader, key) for key in keys]
 
     def _find_unrepaired(self, run: list[Change]) -> Change | None:

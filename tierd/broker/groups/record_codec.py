@@ -15,8 +15,8 @@ from typing import Final
 from tierd.base.errors import CorruptFile
 from tierd.broker.groups.classic.model import GroupRecord, MemberRecord
 from tierd.wire.errors import BadFrame
-from tierd.wire.offset_records import VersionedInput, none_if_negative
-from tierd.wire.primitives import I16, I32, string
+from tierd.wire.offset_records import VersionedInput
+from tierd.wire.primitives import I16, I32, none_if_negative, string
 
 _I64: Final = struct.Struct(">q")
 _NEWEST_GROUP: Final = 4

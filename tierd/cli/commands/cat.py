@@ -93,7 +93,7 @@ def cat(
     print_not_covered(reader.not_covered())
     print_unverified(reader.unverified())
     if is_damaged:
-        print_damage_advice(archive._settings)
+        print_damage_advice(archive.settings)
     return Exit.FAILED if decoder and decoder.finish() else code
 
 

@@ -103,7 +103,7 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
     for problem in problems:
         click.echo(problem, err=True)
     if problems:
-        print_damage_advice(archive._settings)
+        print_damage_advice(archive.settings)
     return Exit.FAILED if problems else Exit.DONE
 
 

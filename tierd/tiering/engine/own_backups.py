@@ -16,7 +16,7 @@ from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, is_u
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.group_and_acl_backups import (
     BackupWriter,
-    is_promoted,
+    has_promotion_backup,
     read_access_backup,
     read_groups_backup,
 )
@@ -81,7 +81,7 @@ class OwnBackups:
         raw = await context.blocking(lambda: read_newest_snapshot(context.bucket, series))
         if raw is None:
             return None
-        is_replaced = await context.blocking(lambda: is_promoted(context.bucket))
+        is_replaced = await context.blocking(lambda: has_promotion_backup(context.bucket))
         return None if is_replaced else raw
 
     async def choose_resume_point(self, logs: tuple[ContinuedLog, ...]) -> ResumePoint:

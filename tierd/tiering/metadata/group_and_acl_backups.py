@@ -113,7 +113,7 @@ def list_files(bucket: Bucket, series: Series) -> list[BackupFile]:
     )
 
 
-def is_promoted(bucket: Bucket) -> bool:
+def has_promotion_backup(bucket: Bucket) -> bool:
     """Return whether a mirror's promotion has replaced Kafka's snapshots. Its last write is a group offset backup."""
     if not list_files(bucket, Series.GROUPS):
         return False

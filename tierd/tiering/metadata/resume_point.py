@@ -17,7 +17,7 @@ from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, re
 from tierd.remote.metadata.wal_coverage import find_wal_points
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.metadata.group_and_acl_backups import is_promoted
+from tierd.tiering.metadata.group_and_acl_backups import has_promotion_backup
 from tierd.tiering.metadata.resume_policy import OutputEvidence, SnapshotChoice, choose_snapshot, rewind_offsets
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 
@@ -32,7 +32,7 @@ def choose_resume_point(
     """*topics* are the bucket's, of which a mirror has ended the *retired*. Raises NewerFormat, RemoteUnavailable."""
     store, keys = bucket.store, bucket.keys
     listed = list_snapshots(store, keys, KafkaSeries.GROUPS)
-    if not listed or is_promoted(bucket):
+    if not listed or has_promotion_backup(bucket):
         return ResumePoint(offsets=None)
     snapshots = read_snapshots(store, listed, parse_kafka_groups)
     if (newest := next(snapshots, None)) is None:

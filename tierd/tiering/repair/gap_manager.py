@@ -116,8 +116,7 @@ class GapManager:
         found = select_ranges(await self._find_lost_kept(row.part) + self._missing(row) + inside, start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
             raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
-        archive_end = max(row.copied_to or 0, row.log_start or 0)
-        if self._context.owns_logs and found[-1].start > archive_end:
+        if self._context.owns_logs and found[-1].start > row.end_offset:
             raise UsageError(
                 f"{name}: the offsets before this gap are not uploaded yet; run `tierd copy --roll --wait`"
             )

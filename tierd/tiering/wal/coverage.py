@@ -58,14 +58,13 @@ class CoverageReader:
         row = catalog.partition(part)
         if row is None:
             return 0
-        catalog_end = max(row.copied_to or 0, row.log_start or 0)
         if not row.head_dirty:
-            return catalog_end
+            return row.end_offset
         written = catalog.heads.find_written(part)
         if written is None:
             return 0
         head_end = max(written.head.copied_to or 0, written.head.log_start)
-        return min(catalog_end, head_end)
+        return min(row.end_offset, head_end)
 
     def _find_reason(self, view: PartitionView) -> HoldReason:
         """Return why the newest records of a local log are in no segment."""

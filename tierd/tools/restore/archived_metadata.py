@@ -16,7 +16,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafk
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.metadata.group_and_acl_backups import is_promoted, list_files
+from tierd.tiering.metadata.group_and_acl_backups import has_promotion_backup, list_files
 from tierd.tiering.metadata.kafka_restore_policy import merge_group_files
 
 log = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ def read_metadata(bucket: Bucket, until_ms: int | None) -> ArchivedMetadata:
         own is not None
         and (kafka or settings)
         and (until_ms is None or own.taken_ms <= until_ms)
-        and is_promoted(bucket)
+        and has_promotion_backup(bucket)
     ):
         kafka = None
         if settings is not None:  # only the topics that the source had deleted are still as Kafka described them

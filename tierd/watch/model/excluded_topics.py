@@ -12,6 +12,7 @@ from tierd.config.watch import is_archived_by_name
 
 log = logging.getLogger(__name__)
 
+UNTIERED = "untiered"
 _MAX_NAMED_TOPICS = 10
 _MAX_LINES = 20
 
@@ -49,7 +50,7 @@ def check_patterns(topic: str, include: Iterable[str], exclude: Sequence[str], t
 def check_settings(topic: str, settings: TopicSettings) -> ExcludedTopic | None:
     """Return the exclusion that follows from the topic's settings in tierd, if any."""
     if not settings.remote_storage_enable:
-        return ExcludedTopic(topic, "untiered", "remote.storage.enable=false", "set remote.storage.enable=true")
+        return ExcludedTopic(topic, UNTIERED, "remote.storage.enable=false", "set remote.storage.enable=true")
     if settings.remote_log_copy_disable:
         return ExcludedTopic(
             topic, "copy disabled", "remote.log.copy.disable=true", "set remote.log.copy.disable=false"

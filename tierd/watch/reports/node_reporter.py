@@ -14,6 +14,7 @@ from tierd.tiering.reports.recovery_points import RecoveryPointTracker
 from tierd.tiering.reports.report_writer import NodeReportWriter
 from tierd.tiering.reports.reported_waits import list_waits
 from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.watch.model.excluded_topics import UNTIERED
 from tierd.watch.pipeline import WatchPipeline
 from tierd.watch.reports.held_ranges import list_append_times_ms, list_held_ranges
 from tierd.watch.reports.new_topics import NewTopicTracker
@@ -114,7 +115,7 @@ class NodeReporter(NodeReportWriter):
         self.stopped.load(previous.stopped_topics)
 
     def _list_untiered(self) -> tuple[str, ...]:
-        return tuple(item.topic for item in self.stopped.exclusions.refresh() if item.reason == "untiered")
+        return tuple(item.topic for item in self.stopped.exclusions.refresh() if item.reason == UNTIERED)
 
     def _summarize(self) -> object:
         counts = len(self.pipeline.leadership.ownership.terms), self.scheduler.totals.segments

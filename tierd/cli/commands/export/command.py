@@ -120,7 +120,7 @@ def export(
         result = _export_topic(archive, topics.single, to, options, bars, topics.single)
     code = report_topic(result, as_json=as_json)
     if result.may_be_damaged:
-        print_damage_advice(archive._settings)
+        print_damage_advice(archive.settings)
     return code
 
 
@@ -177,7 +177,7 @@ def _export_topics(
                     break
     reported = report_topics({"url": url, "directory": str(to), "dry_run": options.dry_run}, outcomes, as_json=as_json)
     if is_damaged or any(isinstance(item, TopicResult) and item.may_be_damaged for item in outcomes.values()):
-        print_damage_advice(archive._settings)
+        print_damage_advice(archive.settings)
     return code or reported
 
 
@@ -286,7 +286,7 @@ def _has_export(to: Path | BucketLocation, archive: Archive) -> bool:
         return (to / PROGRESS).exists()
     from tierd.tools.export.export_bucket import has_export  # slow to import
 
-    return has_export(to, archive._settings.remote)
+    return has_export(to, archive.settings.remote)
 
 
 def _open_target(
@@ -296,7 +296,7 @@ def _open_target(
         return open_export_directory(PosixDisk(), to, job, dry_run=dry_run)
     from tierd.tools.export.export_bucket import open_export_bucket  # slow to import
 
-    return open_export_bucket(to, archive._settings.remote, job, dry_run=dry_run)
+    return open_export_bucket(to, archive.settings.remote, job, dry_run=dry_run)
 
 
 def _describe_job(archive: Archive, topic: str, given: _ExportOptions) -> ExportJob:
@@ -306,7 +306,7 @@ def _describe_job(archive: Archive, topic: str, given: _ExportOptions) -> Export
     flags |= {name: given.decoding is not None and name in given.decoding.flags for name in DECODING_FLAGS}
     topic_id = archive.reader.topic(topic).topic_id
     headers = [shlex.quote(b"=".join(pair).decode(errors="backslashreplace")) for pair in selection.headers]
-    as_of_ms = archive._settings.as_of_ms
+    as_of_ms = archive.settings.as_of_ms
     values = {
         "--as-of": None if as_of_ms is None else format_iso(as_of_ms),
         "--format": file_format,

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from tierd.config.model import MIRROR, OWN, WATCH
+from tierd.config.setting_names import FILE_TABLES, find_table
 
 Value = str | int | list[str]
 WAL_INTERVAL = "5s"
@@ -131,11 +132,11 @@ def render_config(mode: str, values: Mapping[str, Value], topics: Mapping[str, M
     """Return the file. *values* has the daemon's settings by path, and the topic defaults as `defaults.NAME`."""
     tables: dict[str, dict[str, Value]] = {table: {} for table in _TABLES}
     for path, value in values.items():
-        table = max((name for name in _TABLES if path.startswith(f"{name}.")), key=len, default="")
+        table = find_table(path)
         tables[table][path.removeprefix(f"{table}.")] = value
     lines = [_HEADER]
-    for table, entries in _TABLES.items():
-        body = list(_render_table([entry for entry in entries if mode in entry.modes], tables[table]))
+    for table in ("", *FILE_TABLES):
+        body = list(_render_table([entry for entry in _TABLES[table] if mode in entry.modes], tables[table]))
         if body:
             lines += ["", *([f"[{table}]"] if table else []), *body]
     for topic, settings in topics.items():

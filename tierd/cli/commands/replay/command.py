@@ -291,7 +291,7 @@ class _ReplayCommand:
 
     def _advise_on_damage(self, results: list[ReplayResult], *, has_produced: bool) -> None:
         if any(map(_may_have_met_damage, results)):
-            print_damage_advice(self._archive._settings, has_produced=has_produced)
+            print_damage_advice(self._archive.settings, has_produced=has_produced)
 
 
 def _may_have_met_damage(result: ReplayResult) -> bool:

@@ -17,7 +17,7 @@ from tierd.archive.inventory.recovery_time import (
 from tierd.base.clock import format_utc
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import TopicPartition
-from tierd.base.text import counted
+from tierd.base.text import counted, list_some
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.remote.metadata.node_reports import NodeReport
 from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
@@ -86,8 +86,7 @@ def _check_usable(
 
 def list_names(names: Sequence[object]) -> str:
     """Join the first few *names*, and count the rest."""
-    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
-    return ", ".join(map(str, names[:_MAX_NAMED])) + more
+    return list_some([str(name) for name in names], _MAX_NAMED)
 
 
 def _describe_topic(planned: TopicPlan) -> RecoveredTopic:

@@ -12,8 +12,9 @@ from dataclasses import dataclass, field, replace
 from itertools import compress, islice
 
 from tierd.archive.records.not_covered import NotCovered, describe_early_cut
-from tierd.archive.segments.append_time import END_OF_TIME_MS, latest_plausible_ms
+from tierd.archive.segments.append_time import latest_plausible_ms
 from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from tierd.archive.segments.append_time import END_OF_TIME_MS
 from tierd.archive.segments.remote_batches import Batches
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import CorruptFile
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.storage.format.batch_header import BatchHeader

@@ -1,30 +1,8 @@
-"""Kafka's ACL operations, and the "authorized operations" bit fields of responses."""
+"""The ACL operations of each resource type, and the "authorized operations" bit fields of responses."""
 
-from enum import IntEnum
 from typing import Final
 
-
-class Operation(IntEnum):
-    """Kafka's AclOperation. The value is both the wire code and the bit position."""
-
-    UNKNOWN = 0
-    ANY = 1
-    """Only in filters."""
-    ALL = 2
-    """Only in ACLs."""
-    READ = 3
-    WRITE = 4
-    CREATE = 5
-    DELETE = 6
-    ALTER = 7
-    DESCRIBE = 8
-    CLUSTER_ACTION = 9
-    DESCRIBE_CONFIGS = 10
-    ALTER_CONFIGS = 11
-    IDEMPOTENT_WRITE = 12
-    CREATE_TOKENS = 13
-    DESCRIBE_TOKENS = 14
-    TWO_PHASE_COMMIT = 15
+from tierd.wire.acl_codes import Operation as Operation
 
 
 def operation_bits(*operations: Operation) -> int:

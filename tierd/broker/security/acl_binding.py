@@ -1,46 +1,18 @@
-"""ACL bindings and filters, with their validation and Kafka's enumerations for them."""
+"""ACL bindings and filters, with their validation."""
 
 from dataclasses import dataclass
-from enum import IntEnum
 from typing import Final
 
 from tierd.broker.common.acl_operations import Operation
 from tierd.remote.metadata.acl_quota_files import AclRow
+from tierd.wire.acl_codes import PatternType as PatternType
+from tierd.wire.acl_codes import PermissionType as PermissionType
+from tierd.wire.acl_codes import ResourceType as ResourceType
 
 WILDCARD: Final = "*"
 """Matches any host, or any resource when used as a literal name."""
 CLUSTER_NAME: Final = "kafka-cluster"
 """The name of the only CLUSTER resource."""
-
-
-class ResourceType(IntEnum):
-    """Kafka's resource types, with their wire values."""
-
-    UNKNOWN = 0
-    ANY = 1
-    TOPIC = 2
-    GROUP = 3
-    CLUSTER = 4
-    TRANSACTIONAL_ID = 5
-    DELEGATION_TOKEN = 6
-    USER = 7
-
-
-class PatternType(IntEnum):
-    """Kafka's pattern types. MATCH, for filters only, selects every pattern that applies to a resource name."""
-
-    UNKNOWN = 0
-    ANY = 1
-    MATCH = 2
-    LITERAL = 3
-    PREFIXED = 4
-
-
-class PermissionType(IntEnum):
-    UNKNOWN = 0
-    ANY = 1
-    DENY = 2
-    ALLOW = 3
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -10,15 +10,18 @@ from tierd.config.topic_precedence import COMPACTED_INTERNAL_TOPICS
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.metadata.kafka_access import TABLE_NOUNS, KafkaAccessFile
 from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 
-# Kafka's numeric codes
-_TOPIC, _GROUP, _CLUSTER = 2, 3, 4
-_LITERAL, _PREFIXED = 3, 4
-_DENY, _ALLOW = 2, 3
-_RESOURCE_TYPES: Final = range(2, 8)
-_OPERATIONS: Final = range(2, 16)
-_CLUSTER_WIDE_OPERATIONS: Final = (2, 6, 7, 9, 11)
-"""All, Delete, Alter, ClusterAction and AlterConfigs. On the cluster, each gives control of every topic."""
+_RESOURCE_TYPES: Final = frozenset(ResourceType) - {ResourceType.UNKNOWN, ResourceType.ANY}
+_OPERATIONS: Final = frozenset(Operation) - {Operation.UNKNOWN, Operation.ANY}
+_CLUSTER_WIDE_OPERATIONS: Final = (
+    Operation.ALL,
+    Operation.DELETE,
+    Operation.ALTER,
+    Operation.CLUSTER_ACTION,
+    Operation.ALTER_CONFIGS,
+)
+"""On the cluster, each gives control of every topic."""
 
 _USER: Final = "User:"
 _MAX_LISTED_USERS: Final = 50
@@ -39,20 +42,24 @@ class Acl(NamedTuple):
     def is_known(self) -> bool:
         return (
             self.resource_type in _RESOURCE_TYPES
-            and self.pattern_type in (_LITERAL, _PREFIXED)
+            and self.pattern_type in (PatternType.LITERAL, PatternType.PREFIXED)
             and self.operation in _OPERATIONS
-            and self.permission in (_DENY, _ALLOW)
+            and self.permission in (PermissionType.DENY, PermissionType.ALLOW)
         )
 
     def covers(self, resource_type: int, name: str) -> bool:
-        if self.resource_type == _CLUSTER:
-            return resource_type == _TOPIC and self.permission == _ALLOW and self.operation in _CLUSTER_WIDE_OPERATIONS
-        matches = name.startswith(self.name) if self.pattern_type == _PREFIXED else self.name in ("*", name)
+        if self.resource_type == ResourceType.CLUSTER:
+            return (
+                resource_type == ResourceType.TOPIC
+                and self.permission == PermissionType.ALLOW
+                and self.operation in _CLUSTER_WIDE_OPERATIONS
+            )
+        matches = name.startswith(self.name) if self.pattern_type == PatternType.PREFIXED else self.name in ("*", name)
         return matches and self.resource_type == resource_type
 
     def describe(self) -> str:
-        resource = f"the prefix '{self.name}'" if self.pattern_type == _PREFIXED else f"'{self.name}'"
-        if self.resource_type == _CLUSTER:
+        resource = f"the prefix '{self.name}'" if self.pattern_type == PatternType.PREFIXED else f"'{self.name}'"
+        if self.resource_type == ResourceType.CLUSTER:
             resource = "the cluster"
         return printable(f"the ACL for {self.principal} on {resource}")
 
@@ -118,13 +125,13 @@ def plan_access(archived: ArchivedAccess, target: AccessTarget) -> AccessPlan:
         return AccessPlan(refusals=(_describe_missing(archived),))
     acls = [Acl(*row) for row in file.acls.rows]
     # An ACL on the cluster can end the caller's own permission to create ACLs, so those come last.
-    new = sorted(set(acls).difference(target.acls), key=lambda acl: (acl.resource_type == _CLUSTER, acl))
-    deny = tuple(acl for acl in new if acl.permission == _DENY)
-    allow = tuple(acl for acl in new if acl.permission == _ALLOW)
+    new = sorted(set(acls).difference(target.acls), key=lambda acl: (acl.resource_type == ResourceType.CLUSTER, acl))
+    deny = tuple(acl for acl in new if acl.permission == PermissionType.DENY)
+    allow = tuple(acl for acl in new if acl.permission == PermissionType.ALLOW)
     if refusals := (*_check_source(file, acls), *_check_target(target, acls, allow)):
         return AccessPlan(refusals=refusals)
     users = _name_users(file)
-    allowed = {acl.principal for acl in acls if acl.permission == _ALLOW}
+    allowed = {acl.principal for acl in acls if acl.permission == PermissionType.ALLOW}
     principals = {name.removeprefix(_USER) for name in allowed if name.startswith(_USER)} - {"*", "ANONYMOUS"}
     warnings = [*_describe_unread(file), *_describe_reach(deny, target, "restricts")]
     if file.acls.state is ReadState.NO_AUTHORIZER:
@@ -167,7 +174,10 @@ def _check_target(target: AccessTarget, acls: Sequence[Acl], allow: Sequence[Acl
 def _describe_reach(acls: Sequence[Acl], target: AccessTarget, verb: str) -> Iterator[str]:
     """Name the first of *acls* that covers other topics of the target, and the first that covers other groups."""
     topics = set(target.other_topics) - COMPACTED_INTERNAL_TOPICS
-    for resource_type, plural, names in ((_TOPIC, "topics", topics), (_GROUP, "groups", target.other_groups)):
+    for resource_type, plural, names in (
+        (ResourceType.TOPIC, "topics", topics),
+        (ResourceType.GROUP, "groups", target.other_groups),
+    ):
         for acl in acls:
             if covered := sorted(printable(name) for name in names if acl.covers(resource_type, name)):
                 yield f"{acl.describe()} {verb} {plural} of the target that are not recovered: {list_some(covered)}"

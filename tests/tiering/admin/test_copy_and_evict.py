@@ -96,6 +96,24 @@ def test_evict_dry_run_lists_verified_segments_and_deletes_nothing(tmp_path: Pat
     run_with_tierer(tmp_path, work)
 
 
+@pytest.mark.parametrize(("storage_class", "is_frozen"), [("GLACIER", True), ("Archive", True), ("GLACIER_IR", False)])
+def test_eviction_warns_of_frozen_copies(tmp_path: Path, caplog, storage_class: str, is_frozen: bool) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        frozen, list_objects = harness.catalog.segments(view.id)[1].remote, harness.store.list
+        harness.store.list = lambda *arguments, **options: (
+            replace(info, storage_class=storage_class) if info.key == frozen.log_key else info
+            for info in list_objects(*arguments, **options)
+        )
+        assert (await harness.tierer.evict_command.evict(no_report)).segments == len(view.closed)
+        warned = [(record.start, record.stop) for record in caplog.records if "frozen" in record.message]
+        assert warned == [(frozen.base, frozen.next_base)] * is_frozen
+
+    run_with_tierer(tmp_path, work)
+
+
 def test_copy_reports_an_unavailable_bucket(tmp_path: Path, caplog) -> None:
     async def work(harness: TiererHarness) -> None:
         harness.adopt("codec-none-0")

@@ -26,6 +26,9 @@ from weakref import WeakValueDictionary
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.s3 import FROZEN
+from tierd.remote.features.glacier import AZURE_ARCHIVE
+from tierd.remote.object_keys import ObjectKind
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.bucket_probe import require_ranged_reads
 from tierd.tiering.core.context import TiererContext
@@ -40,6 +43,7 @@ log = logging.getLogger(__name__)
 
 _MAX_LISTING_AGE_MS = 30_000
 """An older listing from an earlier step is not reused to confirm an eviction."""
+_FROZEN_CLASSES = frozenset({*FROZEN, AZURE_ARCHIVE})
 
 
 class Evictor:
@@ -93,7 +97,10 @@ class Evictor:
             new_start = min(new_start, self.plan_local_start(view, everything=everything))
 
         confirmed = _list_closed_below(view, new_start)
-        return await self._delete(view, confirmed) if confirmed else []
+        evicted = await self._delete(view, confirmed) if confirmed else []
+        if evicted:
+            _warn_of_frozen(view, [row for row in copies if row.remote.base < evicted[-1].next_base], listing)
+        return evicted
 
     def _is_outdated(self, listing: Listing) -> bool:
         return self._context.clock.monotonic_ms() - listing.started_ms > _MAX_LISTING_AGE_MS
@@ -180,3 +187,12 @@ class Evictor:
 
 def _list_closed_below(view: PartitionView, offset: int) -> list[SegmentView]:
     return [segment for segment in view.closed if segment.next_base <= offset]
+
+
+def _warn_of_frozen(view: PartitionView, copies: Sequence[CatalogSegment], listing: Listing) -> None:
+    """A frozen copy does not prevent an eviction, because a lifecycle rule must not fill the disk."""
+    frozen_keys = {info.key for info in listing.objects if info.storage_class in _FROZEN_CLASSES}
+    frozen = [row.remote for row in copies if any(row.remote.stem + kind in frozen_keys for kind in ObjectKind)]
+    if frozen:
+        fields = {"partition": str(view.name), "start": frozen[0].base, "stop": frozen[-1].next_base}
+        log.warning("evicted segments whose copies are frozen; consumers can read them only after a thaw", extra=fields)

@@ -158,10 +158,16 @@ def test_adoption_without_a_common_record_is_unverified(mirror, source, log):
     assert (mirror.row().position, mirror.archive.unverified) == (30, [("t", 0, 20, "continuity")])
 
 
-def test_restarted_cluster_that_briefly_lists_no_topics(mirror, source, log):
-    source.down = {1, 2, 3}
-    mirror.advance()
+@pytest.mark.parametrize("is_running", [True, False])
+def test_restarted_cluster_that_briefly_lists_no_topics(mirror, source, log, is_running):
+    if is_running:
+        source.down = {1, 2, 3}
+        mirror.advance()
+    else:
+        mirror.stop_fetcher()
     source.down, source.stale = set(), {1: {}, 2: {}, 3: {}}
+    if not is_running:
+        mirror.start_fetcher()
     while mirror.mirror.progress().error:
         mirror.advance(0.5)
     mirror.advance(1)

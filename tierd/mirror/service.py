@@ -66,7 +66,8 @@ class Mirror:
         """Set whenever that time advances."""
         self._grace_until_ms = 0
         """The monotonic time before which an absent topic may be due to a restart of the source."""
-        self._was_unreachable = False
+        self._was_unreachable = True
+        """Initially true, because the source may have restarted together with the mirror."""
         self._missing_ms: dict[str, int] = {}
         """The monotonic time since which the source has not listed each local topic."""
         self._partitions: dict[str, dict[int, PartitionTask]] = {}

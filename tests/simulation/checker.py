@@ -13,8 +13,8 @@
     key of a compacted topic has its final value. Every report has a cause. See `source_audit.py`.
 
 Guarantees 8 to 10 are in `operations.py`, 12 in `watch_pins.py`, 13 in `clients`, 14 in `applications`, and 15 to 17
-in `versions`. Guarantee 18 is in `retention/checks.py`, 19 to 23 are in `wal`, 24 to 26 in `survivors`, and 27 is
-in `promise_monitor.py`. Only typed fields count as reports, never the text of a message.
+in `versions`. Guarantee 18 is in `retention/checks.py`, 19 to 23 are in `wal`, 24 to 26 in `survivors`, 27 in
+`promise_monitor.py`, and 28 in `progress.py`. Only typed fields count as reports, never the text of a message.
 """
 
 import math

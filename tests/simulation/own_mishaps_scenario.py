@@ -87,6 +87,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         self._settle(actors)
         self.finish()
         operations.finish(node)
+        self.check_progress(node)
 
     def finish(self):
         if self.workload:

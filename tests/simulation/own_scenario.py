@@ -13,6 +13,7 @@ from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry, Ledger
 from simulation.operations import Operations
 from simulation.programs import Node
+from simulation.progress import require_progress
 from simulation.promise_monitor import PromiseMonitor
 from simulation.reports import copy_everything
 from simulation.timestamps import Timestamps
@@ -161,6 +162,7 @@ class Scenario(Hosts):
         owner = self.converge(is_expected=self._is_given_up)
         operations.finish(owner)
         self._lose_object(owner, operations)
+        self.check_progress(owner)
 
     def create_operations(self):
         """Also vary what windowed reads depend on. Scripted cases keep the defaults."""
@@ -389,9 +391,8 @@ class Scenario(Hosts):
             kernel.sleep(5)
         raise Violation(f"3: {owner.name} does not upload its records: {result}")
 
-    def converge(self, is_expected=lambda error: False):
-        """Check that the final owner archives everything, and that the archive outlasts the cleanup of leftovers."""
-        owner = self.find_owner()
+    def _write_everywhere(self, owner):
+        """Return the partition count of each topic."""
         topics = {}
         for row in owner.observe()["partitions"]:
             if row["topic"] in self.ledger.topics:
@@ -400,6 +401,16 @@ class Scenario(Hosts):
                     self.produce(owner, (row["topic"], row["partition"]))
                 except OSError as error:
                     raise Violation(f"3: {owner.name} rejects writes to {row['topic']}: {error}") from error
+        return topics
+
+    def check_progress(self, owner):
+        self._write_everywhere(owner)
+        require_progress(owner)
+
+    def converge(self, is_expected=lambda error: False):
+        """Check that the final owner archives everything, and that the archive outlasts the cleanup of leftovers."""
+        owner = self.find_owner()
+        topics = self._write_everywhere(owner)
         self._upload_everything(owner)
         self.checker.check_snapshot()
         self.pass_day()
@@ -455,6 +466,7 @@ class Scenario(Hosts):
             _, report = self.checker.check_snapshot()
             if report["verdict"] == "FAILURE":
                 raise Violation(f"4: verify still fails after the loss was accepted: {report}")
+            owner.command("verify", "--deep")  # the remedy for the failure that the health still shows
             operations.use_archive()
 
 

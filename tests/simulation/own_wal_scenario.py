@@ -10,6 +10,7 @@ from simulation.data_disk import DataDisk
 from simulation.hosts import Hosts
 from simulation.kernel import Violation, kernel
 from simulation.programs import Node
+from simulation.progress import require_progress
 from simulation.promise_monitor import PromiseMonitor
 from simulation.target import clients as target_clients
 from simulation.wal import checks, objects, recoveries
@@ -76,6 +77,7 @@ class Scenario(Hosts):
         for _ in range(2):
             self._check_damaged_copy()
         self.finish()
+        require_progress(self.owner)
 
     def begin(self):
         self.owner.start()

@@ -34,9 +34,12 @@ def check_consistent(reader, topics, recovered, cut):
     """*cut* is the field `consistent` of the command's document. A gap limits the guarantee only in its partition,
     and doubts about the order of records do not allow a split transaction."""
     kernel.count(f"consistent recovery {'with' if cut['guaranteed'] else 'without'} the guarantee")
-    narrow_limits = [bool(cut["with_gaps"]), bool(cut["unreliable"]), not cut["is_ordered"]]
+    narrow_limits = [bool(cut[name]) for name in ("with_gaps", "unreliable", "long_transactions")]
+    narrow_limits.append(not cut["is_ordered"])
     if kernel.has_had_wrong_clock:
         return
+    if cut["skewed_clocks"]:
+        raise Violation(f"9: {reader} reports skewed clocks, but no clock has been wrong. Its cut: {cut}")
     topics = [topic for topic in topics if topic.name not in cut["deleted_topics"]]
     _require_known_partitions(reader, topics, cut["time_ms"] - CLOCK_SKEW_MS)
     if len(cut["limits"]) > sum(narrow_limits):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.heads import StoredHead
+from tierd.remote.metadata.heads import StoredHead, page_key
 from tierd.remote.object_keys import HeadKey, Keys
 from tierd.remote.store import ObjectInfo
 from tierd.storage.view import PartitionView
@@ -52,11 +52,10 @@ def find_unchanged(keys: Keys, listing: HeadListing, written: Iterable[StoredHea
     unchanged = {}
     for stored in written:
         head = stored.head
-        name = head.topic, head.topic_id, head.partition
-        info = listed.get(keys.head(*name))
+        info = listed.get(keys.head(head.topic, head.topic_id, head.partition))
         if info is None or not stored.etag or info.etag != stored.etag:
             continue
-        pages = [listing.others.get(keys.page(*name, page.start, page.stop - 1, page.page_id)) for page in head.pages]
+        pages = [listing.others.get(page_key(keys, head, page)) for page in head.pages]
         if all(page is not None and page.modified_ms <= info.modified_ms for page in pages):
             unchanged[PartitionId(head.topic_id, head.partition)] = stored
     return unchanged

@@ -103,7 +103,7 @@ def _choose_first_appends(catalog: Catalog, request: OpenRequest, repairs: Seque
     # Continue after everything that the bucket has, or has deleted.
     for row in catalog.partitions():
         topic_names[row.part.topic_id] = row.topic
-        first_appends[row.part] = max(row.copied_to or 0, row.log_start or 0)
+        first_appends[row.part] = row.end_offset
 
     # Continue after the local log, unless it contradicts the bucket and is about to be quarantined.
     diverged = {repair.part for repair in repairs if repair.kind is RepairKind.DISCARD_LOG}

@@ -102,6 +102,19 @@ def test_slow_tiered_storage_does_not_stop_the_fetching_of_newer_records(source,
     assert (len(mirror.values()), mirror.archive.unverified) == (6, [])
 
 
+def test_check_waits_for_tiered_storage_that_has_the_next_records_too(source, start):
+    log = fill(source.create("t")[0], 5)
+    mirror = start()
+    mirror.stop_fetcher()
+    log.elect(2)
+    fill(log, 1).local_start = 6
+    resume(mirror, is_recovered=True)  # without a leader epoch, only the batches can be compared
+    mirror.advance(120)
+    log.local_start = 0
+    mirror.advance(60)
+    assert (len(mirror.values()), mirror.archive.unverified) == (6, [])
+
+
 # --- the start of a partition -----------------------------------------------------------------------------------------
 @pytest.mark.parametrize("is_down", [False, True])
 def test_partitions_that_appear_later_are_expected_from_offset_zero(source, start, is_down):

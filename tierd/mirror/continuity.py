@@ -60,7 +60,8 @@ readable, and `tierd status` reports the range. The first row that applies decid
     would decide cannot be read                          matching batch are unverified.
     Evidence 1, 2 or 3 covers the whole stored log       Continue.
     Anything else                                        Continue; the offsets that no evidence covers are unverified.
-                                                         If a batch was unavailable, first retry a few times.
+                                                         If a batch was unavailable, first retry a few times, and
+                                                         for as long as the next batch to fetch is unavailable too.
 
 A failed request also means a retry. Nothing is appended while a check is retried. An unverified range is durable before
 any later record is appended. A stop deletes nothing and lasts across restarts, until the operator runs
@@ -194,8 +195,10 @@ class ContinuityCheck:
 
         self.has_match = evidence.search.last_match is not None
         unverified = self._find_unverified(evidence)
-        if unverified is not None and evidence.unavailable_batch is not None and self.may_retry:
-            raise evidence.unavailable_batch
+        if unverified is not None and evidence.unavailable_batch is not None:
+            if self.may_retry:
+                raise evidence.unavailable_batch
+            await self.leader_log.read_header(log_end)  # raises if giving up would not let anything be fetched
         self.unverified = unverified
 
         last_fetched_epoch = None

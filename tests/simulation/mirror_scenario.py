@@ -14,6 +14,7 @@ from simulation.kernel import Violation, kernel
 from simulation.mirror_ledger import MirrorLedger
 from simulation.operations import Operations
 from simulation.programs import Node
+from simulation.progress import require_progress
 from simulation.promise_monitor import PromiseMonitor
 from simulation.promotion import Promotion
 from simulation.reports import Reports, copy_everything
@@ -127,6 +128,10 @@ class Scenario(ClusterHosts):
         if rng.random() < 0.2:
             self._resume_source()
             self._promote_with(operations)
+            return
+        self._resume_source()
+        self.workload.settle()
+        require_progress(self.mirror)
 
     def _promote_with(self, operations):
         with operations.checking_promotion(self.mirror):

@@ -242,6 +242,7 @@ def test_user_is_removed_while_connected(tierd: SecuredDaemon, tmp_path: Path) -
     conf = tierd.librdkafka("SASL", "SCRAM-SHA-512") | {"sasl.username": "brief", "sasl.password": "brief"}
     client = AdminClient(conf | {"log_level": 0})
     assert client.list_topics(timeout=20).brokers
+    client.list_consumer_groups().result(20)  # connects to the broker, because the bootstrap connection is closed
     tierd.daemon.run_command("users", "remove", "brief")
     with pytest.raises(KafkaException):
         client.list_topics(timeout=1)

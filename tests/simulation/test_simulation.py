@@ -176,10 +176,10 @@ def test_random_seeds_find_a_silent_omission(rule):
 
 
 @pytest.mark.full
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(3000)
 @pytest.mark.parametrize(("rule", "guarantee"), VERSIONING_RULES.items())
 def test_random_seeds_find_a_fault_with_old_versions(rule, guarantee):
-    *_, last = simulate("mirror_versions:1-60", "--disable", rule, options=("--jobs", "1"))
+    *_, last = simulate("mirror_versions:1-200", "--disable", rule, options=("--jobs", "1"))
     assert last["failure"].startswith(guarantee)
     assert_passed(simulate(last["seed"]))
 

@@ -131,6 +131,7 @@ class Scenario(ClusterHosts):
             return
         self._resume_source()
         self.workload.settle()
+        kernel.sleep(15)  # the age of a record counts from its fetch
         require_progress(self.mirror)
 
     def _promote_with(self, operations):

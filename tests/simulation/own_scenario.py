@@ -466,7 +466,6 @@ class Scenario(Hosts):
             _, report = self.checker.check_snapshot()
             if report["verdict"] == "FAILURE":
                 raise Violation(f"4: verify still fails after the loss was accepted: {report}")
-            owner.command("verify", "--deep")  # the remedy for the failure that the health still shows
             operations.use_archive()
 
 

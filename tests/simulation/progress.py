@@ -1,6 +1,6 @@
 """Guarantee 28: once the faults stop, a daemon uploads everything and becomes healthy without help.
 
-The operator only accepts the losses that `tierd status` names, which is the remedy that it prints for them.
+The operator only follows the printed remedies for a loss: `tierd gaps accept`, and `tierd verify --heal`.
 """
 
 from simulation.hosts import SKIPPED_S
@@ -25,6 +25,8 @@ def require_progress(node):
             return
         for topic in sorted({problem["topic"] for problem in status["problems"] if problem["kind"] in _LOSSES}):
             node.command("gaps", "accept", topic, "--why", "simulated")
+        if not status["problems"] and not _list_waiting(node, status):
+            node.command("verify", "--deep", "--heal")
     waiting = _list_waiting(node, status)
     raise Violation(f"28: without faults, {node.name} has the health {status['health']}, and does not upload {waiting}")
 

@@ -63,8 +63,7 @@ class CoverageReader:
         written = catalog.heads.find_written(part)
         if written is None:
             return 0
-        head_end = max(written.head.copied_to or 0, written.head.log_start)
-        return min(row.end_offset, head_end)
+        return min(row.end_offset, written.head.end_offset)
 
     def _find_reason(self, view: PartitionView) -> HoldReason:
         """Return why the newest records of a local log are in no segment."""

@@ -97,9 +97,9 @@ class RecoveryPolicy:
         behind_bucket = self._select_logs(RepairKind.ADVANCE_LOG)
         behind_groups = set(filter(self._is_behind_group_backup, self._select_logs(RepairKind.RESTORE_GROUPS)))
         behind = behind_registry | behind_bucket | behind_groups
-        return self._missing_logs | self._shortened_logs | behind | self._list_replaced_logs()
+        return self._missing_logs | self._shortened_logs | behind | self._list_returned_logs()
 
-    def _list_replaced_logs(self) -> set[PartitionId]:
+    def _list_returned_logs(self) -> set[PartitionId]:
         """Return the internal logs of a disk that has returned after it was declared lost."""
         if (bucket := self.bucket) is None:
             return set()

@@ -20,14 +20,14 @@ def require_progress(node):
     for _ in range(_POLLS):
         kernel.sleep(_POLL_S)
         status = node.command("status")[1]
-        if status["health"]["status"] == "ok" and not _list_waiting(node, status):
+        waiting = _list_waiting(node, status)
+        if status["health"]["status"] == "ok" and not waiting:
             kernel.count("progress checked")
             return
         for topic in sorted({problem["topic"] for problem in status["problems"] if problem["kind"] in _LOSSES}):
             node.command("gaps", "accept", topic, "--why", "simulated")
-        if not status["problems"] and not _list_waiting(node, status):
+        if not status["problems"] and not waiting:
             node.command("verify", "--deep", "--heal")
-    waiting = _list_waiting(node, status)
     raise Violation(f"28: without faults, {node.name} has the health {status['health']}, and does not upload {waiting}")
 
 

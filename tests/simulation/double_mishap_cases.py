@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from simulation import kafka_client, readers
 from simulation.kernel import Violation, kernel
-from simulation.own_scenario import Scenario, Transaction
+from simulation.own_scenario import Scenario, Transaction, list_quarantined
 from simulation.snapshots import Snapshot, remove
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.wire.errors import ErrorCode
@@ -149,11 +149,17 @@ def lost_directory_takes_no_writes_without_the_bucket(case):
     case.bucket.drain()
     case.lose(*node.data.parent.glob("data*/t-1"))
     case.bucket.unreachable.add(node.name)
+    _require_no_writes_until_the_bucket_returns(case, place)
+
+
+def _require_no_writes_until_the_bucket_returns(case, place):
+    """A restart in between must not end the wait."""
+    node = case.node
     for _ in range(2):
         case.start()
         with suppress(kafka_client.KafkaError):
             case.produce(node, place)
-            raise Violation("7: the lost partition takes writes")
+            raise Violation(f"7: {place} takes writes, although the bucket may be ahead")
     case.bucket.unreachable.clear()
     kernel.sleep(30)
     assert node.wait_until_ready()
@@ -219,13 +225,18 @@ def marker_of_an_uploaded_transaction_is_lost_without_a_known_end(case):
     _lose_marker_of_uploaded_transaction(case, knows_end=False)
 
 
-def rolled_back_host_takes_writes_without_the_bucket(case):
+def _roll_back_without_the_bucket(case):
     node = case.node
     node.crash()
     node.forget_held()
     node.was_rolled_back = True
     case.snapshot.restore()
     case.bucket.unreachable.add(node.name)
+
+
+def rolled_back_host_takes_writes_without_the_bucket(case):
+    node = case.node
+    _roll_back_without_the_bucket(case)
     case.start()
     for _ in range(4):
         case.produce(node, _PLACE)
@@ -235,6 +246,32 @@ def rolled_back_host_takes_writes_without_the_bucket(case):
     case.checker.check_snapshot()
     case.roll_back_state()
     assert (0, case.archived_end, "reused") in case.list_unverified()
+
+
+def rolled_back_host_is_rolled_back_again_without_the_bucket(case):
+    """The state directory was the only evidence that the bucket is the right one, so the operator must confirm it."""
+    node = case.node
+    _roll_back_without_the_bucket(case)
+    case.start()
+    case.produce(node, _PLACE)
+    case.roll_back_state()
+    case.bucket.unreachable.clear()
+    node.start()
+    assert not node.wait_until_ready()
+    assert "`tierd serve --take-over " in node.daemon.err
+    node.start("--take-over")
+    assert node.wait_until_ready(), node.daemon.err
+    assert list_quarantined(node)
+    case.checker.check_snapshot()
+
+
+def known_rollback_takes_no_writes_without_the_bucket(case):
+    """The runtime directory shows a later run, whose uploads the catalog does not know."""
+    case.node.keeps_runtime_files = True
+    case.node.stop()
+    case.start()
+    _roll_back_without_the_bucket(case)
+    _require_no_writes_until_the_bucket_returns(case, _PLACE)
 
 
 CASES = {

@@ -48,6 +48,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         """Predicates that select the entries of the deletions which the bucket has recorded."""
         self._writers = 0
         self._is_quiet = False
+        self._awaits_comparison = False
         self._flags = ()
         """Those of the next start."""
         self.mishaps = MishapLog(self.owner)
@@ -181,8 +182,23 @@ class Scenario(MishapEvents, own_scenario.Scenario):
                 with in_transactions, self.stopped(node, is_clean=False):
                     self._damaged |= {f"{RESULTS}-{number}" for number in range(self.ledger.topics.get(RESULTS, 0))}
                     node.forget_held()
-                    node.was_rolled_back = True
+                    node.was_rolled_back = self._awaits_comparison = True
                     self.restore_snapshot(node)
+
+    def roll_back_state(self, node):
+        """Until an outdated host is compared with the bucket, only its state directory knows of its runs."""
+        if self._is_compared(node):
+            super().roll_back_state(node)
+
+    def put_back_topic_file(self, node):
+        """Until an outdated host is compared with the bucket, only the file knows of a later change."""
+        if self._is_compared(node):
+            super().put_back_topic_file(node)
+
+    def _is_compared(self, node):
+        if self._awaits_comparison and (status := node.observe()) and status["claim"] == "held":
+            self._awaits_comparison = False
+        return not self._awaits_comparison
 
     def roll_back_last_seconds(self, node):
         """Only the runtime directory may know what was written after the snapshot."""

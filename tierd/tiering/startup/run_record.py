@@ -141,11 +141,19 @@ def _group_by_topic(first_appends: Mapping[PartitionId, int], names: Mapping[Uui
 def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
     """Return the tiered partitions for which the bucket may be ahead, so that offsets would be assigned twice.
 
-    Either the catalog lacks them, because it was lost or the data came from elsewhere. Or their log has never begun,
-    because it replaces a lost one.
+    That applies to all of them if the logs are inherited, as from an old snapshot. Otherwise, it applies to those that
+    the catalog lacks, whose log replaces a lost one, or that were still waiting when the previous run ended.
     """
-    tiered = (view for view in request.views if view.settings.remote_storage_enable)
-    return [view.id for view in tiered if view.leader_epoch < 0 or catalog.partition(view.id) is None]
+    tiered = [view for view in request.views if view.settings.remote_storage_enable]
+    if request.host.has_inherited_logs:
+        return [view.id for view in tiered]
+    previous = _load_last_run(catalog)
+    still_waiting = set() if previous is None or previous.held else set(previous.waiting)
+    return [
+        view.id
+        for view in tiered
+        if catalog.partition(view.id) is None or view.leader_epoch < 0 or view.id in still_waiting
+    ]
 
 
 def list_damaged_logs(request: OpenRequest, repairs: Sequence[Repair]) -> set[PartitionId]:

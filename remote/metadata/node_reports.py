@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.config.topic_names import SCHEMAS_TOPIC
@@ -13,7 +12,8 @@ from tierd.config.watch import is_archived_by_name
 from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.json_document import DocumentCodec, Id
-from tierd.remote.metadata.wal_coverage import WalCoverage
+from tierd.remote.metadata.stored_time import find_stored_ms, is_future_time
+from tierd.remote.metadata.wal_coverage import WalCoverage, drop_future_wal_points
 from tierd.remote.object_keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
 
@@ -162,24 +162,24 @@ def is_stale(report: NodeReport, now_ms: int) -> bool:
     return abs(now_ms - report.written_ms) > STALE_AFTER_MS
 
 
-def is_future_time(time_ms: int, now_ms: int | None) -> bool:
-    """Return whether the bucket's time, *now_ms*, shows that *time_ms* was recorded while a clock was ahead."""
-    return now_ms is not None and time_ms > now_ms + CLOCK_LIMIT_MS
-
-
 def drop_future_points(points: Iterable[RecoveryPoint], now_ms: int | None) -> tuple[RecoveryPoint, ...]:
     """Omit the points that were written while a clock was ahead. They would cover records that are not uploaded."""
     return tuple(point for point in points if not is_future_time(point.time_ms, now_ms))
 
 
-def _get_report(store: ObjectStore, key: str) -> NodeReport:
-    return _without_future_points(store, NODE.get(store, key)[0])
+def get_report(store: ObjectStore, key: str) -> NodeReport:
+    """Return the report without the points of a fast clock. Raise NotFound, CorruptFile or RemoteUnavailable."""
+    return _get_report_and_etag(store, key)[0]
 
 
-def _without_future_points(store: ObjectStore, report: NodeReport) -> NodeReport:
-    if report.recovery_points is None:
-        return report
-    return replace(report, recovery_points=drop_future_points(report.recovery_points, store.now_ms()))
+def _get_report_and_etag(store: ObjectStore, key: str) -> tuple[NodeReport, str]:
+    info, raw = store.get_with_info(key)
+    report, stored_ms = NODE.parse(raw, key), find_stored_ms(store, info)
+    if report.recovery_points is not None:
+        report = replace(report, recovery_points=drop_future_points(report.recovery_points, stored_ms))
+    if report.wal is not None:
+        report = replace(report, wal=drop_future_wal_points(report.wal, stored_ms))
+    return report, info.etag
 
 
 def find_latest_times(points: Iterable[RecoveryPoint]) -> dict[PartitionId, int]:
@@ -203,10 +203,9 @@ def amend_node(store: ObjectStore, keys: Keys, node: int, change: Callable[[Node
     key = keys.node(node)
     for _ in range(_AMEND_ATTEMPTS):
         try:
-            stored, etag = NODE.get(store, key)
+            stored, etag = _get_report_and_etag(store, key)
         except (NotFound, CorruptFile):
             return
-        stored = _without_future_points(store, stored)
         with suppress(PreconditionFailed):
             if (report := change(stored)) != stored:
                 NODE.put(store, key, report, if_match=etag)
@@ -217,7 +216,7 @@ def amend_node(store: ObjectStore, keys: Keys, node: int, change: Callable[[Node
 def read_node(store: ObjectStore, keys: Keys, node: int) -> NodeReport | None:
     """Return the node's report, or None if it has no readable one. Raise RemoteUnavailable."""
     try:
-        return _get_report(store, keys.node(node))
+        return get_report(store, keys.node(node))
     except (NotFound, CorruptFile):
         return None
 
@@ -232,7 +231,7 @@ def read_nodes(
     for info in store.list(keys.nodes_folder):
         if isinstance(key := keys.parse(info.key), NodeKey):
             try:
-                yield _get_report(store, info.key)
+                yield get_report(store, info.key)
             except NotFound:
                 continue  # deleted since the listing
             except CorruptFile as error:  # the next report replaces it

@@ -2,12 +2,13 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.json_document import Id
+from tierd.remote.metadata.stored_time import is_future_time
 
 
 class WalPoint(NamedTuple):
@@ -51,3 +52,12 @@ def find_wal_points(coverages: Iterable[WalCoverage | None]) -> dict[PartitionId
             if part not in found or found[part].time_ms < time_ms:
                 found[part] = WalPoint(time_ms, end, topic.topic)
     return found
+
+
+def drop_future_wal_points(coverage: WalCoverage, stored_ms: int | None) -> WalCoverage | None:
+    """Omit the points that were written while a clock was ahead. Return None if *coverage* itself was."""
+    if is_future_time(coverage.written_ms, stored_ms):
+        return None
+    points = find_wal_points([coverage])
+    credible = {part: point for part, point in points.items() if not is_future_time(point.time_ms, stored_ms)}
+    return coverage if len(credible) == len(points) else replace(coverage, topics=group_wal_points(credible))

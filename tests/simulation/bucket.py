@@ -235,7 +235,7 @@ class Client:
         self._send("abort-upload", key, lambda: self._store.abort_upload(key, upload_id))
 
     def now_ms(self):
-        """Like a directory, the bucket has no clock of its own."""
+        """Like a directory, the bucket does not confirm this time. Like S3, it dates objects by the true one."""
         return kernel.wall_us // 1000
 
     def close(self):

@@ -65,6 +65,22 @@ def clocks_of_the_host_and_a_producer_are_ahead(case):
     case.produce(case.a, ("t", 0))
     kernel.sleep(1)
     case.checker.check_snapshot()
+    _check_after_the_wrong_time(case)
+
+
+def clock_is_ahead_when_the_coverage_is_reported(case):
+    kernel.set_clock(case.a.name, 7_200)
+    case.archive(case.a)
+    kernel.sleep(70)
+    case.produce(case.a, ("t", 0))
+    _check_after_the_wrong_time(case)
+
+
+def _check_after_the_wrong_time(case):
+    """The times of a fast clock must not become credible once they have passed."""
+    case.a.crash()
+    kernel.sleep(10_000)
+    case.checker.check_snapshot()
 
 
 def segments_with_a_transaction_and_its_marker_are_repaired(case):

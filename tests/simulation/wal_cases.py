@@ -340,6 +340,13 @@ def wal_object_of_a_replaced_owner_arrives_after_an_erasure(case):
     checks.require_absent(case.bucket, lambda record: record.value in values, "it was erased")
 
 
+def wal_cut_is_dated_by_a_fast_clock(case):
+    kernel.set_clock(case.a.name, 7_200)
+    case.clients.produce(case.a, _PLAIN)
+    case.await_cut(case.a)
+    checks.require_true_recovery_point(case.a, _PLAIN[0])
+
+
 CASES = {
     name: lambda rng, root, function=function: function(Case(rng, root))
     for name, function in list(globals().items())

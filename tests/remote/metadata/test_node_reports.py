@@ -1,5 +1,6 @@
 """Node reports of watch mode instances."""
 
+import os
 from dataclasses import replace
 
 import pytest
@@ -8,9 +9,11 @@ from kit.fakes.clock import FakeClock
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
+from tierd.remote.file.store import FileStore
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node, read_node, read_nodes
 from tierd.remote.object_keys import Keys
+from tierd.storage.fs.posix_disk import PosixDisk
 
 KEYS = Keys("p/")
 
@@ -49,4 +52,15 @@ def test_recovery_points_in_the_future_are_ignored() -> None:
     put_node(store, KEYS, replace(report(1), recovery_points=(plausible, future)))
     expected = replace(report(1), recovery_points=(plausible,))
     assert list(read_nodes(store, KEYS)) == [expected]
+    assert read_node(store, KEYS, 1) == expected
+    clock.advance(10 * CLOCK_LIMIT_MS)
+    assert read_node(store, KEYS, 1) == expected, "the point does not become true when its time passes"
+
+
+def test_recovery_points_in_a_directory_do_not_depend_on_file_times(tmp_path) -> None:
+    clock = FakeClock()
+    store = FileStore(tmp_path, disk=PosixDisk(), clock=clock)
+    point = RecoveryPoint(topic="a", topic_id=Uuid(bytes(16)), partitions=(0,), time_ms=clock.now_ms())
+    put_node(store, KEYS, expected := replace(report(1), recovery_points=(point,)))
+    os.utime(tmp_path / KEYS.node(1), (0, 0))
     assert read_node(store, KEYS, 1) == expected

@@ -3,6 +3,7 @@
 import struct
 from contextlib import suppress
 
+from simulation import readers
 from simulation.hosts import SKIPPED_S
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import Violation, kernel
@@ -12,6 +13,7 @@ ALLOWANCE_S = 5
 """A healthy host may lose the records of one interval and this time."""
 _CLEANUP_STEPS = 5
 """The upload of segments, the delete delay, the grace period and the age guard can each wait for the one before."""
+_FAST_CLOCK_WAIT_S = 10_000
 
 
 def read_disk(node):
@@ -29,6 +31,16 @@ def _read_intact(path):
     with suppress(AssertionError, struct.error):
         for batch in decode_batches(path.read_bytes()):
             yield from ((one.offset, one.value) for one in batch.records if one.value and not batch.is_control)
+
+
+def require_true_recovery_point(node, topic):
+    """Stop a host whose clock is ahead, and read its bucket once that time has passed."""
+    node.crash()
+    stopped_ms = kernel.now_ms
+    kernel.sleep(_FAST_CLOCK_WAIT_S)
+    point_ms = readers.read(node.bucket.snapshot(), [topic]).find_pending_ms(topic, 0)
+    if point_ms > stopped_ms:
+        raise Violation(f"5: {topic} is said to be archived through {point_ms}, but its host stopped at {stopped_ms}")
 
 
 def require_same_as_disk(node):

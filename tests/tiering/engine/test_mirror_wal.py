@@ -1,5 +1,6 @@
 """When a mirror's sections need a WAL object, and what a recovery makes of them. The test is the WAL's writer."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 from kit.harnesses.commit_history import OffsetsTopic
@@ -74,6 +75,17 @@ def test_point_needs_a_stored_object_with_all_records(run):
         await wal.cut()
         assert wal.read_point() == time_ms
         assert await mirror.point() is None, "the stored recovery points describe only segments"
+
+    run(work)
+
+
+def test_point_that_is_later_than_its_object_does_not_count(run):
+    async def work(mirror):
+        wal = await open_wal(mirror)
+        time_ms = await wal.fetched()
+        await wal.cut()
+        wal.tail = replace(wal.tail, stored_ms=time_ms - 7_200_000)
+        assert wal.read_point() is None
 
     run(work)
 

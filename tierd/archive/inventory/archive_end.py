@@ -6,7 +6,8 @@ from tierd.archive.catalog.epoch_history import last_epoch
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.node_reports import StoppedTopic, is_future_time
+from tierd.remote.metadata.node_reports import StoppedTopic
+from tierd.remote.metadata.stored_time import is_future_time
 from tierd.remote.status.views import ArchivedTopic
 
 
@@ -52,5 +53,6 @@ def _is_appended_by_uploader(inventory: BucketInventory, row: CatalogSegment) ->
 
 def _find_append_ms(inventory: BucketInventory, row: CatalogSegment) -> int:
     """Return a time that is not after the segment's last append, or 0 if the writer's clock was ahead."""
-    was_clock_ahead = is_future_time(row.remote.append_ms, inventory.bucket.store.now_ms())
+    stored_ms = inventory.stored_ms(row.remote.part) or inventory.bucket.store.now_ms()
+    was_clock_ahead = is_future_time(row.remote.append_ms, stored_ms)
     return 0 if was_clock_ahead else row.remote.view.age_anchor_ms

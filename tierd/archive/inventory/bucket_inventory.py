@@ -325,6 +325,11 @@ class BucketInventory:
         entry = self._partitions.get(part)
         return 0 if entry is None else entry.inventory.listed_from
 
+    def stored_ms(self, part: PartitionId) -> int | None:
+        """Return the partition's `PartitionInventory.stored_ms`."""
+        entry = self._partitions.get(part)
+        return None if entry is None else entry.inventory.stored_ms
+
     def runs_of(self, part: PartitionId) -> RunsAfter:
         return partial(self._claims.runs_after, part)
 

@@ -30,6 +30,7 @@ from tierd.base.offset_ranges import PendingGap, Span, merge_spans
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.loss_map import LossMap
+from tierd.remote.metadata.stored_time import find_stored_ms
 from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.manifest import EpochStart, parse_manifest
 from tierd.remote.status.views import ArchivedPartition, RemotePartition
@@ -67,6 +68,8 @@ class PartitionInventory:
     """If not 0, the catalog lacks the segments below this offset, and `view` describes them from the head."""
     unlisted_deleted: tuple[SegmentName, ...] = ()
     """The segments below the log start offset that have objects, although the head omits them."""
+    stored_ms: int | None = None
+    """When the bucket stored the manifest of the last segment. None if that was not listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +134,14 @@ class PartitionScanner:
             is_provisional=history.is_provisional or any(found.committed for found in broken),
             broken_outer_segments=_outer_segments(broken, view, head),
             unlisted_deleted=() if head is None else _find_unlisted_deleted(listed, head),
+            stored_ms=self._find_stored_ms(authoritative[-1], listed) if authoritative else None,
         )
+
+    def _find_stored_ms(self, row: CatalogSegment, listed: Sequence[ListedSegment]) -> int | None:
+        for found in reversed(listed):
+            if found.name.segment_id == row.remote.segment_id and found.committed:
+                return find_stored_ms(self.bucket.store, found.objects[ObjectKind.MANIFEST])
+        return None
 
     def find_readable(self, listed: Sequence[ListedSegment], head: Head, runs_after: RunsAfter) -> list[CatalogSegment]:
         """Return the segments that `scan` would, without using the catalog. Raises RemoteUnavailable."""

@@ -10,7 +10,7 @@ from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.recovery_status import assess_recovery
 from tierd.archive.inventory.recovery_time import RecoveredTopic, is_mirrored, is_promoted
 from tierd.archive.listing.reported_coverage import ReportedCoverage
-from tierd.archive.wal.mirror_section_reader import add_sections, apply_wal_points, find_sections
+from tierd.archive.wal.mirror_section_reader import add_coverage, apply_wal_points, find_coverage
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.clock import Clock
 from tierd.config.topic_settings import MAX_PARTITIONS
@@ -49,7 +49,7 @@ class RecoveryReader:
             return RecoveryStatus(state=RecoveryState.PER_PARTITION)
         reports = include_wal(self._bucket, reports)
         settings = read_kafka_topic_settings(store, keys)
-        counts = ReportedCoverage.of(reports, settings, None).count_partitions()
+        counts = ReportedCoverage.of(reports, settings).count_partitions()
         topics = [replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0))) for topic in topics]
         status = assess_recovery(topics, reports, settings, self._clock.now_ms())
         snapshots = list_snapshots(store, keys, KafkaSeries.GROUPS)
@@ -104,8 +104,8 @@ def include_wal(bucket: Bucket, reports: list[NodeReport]) -> list[NodeReport]:
     if all(report.wal is None for report in reports):
         return reports
     claim = read_newest_claim(bucket.store, bucket.keys)
-    sections = find_sections(read_wal_tail(bucket, [] if claim is None else [claim]))
-    return [apply_wal_points(add_sections(report, sections), bucket.store.now_ms()) for report in reports]
+    coverage = find_coverage(read_wal_tail(bucket, [] if claim is None else [claim]))
+    return [apply_wal_points(add_coverage(report, coverage)) for report in reports]
 
 
 def _describe_files(files: Sequence[TopicFile]) -> Iterator[RecoveredTopic]:

@@ -22,7 +22,7 @@ from tierd.remote.metadata.commit_files import (
     parse_commit_file,
 )
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
-from tierd.remote.metadata.node_reports import is_future_time
+from tierd.remote.metadata.stored_time import find_stored_ms, is_future_time
 from tierd.remote.object_keys import CommitFileKey
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -74,7 +74,8 @@ class StoredHistory:
         with self._bucket.transfers.group() as group:
             for listed, file in zip(wanted, group.imap(self._read, wanted), strict=True):
                 self._loaded.add(listed.name)
-                self._points.update(p for p in file.points if not is_future_time(p.time_ms, listed.info.modified_ms))
+                stored_ms = find_stored_ms(self._bucket.store, listed.info)
+                self._points.update(point for point in file.points if not is_future_time(point.time_ms, stored_ms))
                 for item in file.ranges:
                     self._ranges[item.partition].append(item)
 

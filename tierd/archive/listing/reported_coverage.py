@@ -13,13 +13,14 @@ from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
 from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport, ungroup_archived_ends
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, read_kafka_topic_settings
 from tierd.remote.metadata.node_reports import (
-    NODE,
     NodeReport,
     RecoveryPoint,
     StoppedTopic,
     drop_future_points,
     find_latest_times,
+    get_report,
 )
+from tierd.remote.metadata.stored_time import find_stored_ms
 from tierd.remote.object_keys import NodeKey
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
@@ -47,7 +48,7 @@ class ReportedCoverage:
 
         def read_node(key: str) -> CoverageReport | NodeReport:
             with ignoring_unreadable():
-                return NODE.get(store, key)[0]
+                return get_report(store, key)
             return CoverageReport()
 
         def read_settings() -> KafkaTopicFile | None:
@@ -60,18 +61,15 @@ class ReportedCoverage:
             nodes = [info.key for info in store.list(keys.nodes_folder) if isinstance(keys.parse(info.key), NodeKey)]
         settings = group.submit(read_settings) if nodes else None
         reports = [*group.imap(read_node, nodes), own.result()]
-        return cls.of(reports, None if settings is None else settings.result(), store.now_ms())
+        return cls.of(reports, None if settings is None else settings.result())
 
     @classmethod
-    def of(
-        cls, reports: Sequence[CoverageReport | NodeReport], settings: KafkaTopicFile | None, now_ms: int | None
-    ) -> Self:
-        """*now_ms* is the bucket's time."""
+    def of(cls, reports: Sequence[CoverageReport | NodeReport], settings: KafkaTopicFile | None) -> Self:
         stopped = sorted((item for report in reports for item in report.stopped_topics), key=lambda item: item.seen_ms)
         points = (point for report in reports for point in report.recovery_points or ())
         without_ends = (report for report in reports if report.archived_ends is None)
         return cls(
-            recovery_points=find_latest_times(drop_future_points(points, now_ms)),
+            recovery_points=find_latest_times(points),
             stopped_topics={item.topic_id: item for item in stopped},
             archived_ends=ungroup_archived_ends(item for report in reports for item in report.archived_ends or ()),
             points_without_ends=[point for report in without_ends for point in report.recovery_points or ()],
@@ -95,9 +93,12 @@ class ReportedCoverage:
 
 
 def read_coverage_report(bucket: Bucket) -> CoverageReport:
-    """Return an empty report if the bucket has no readable one. Raises RemoteUnavailable."""
+    """Return the report without the points of a fast clock, or an empty one. Raises RemoteUnavailable."""
     with ignoring_unreadable():
-        return COVERAGE.get(bucket.store, bucket.keys.coverage)[0]
+        info, raw = bucket.store.get_with_info(bucket.keys.coverage)
+        report = COVERAGE.parse(raw, bucket.keys.coverage)
+        points = drop_future_points(report.recovery_points, find_stored_ms(bucket.store, info))
+        return replace(report, recovery_points=points)
     return CoverageReport()
 
 

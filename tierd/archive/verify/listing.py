@@ -127,7 +127,6 @@ def list_bucket(
     coverage = ReportedCoverage.of(
         [own_report.result(), *node_reports],
         next((read for read in reads if isinstance(read, KafkaTopicFile)), None),
-        store.now_ms(),
     )
     unverified = find_unverified_ranges(read for read in reads if isinstance(read, Notice))
     present = {*heads.result(), *listed} - emptied

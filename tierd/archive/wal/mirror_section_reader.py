@@ -14,8 +14,8 @@ from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.coverage_report import group_archived_ends, group_recovery_points, ungroup_archived_ends
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
-from tierd.remote.metadata.node_reports import NODE, NodeReport, is_future_time, read_nodes
-from tierd.remote.metadata.wal_coverage import find_wal_points, group_wal_points
+from tierd.remote.metadata.node_reports import NODE, NodeReport, read_nodes
+from tierd.remote.metadata.wal_coverage import WalCoverage, drop_future_wal_points, find_wal_points, group_wal_points
 from tierd.remote.object_keys import CommitFileKey, KafkaSeries
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.mirror_sections import MirrorSections, parse_mirror_sections
@@ -33,10 +33,11 @@ def build_mirror_documents(
     """
     sections = find_sections(tail)
     documents = {} if sections is None else build_source_files(bucket, sections)
+    coverage = find_coverage(tail)
     for stored in read_nodes(bucket.store, bucket.keys, on_unreadable=lambda *_: None):
-        report = add_sections(stored, sections)
+        report = add_coverage(stored, coverage)
         if report.wal is not None:
-            report = apply_wal_points(report, bucket.store.now_ms(), is_converted)
+            report = apply_wal_points(report, is_converted)
             documents[bucket.keys.node(report.node)] = NODE.encode(report)
     return documents
 
@@ -45,23 +46,27 @@ def find_sections(tail: WalTail) -> MirrorSections | None:
     return None if tail.preamble is None else parse_mirror_sections(tail.preamble.sections, tail.preamble.key)
 
 
-def add_sections(report: NodeReport, sections: MirrorSections | None) -> NodeReport:
-    """Return *report* with the points of *sections* in its field `wal`."""
-    if sections is None or sections.coverage.node != report.node:
+def find_coverage(tail: WalTail) -> WalCoverage | None:
+    """Return the recovery points of the newest object, without those of a fast clock."""
+    sections = find_sections(tail)
+    return None if sections is None else drop_future_wal_points(sections.coverage, tail.stored_ms)
+
+
+def add_coverage(report: NodeReport, coverage: WalCoverage | None) -> NodeReport:
+    """Return *report* with the points of *coverage* in its field `wal`."""
+    if coverage is None or coverage.node != report.node:
         return report
-    coverages = [sections.coverage] if report.wal is None else [report.wal, sections.coverage]
-    newest = max(coverages, key=lambda coverage: coverage.written_ms)
+    coverages = [coverage] if report.wal is None else [report.wal, coverage]
+    newest = max(coverages, key=lambda one: one.written_ms)
     return replace(report, wal=replace(newest, topics=group_wal_points(find_wal_points(coverages))))
 
 
-def apply_wal_points(
-    report: NodeReport, now_ms: int | None, is_converted: Callable[[PartitionId], bool] = lambda _: True
-) -> NodeReport:
-    """Return the report as it would be if segments had the WAL's records. *now_ms* is the bucket's time.
+def apply_wal_points(report: NodeReport, is_converted: Callable[[PartitionId], bool] = lambda _: True) -> NodeReport:
+    """Return the report as it would be if segments had the WAL's records.
 
     The archived ends rise with the points, so that a recovery notices if it lacks those records.
     """
-    if report.wal is None or is_future_time(report.wal.written_ms, now_ms):
+    if report.wal is None:
         return report
     points = {
         PartitionId(point.topic_id, number): (point.topic, point.time_ms)
@@ -71,7 +76,7 @@ def apply_wal_points(
     ends = ungroup_archived_ends(report.archived_ends or ())
     for part, (time_ms, end, topic) in find_wal_points([report.wal]).items():
         is_later = part not in points or points[part][1] < time_ms
-        if is_later and is_converted(part) and not is_future_time(time_ms, now_ms):
+        if is_later and is_converted(part):
             points[part] = topic, time_ms
             if end > ends.get(part, (topic, 0))[1]:
                 ends[part] = topic, end

@@ -23,6 +23,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.metadata.stored_time import find_stored_ms
 from tierd.remote.object_keys import WAL_START, WalKey, WalPosition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -43,7 +44,9 @@ class WalTail:
     """The newest readable state. It does not reflect later claims, deletions or erasures."""
     state_position: WalPosition = WAL_START
     cut_ms: int | None = None
-    """The time of `state`."""
+    """The time of `state`, on the writer's clock."""
+    stored_ms: int | None = None
+    """When the bucket stored the object that has `state`."""
     preamble: Preamble | None = None
     """That of the object at `state_position`, unless only the record has the state."""
     errors: tuple[CorruptFile, ...] = ()
@@ -102,7 +105,14 @@ def _read_newest_state(bucket: Bucket, tail: WalTail) -> WalTail:
         except CorruptFile as error:
             tail = replace(tail, errors=(*tail.errors, error))
         else:
-            return replace(tail, state=state, state_position=position, cut_ms=preamble.header.cut_ms, preamble=preamble)
+            return replace(
+                tail,
+                state=state,
+                state_position=position,
+                cut_ms=preamble.header.cut_ms,
+                stored_ms=find_stored_ms(bucket.store, info),
+                preamble=preamble,
+            )
     return tail
 
 
@@ -129,11 +139,18 @@ def _read_record(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
     key = bucket.keys.wal_record
 
     def read() -> WalTail:
-        record, _ = WAL_RECORD.get(bucket.store, key)
+        info, raw = bucket.store.get_with_info(key)
+        record = WAL_RECORD.parse(raw, key)
         if is_void(record.last, claims):
             return WalTail(record=record)
-        state = record.parse_state(key)
-        return WalTail(record=record, last=record.last, state=state, state_position=record.last, cut_ms=record.cut_ms)
+        return WalTail(
+            record=record,
+            last=record.last,
+            state=record.parse_state(key),
+            state_position=record.last,
+            cut_ms=record.cut_ms,
+            stored_ms=find_stored_ms(bucket.store, info),
+        )
 
     try:
         return retry_if_corrupt(read)

@@ -3,7 +3,7 @@
 Blocking and idempotent. The functions raise the bucket's errors and CorruptFile.
 """
 
-from tierd.archive.wal.mirror_section_reader import add_sections, build_source_files, find_sections
+from tierd.archive.wal.mirror_section_reader import add_coverage, build_source_files, find_coverage, find_sections
 from tierd.archive.wal.tail import WalTail
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.node_reports import amend_node
@@ -16,7 +16,8 @@ def store_mirror_documents(bucket: Bucket, tail: WalTail) -> None:
     if (sections := find_sections(tail)) is None:
         return
     store_source_files(bucket, sections)
-    amend_node(bucket.store, bucket.keys, sections.coverage.node, lambda report: add_sections(report, sections))
+    coverage = find_coverage(tail)
+    amend_node(bucket.store, bucket.keys, sections.coverage.node, lambda report: add_coverage(report, coverage))
 
 
 def store_source_files(bucket: Bucket, sections: MirrorSections) -> None:

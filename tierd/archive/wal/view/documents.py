@@ -10,6 +10,7 @@ from tierd.archive.wal.view.snapshot import TopicFilter, is_mirrored
 from tierd.base.errors import CorruptFile
 from tierd.remote.metadata.coverage_report import COVERAGE, group_recovery_points
 from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.metadata.stored_time import is_future_time
 from tierd.remote.object_keys import SEQUENCE_DIGITS, Series
 from tierd.remote.store_factory import Bucket
 
@@ -36,7 +37,7 @@ def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter) -> WalDoc
         found.by_key[bucket.keys.numbered(Series.GROUPS, groups.epoch, _LAST_SEQUENCE)] = groups.encode()
         if not groups.is_complete:
             found.failures.append("offset commits were in a missing or corrupt WAL object; groups may resume too early")
-    if plan.cut_ms is not None and not is_mirrored(plan):
+    if plan.cut_ms is not None and not is_mirrored(plan) and not is_future_time(plan.cut_ms, plan.tail.stored_ms):
         found.by_key[bucket.keys.coverage] = _encode_coverage(bucket, plan, plan.cut_ms)
     return found
 

@@ -21,7 +21,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.overlay import LocalObject
 
 
-def list_segment_objects(keys: Keys, segment: ConvertedSegment) -> Iterator[LocalObject]:
+def list_segment_objects(keys: Keys, segment: ConvertedSegment, stored_ms: int) -> Iterator[LocalObject]:
     entry, part = segment.entry, segment.part
     if not entry.size_bytes:
         return
@@ -41,10 +41,10 @@ def list_segment_objects(keys: Keys, segment: ConvertedSegment) -> Iterator[Loca
         layout=segment.layout,
         transactions_empty=segment.layout.transaction is None,
     )
-    info = partial(ObjectInfo, etag=str(entry.segment_id), modified_ms=manifest.written_ms)
+    info = partial(ObjectInfo, etag=str(entry.segment_id), modified_ms=stored_ms)
     yield LocalObject(info(key=stem + ObjectKind.LOG, size=entry.size_bytes), segment.log_path)
     yield LocalObject(info(key=stem + ObjectKind.INDEXES, size=segment.layout.size_bytes), segment.indexes_path)
-    yield LocalObject.of_bytes(stem + ObjectKind.MANIFEST, encode_manifest(manifest), manifest.written_ms)
+    yield LocalObject.of_bytes(stem + ObjectKind.MANIFEST, encode_manifest(manifest), stored_ms)
 
 
 def build_head_object(bucket: Bucket, wal: WalPlan, partition: ConvertedPartition, *, has_head: bool) -> LocalObject:

@@ -274,6 +274,52 @@ def known_rollback_takes_no_writes_without_the_bucket(case):
     _require_no_writes_until_the_bucket_returns(case, _PLACE)
 
 
+def _commit_and_back_up(case):
+    case.node.settings |= {"offsets.topic.num.partitions": 1, "remote.groups.interval.ms": 1_000}
+    case.node.stop()
+    case.start()
+    kafka_client.commit_offset(case.node, "group", *_PLACE, 1)
+    kernel.sleep(10)
+
+
+def _require_no_offsets_until_the_bucket_returns(case):
+    """A consumer would start from an outdated offset or from none, and its commit would replace the right one."""
+    for _ in range(2):
+        case.start()
+        with suppress(kafka_client.KafkaError):
+            offset = kafka_client.committed_offset(case.node, "group", *_PLACE)
+            raise Violation(f"7: the group resumes at {offset}, although the bucket may have its offset")
+    case.bucket.unreachable.clear()
+    kernel.sleep(40)
+    assert case.node.wait_until_ready()
+    return kafka_client.committed_offset(case.node, "group", *_PLACE)
+
+
+def lost_groups_wait_for_the_bucket(case):
+    _commit_and_back_up(case)
+    case.node.crash()
+    case.lose(*case.node.data.parent.glob("data*/__consumer_offsets-0"))
+    case.bucket.unreachable.add(case.node.name)
+    assert _require_no_offsets_until_the_bucket_returns(case) == 1
+
+
+def lost_groups_continue_if_the_bucket_has_no_backup(case):
+    case.node.settings["remote.groups.interval.ms"] = 600_000
+    case.bucket.unreachable.add(case.node.name)
+    case.start()
+    kafka_client.commit_offset(case.node, "group", *_PLACE, 1)
+    case.node.crash()
+    case.lose(*case.node.data.parent.glob("data*/__consumer_offsets-0"))
+    assert _require_no_offsets_until_the_bucket_returns(case) is None
+
+
+def groups_of_a_known_rollback_wait_for_the_bucket(case):
+    case.node.keeps_runtime_files = True
+    _commit_and_back_up(case)
+    _roll_back_without_the_bucket(case)
+    assert _require_no_offsets_until_the_bucket_returns(case) == 1
+
+
 CASES = {
     function.__name__: lambda rng, root, function=function: function(Case(rng, root))
     for function in list(globals().values())

@@ -46,10 +46,13 @@ class GroupAdminHandlers:
         """List all groups that match the state and type filters, which are case-insensitive."""
         states = {state.lower() for state in getattr(request, "states_filter", ())}
         types = {kind.lower() for kind in getattr(request, "types_filter", ())}
+        unavailable: Fields = {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "groups": ()}
+        if self._coordinator.outdated_partitions:
+            return unavailable
         try:
             shards = await self._coordinator.load_all()
         except CoordinatorNotAvailable:
-            return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "groups": ()}
+            return unavailable
         rows = [row for shard in shards for row in _list_rows(shard)]
         matching = [row for row in rows if not types or row["group_type"] in types]
         matching = [row for row in matching if not states or row["group_state"].lower() in states]

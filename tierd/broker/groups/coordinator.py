@@ -83,6 +83,9 @@ class GroupCoordinator:
         self.on_offsets_changed: Callable[[Shard, str, Iterable[tuple[str, int]]], None] = lambda *_: None
         self.revision = 0
         """The number of changes of committed offsets in this run."""
+        self.outdated_partitions: frozenset[int] = frozenset()
+        """The partitions of `__consumer_offsets` that await their backup from the bucket. Their groups are unavailable,
+        because a consumer would start at the wrong offset, and its commit would then replace the right one."""
         self._log = offsets
         self._clock = clock
         self._shards = LazyLoader(self._load, clock)
@@ -109,7 +112,10 @@ class GroupCoordinator:
             partitions = await self._log.ensure()
         except (TierdError, OSError) as error:
             raise CoordinatorNotAvailable(f"{OFFSETS_TOPIC}: {error}") from error
-        shard = await self._shards.get(partition_of(group_id, partitions))
+        index = partition_of(group_id, partitions)
+        if index in self.outdated_partitions:
+            raise CoordinatorNotAvailable(f"{OFFSETS_TOPIC}-{index} is outdated, and the bucket has not been read yet")
+        shard = await self._shards.get(index)
         if (reason := shard.damaged.get(group_id)) is not None:
             raise CoordinatorNotAvailable(f"{OFFSETS_TOPIC}-{shard.index}: {reason}")
         return shard

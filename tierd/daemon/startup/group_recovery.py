@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -23,7 +24,9 @@ from tierd.daemon.registry_state import last_epoch
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.storage.log.log import Log
 from tierd.tiering.model.host_state import GroupBaseline
-from tierd.tiering.model.repairs import Repair
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
+
+log = logging.getLogger(__name__)
 
 _KEY = "groups.baseline"
 
@@ -67,6 +70,26 @@ def save_baseline(registry: Registry, run_epoch: int, baseline: GroupBaseline) -
     runs = {run_epoch: baseline} | load_baselines(registry)
     merged = reduce(GroupBaseline.merge_earlier, (runs[epoch] for epoch in sorted(runs, reverse=True)))
     registry.put(_KEY, json.dumps({**asdict(merged), "runs": {epoch: asdict(one) for epoch, one in runs.items()}}))
+
+
+def list_outdated_partitions(
+    partitions: PartitionManager, repairs: Iterable[Repair], missing: Iterable[PartitionId]
+) -> set[int]:
+    """Return the partitions of `__consumer_offsets` that have certainly lost commits."""
+    if (topic := partitions.topic(OFFSETS_TOPIC)) is None:
+        return set()
+    shortened = (repair.part for repair in select_repairs(repairs, RepairKind.REPORT_RECENT_STATE_LOST))
+    return {part.partition for part in (*shortened, *missing) if part.topic_id == topic.id}
+
+
+def withhold_groups(broker: Broker, outdated: frozenset[int]) -> None:
+    """Make the groups in these partitions of `__consumer_offsets` unavailable to clients, and all others available."""
+    broker.components.coordinator.outdated_partitions = outdated
+    if outdated:
+        log.warning(
+            "consumer groups are unavailable until the bucket is reachable, because it may have later offsets",
+            extra={"topic": OFFSETS_TOPIC, "partitions": len(outdated)},
+        )
 
 
 async def restore_later_groups(broker: Broker, backups: MetadataBackupClient, repairs: Sequence[Repair]) -> set[str]:

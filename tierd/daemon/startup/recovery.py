@@ -27,8 +27,9 @@ surviving log keeps its *tail*, the records after the cut. `tiering/startup/reco
     REPORTS       The tails are read last, so that they include the commits that the previous phase has completed.
 
 Clients connect after the last phase. Each step can be repeated, so the next startup continues an interrupted recovery.
-If the bucket is unreachable, only the local state is compared at first. Repairs that the bucket adds later make the
-daemon repeat its startup, unless the table allows them while it serves.
+If the bucket is unreachable, only the local state is compared at first. Partitions and groups that are known to be
+outdated wait for it. Repairs that the bucket adds later make the daemon repeat its startup, unless the table allows
+them while it serves.
 """
 
 import asyncio
@@ -45,6 +46,7 @@ from tierd.broker.transactions.producer_ids import fence_earlier_ids
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import ERASURES
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.daemon import registry_state
 from tierd.daemon.erase_journal import EraseJournal
 from tierd.daemon.metadata_backups import MetadataBackupClient
@@ -116,6 +118,7 @@ class Recovery:
         first = self.partitions.directories[0]
         holder_id, _ = registry_state.stored_holder(self._registry) or (first.directory_id, 0)
         self._runtime_ends = RuntimeEnds(self.settings.state_dir, holder_id, first.cluster_id)
+        self._is_rolled_back = False
         self._exact_ends = {} if self._is_mirror or self._is_replacement else self._read_runtime_ends()
         self.bounds.add_ends(self._exact_ends, self.partitions)
 
@@ -127,6 +130,7 @@ class Recovery:
         if (run := self._runtime_ends.read()) is None:
             return {}
         if run.epoch > self._last_epoch:
+            self._is_rolled_back = True
             self.journal.require_fencing()
         return run.ends if run.epoch == self._last_epoch else {}
 
@@ -190,12 +194,21 @@ class Recovery:
         if self._groups is not None and (RepairKind.RESTORE_GROUPS in kinds or not self._is_compared):
             baseline = replace(self._groups, is_claimed=self._is_compared)
             group_recovery.save_baseline(self._registry, self._report.claim.epoch, baseline)
+        if self._groups is not None and not self._is_compared:
+            self.journal.add_outdated_groups(self._list_outdated_groups())
         if RepairKind.RESTORE_ACCESS in kinds or not self._is_compared:
             acl_recovery.save_baseline(self._registry, self._access)
         if RepairKind.RESET_TRANSACTIONAL_OFFSETS in kinds:
             discarded_transactions.record_producers(self.partitions, repairs)
         if RepairKind.REPEAT_ERASURE in kinds:
             journal_repeated_erasures(EraseJournal(self.settings.state_dir / ERASURES, self.disk), repairs)
+
+    def _list_outdated_groups(self) -> Iterable[int]:
+        """Return partitions of `__consumer_offsets`. An old snapshot may not even have that topic."""
+        if not self._is_rolled_back:
+            return group_recovery.list_outdated_partitions(self.partitions, self._report.repairs, self.journal.missing)
+        topic = self.partitions.topic(OFFSETS_TOPIC)
+        return range(self.settings.offsets_topic_partitions if topic is None else topic.row.partitions)
 
     # --- topics -------------------------------------------------------------------------------------------------------
     async def delete_topics(self, repairs: Sequence[Repair]) -> None:
@@ -348,6 +361,7 @@ class Recovery:
         self.bounds.try_save(self.bounds.capture(self.partitions))  # a discarded log may end below its recorded end
         if self._is_compared:
             self.journal.clear_loss(self.partitions)
+        group_recovery.withhold_groups(self.broker, self.journal.outdated_groups)
         if self.promotion is not None:
             await self.promotion.complete(self.broker)
         if not self._is_mirror:
@@ -407,6 +421,7 @@ class Recovery:
         try:
             await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
             self.journal.clear_loss(self.partitions)
+            group_recovery.withhold_groups(self.broker, frozenset())
             await asyncio.to_thread(acl_recovery.release_baseline, self._registry)
             is_reported = not self._lost_directories.list_unverified() or await self._store_findings()
             return await group_recovery.release_baseline(self.broker) and is_reported

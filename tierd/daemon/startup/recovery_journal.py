@@ -14,6 +14,7 @@ _MISSING = "lost_directories"
 _LOST = "recovery.lost"
 _TAILS = "recovery.tails"
 _GROUPS = "recovery.groups"
+_OUTDATED_GROUPS = "recovery.outdated_groups"
 _UNFENCED = "recovery.unfenced"
 _RECOVERED_ENDS = "recovery.ends"
 
@@ -55,6 +56,15 @@ class RecoveryJournal:
         """Call this after the report, which leaves the offline partitions to a later startup."""
         offline = (part for part in self.missing if partitions.offline_partitions.get(part) is not None)
         self._save_rows(_MISSING, ((part, ()) for part in offline))
+
+    # --- groups that await the bucket ---------------------------------------------------------------------------------
+    @property
+    def outdated_groups(self) -> frozenset[int]:
+        """The partitions of `__consumer_offsets` that have lost commits, until they are compared with the bucket."""
+        return frozenset(json.loads(self._read(_OUTDATED_GROUPS)))
+
+    def add_outdated_groups(self, numbers: Iterable[int]) -> None:
+        self._save(_OUTDATED_GROUPS, sorted({*self.outdated_groups, *numbers}))
 
     # --- transactional producers --------------------------------------------------------------------------------------
     @property
@@ -121,6 +131,7 @@ class RecoveryJournal:
         """Call this after the report. The tails stay while a disk is offline, because it may turn out to be lost."""
         self._save(_LOST, [])
         self._save(_GROUPS, [])
+        self._save(_OUTDATED_GROUPS, [])
         if not partitions.data_dirs.offline:
             self._save(_TAILS, [])
 

@@ -145,6 +145,13 @@ def test_gap_before_a_segment_that_the_head_lacks_is_a_warning() -> None:
     assert verdicts(check) == [(WARNING, 10, 20)]
 
 
+def test_recorded_loss_before_a_segment_that_the_head_lacks_is_a_failure() -> None:
+    first, new = segment(1, 0, 10), segment(2, 20, 30)
+    with_loss = replace(head(first, copied_to=10), lost=((10, 15),))
+    check = check_partition(listing(listed(first), listed(new, named=False), head=with_loss))
+    assert verdicts(check) == [(FAILURE, 10, 15), (WARNING, 15, 20)]
+
+
 def test_gap_before_an_unlisted_segment_is_a_failure_in_watch_mode() -> None:
     """A leader uploads past the offsets that it lacks, and may never write the head again."""
     first, new = segment(1, 0, 10), segment(2, 20, 30)

@@ -18,7 +18,7 @@ from tierd.archive.catalog.overlap_resolution import (
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.verify.findings import Finding, Verdict
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, intersect, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.loss_map import LossMap
@@ -28,6 +28,8 @@ from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store import ObjectInfo
 
 LOST_IN_SOURCE = "these offsets were already missing from the source log when it was copied"
+_NO_SEGMENT = "no segment has these offsets"
+_MAY_BE_EMPTY = f"{_NO_SEGMENT}; they may be an empty range that the head does not record yet"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,7 +146,7 @@ def check_partition(
     findings = (
         *_check_objects(kept, 0),
         *_check_objects(segments, start or 0),
-        *_check_gaps(segments, start, copied_to, may_be_empty=head is not None and head.node is None),
+        *_check_gaps(segments, start, copied_to, listing.losses, may_be_empty=head is not None and head.node is None),
         *_lost_after(listing.losses, copied_to or start or 0),
         *_check_final_offsets(head, max(copied_to or 0, start or 0)),
         *_check_epochs_within((*segments, *discarded)),
@@ -170,21 +172,21 @@ def _check_objects(segments: Sequence[SegmentToVerify], start: int) -> Iterator[
 
 
 def _check_gaps(
-    segments: Sequence[SegmentToVerify], start: int | None, stop: int | None, *, may_be_empty: bool
+    segments: Sequence[SegmentToVerify], start: int | None, stop: int | None, losses: LossMap, *, may_be_empty: bool
 ) -> Iterator[Finding]:
     """Report offsets that no segment covers. Only the head records empty ranges. If it does not list the following
-    segment yet, the range may still turn out to be empty, so it is only a warning. Not so in watch mode, where
-    uploads skip the offsets that a broker lacks."""
+    segment yet, the range may still turn out to be empty, so it is only a warning. Not so if it is recorded as lost, or
+    in watch mode, where uploads skip the offsets that a broker lacks."""
     if start is None or stop is None:
         return
     at = start
     ranges = [(segment.base, segment.next_base, segment.entry is not None) for segment in segments]
     for base, next_base, is_in_head in [*ranges, (stop, stop, True)]:
-        if base > at and (is_in_head or not may_be_empty):
-            yield Finding(Verdict.FAILURE, at, base, "no segment has these offsets")
-        elif base > at:
-            reason = "no segment has these offsets; they may be an empty range that the head does not record yet"
-            yield Finding(Verdict.WARNING, at, base, reason)
+        if base > at:
+            is_certain = is_in_head or not may_be_empty
+            lost = [(at, base)] if is_certain else intersect(losses.never_uploaded, at, base)
+            yield from (Finding(Verdict.FAILURE, *span, _NO_SEGMENT) for span in lost)
+            yield from (Finding(Verdict.WARNING, *span, _MAY_BE_EMPTY) for span in uncovered(lost, at, base))
         at = max(at, next_base)
 
 

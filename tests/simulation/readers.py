@@ -43,7 +43,7 @@ class Reading:
     accepted: Reports = field(default_factory=Reports)
     """Those of `missing` whose loss is accepted. Only `read` fills it."""
     unverified: Reports = field(default_factory=Reports)
-    """Only `read` fills it."""
+    """Only `read` and `restore` fill it."""
     open_from: dict = field(default_factory=dict)
     """By topic and partition, the offset from which it has reported that an open transaction hides records."""
     last_stable: dict = field(default_factory=dict)
@@ -178,6 +178,10 @@ def restore(bucket, topic_of=lambda name, topic_id: name):
     reading.ends = {topic: [] for topic in names.values()}
     for note in (note for note in report.get("not_covered", ()) if note["kind"] in _END_NOTES):
         reading.ends[names[note["topic"]]].append((note["partitions"], note["time_ms"]))
+    for found in (found for found in report.get("unverified", ()) if names.get(found["topic"])):
+        reading.unverified.add(
+            names[found["topic"]], found["partition"], found["start"], found["stop"], found["reason"]
+        )
     for dropped in report.get("dropped_transactions", ()):
         place = names[dropped["topic"]], dropped["partition"]
         reading.open_from[place] = min(dropped["first_offset"], reading.open_from.get(place, math.inf))

@@ -77,7 +77,10 @@ class OutcomeCheck:
 
     def _is_skip_reported(self, attempts, offset, application):
         entries = (entry for one in attempts for entry in one.entries if entry.may_be_committed)
-        if any(self._reading.missing.covers(entry.topic, entry.partition, entry.offset) for entry in entries):
+        places = [(entry.topic, entry.partition, entry.offset) for entry in entries]
+        if any(
+            self._reading.missing.covers(*one) or self._is_named("transaction outcome", *one, None) for one in places
+        ):
             return True
         return self._is_named("group ahead", *INPUT, offset, application.name)
 

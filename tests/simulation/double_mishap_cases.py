@@ -8,6 +8,7 @@ from simulation import kafka_client, readers
 from simulation.kernel import Violation, kernel
 from simulation.own_scenario import Scenario, Transaction, list_quarantined
 from simulation.snapshots import Snapshot, remove
+from simulation.wal.setup import INTERVAL
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.wire.errors import ErrorCode
 
@@ -318,6 +319,60 @@ def groups_of_a_known_rollback_wait_for_the_bucket(case):
     _commit_and_back_up(case)
     _roll_back_without_the_bucket(case)
     assert _require_no_offsets_until_the_bucket_returns(case) == 1
+
+
+def state_is_rolled_back_before_the_bucket_has_a_lost_segment(case):
+    """Only the gap file knew of the loss, because the startup has recorded the new list of segments."""
+    node, start = case.node, case.archived_end
+    assert node.command("topics", "alter", "t", "--set", "internal.segment.bytes=100", "--yes")[0] == 0
+    case.bucket.unreachable.add(node.name)
+    for _ in range(3):
+        case.produce(node, _PLACE)
+    node.stop()
+    lost, following = sorted(log for log in case.directory.glob("*.log") if int(log.stem) >= start)[:2]
+    case.lose(lost)
+    case.start()
+    node.stop()
+    case.roll_back_state()
+    case.bucket.unreachable.clear()
+    case.start()
+    node.command("copy", "--roll", "--wait", "--timeout", "30s")
+    assert [(row["start"], row["stop"]) for row in node.command("gaps", "list")[1]] == [(start, int(following.stem))]
+    assert [problem["kind"] for problem in node.command("status")[1]["problems"]] == ["lost"]
+    assert node.command("gaps", "accept", "t", "--why", "simulated")[0] == 0
+    assert node.command("verify", "--deep")[0] == 0
+
+
+def _commit_transaction(case):
+    case.produce(case.node, _PLACE, transaction := Transaction(case.node))
+    transaction.end(commit=True)
+
+
+def directory_is_lost_while_the_wal_has_a_backlog_of_it(case):
+    """The partition returns to an earlier instant than the cut, so no other report names all affected groups."""
+    node = case.node
+    node.settings[INTERVAL] = 1_000
+    node.stop()
+    case.start()
+    _commit_transaction(case)
+    kernel.sleep(3)
+    case.bucket.unreachable.add(node.name)
+    for _ in range(8):
+        _commit_transaction(case)
+    kernel.sleep(10)
+
+    def crash_after_one_cut(operation, key):
+        if operation == "put" and key.endswith(".wal"):
+            kernel.call_later(1e-4, node.crash)
+
+    with patch("tierd.broker.wal.backlog.OVERDUE_BYTES", 400):
+        case.bucket.observers.append(crash_after_one_cut)
+        case.bucket.unreachable.clear()
+        kernel.sleep(30)
+    case.bucket.observers.pop()
+    case.lose(case.directory)
+    case.start()
+    assert "recovered t-0 without a common cut" in str(node.command("status")[1]["warnings"])
 
 
 CASES = {

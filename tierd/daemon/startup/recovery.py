@@ -340,9 +340,10 @@ class Recovery:
         names = self._transactional_ids
         tails = await describe_kept_tails(self.broker, self.journal, names, has_one_history=has_one_history)
         await self._record_unverified(tails)
+        lost = self.journal.lost
         has_left_out_logs = self.lost_host is not None and self._report.is_cut_incomplete
+        has_left_out_logs |= not lost.isdisjoint(self._report.left_out)
         if self._is_compared and (has_left_out_logs or not self._report.has_cut) and not self._is_mirror:
-            lost = self.journal.lost
             report_missing_cut(self.partitions, [one for one in self.partitions if one.restored or one.id in lost])
 
     async def _record_unverified(self, ranges: Sequence[UnverifiedOffsets]) -> None:

@@ -19,7 +19,7 @@ from tierd.archive.wal.tail import WalTail
 from tierd.base.clock import format_utc
 from tierd.base.disk import Disk
 from tierd.base.errors import ArchiveNotFound, CorruptFile, DiskFull
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import WAL_STAGING
 from tierd.remote.backends import describe_backend
 from tierd.remote.errors import RequestRefused
@@ -356,9 +356,11 @@ class OwnStartup:
         earlier_claims = [claim for claim in claims if claim.incarnation != request.identity.incarnation]
         last_run = next((claim for claim in reversed(earlier_claims) if claim.wal_last is not None), None)
         last_cut, is_cut_incomplete = None, False
+        left_out: tuple[PartitionId, ...] = ()
         if result.reconciliation is not None and result.repairs and last_run is not None:
             last_cut = _describe_last_cut(result.reconciliation.wal.tail, last_run)
-            is_cut_incomplete = _is_cut_incomplete(result.reconciliation, last_run)
+            left_out = _list_left_out(result.reconciliation.wal.tail)
+            is_cut_incomplete = bool(left_out) or _had_offline_logs(result.reconciliation, last_run)
         archive_id = context.catalog.get(ARCHIVE_ID)
         return OpenReport(
             claim=result.claim,
@@ -370,6 +372,7 @@ class OwnStartup:
             claimed_ms=max((claim.claimed_ms for claim in earlier_claims), default=None),
             has_cut=last_run is not None and bool(last_run.writes_wal),
             is_cut_incomplete=is_cut_incomplete,
+            left_out=left_out,
             last_cut=last_cut,
             was_mirrored=any(claim.mirror for claim in claims),
         )
@@ -381,11 +384,14 @@ def _describe_last_cut(tail: WalTail, last_run: OwnerClaim) -> LastCut | None:
     return LastCut(tail.cut_ms, {part: state.logged_end for part, state in tail.state.items()})
 
 
-def _is_cut_incomplete(found: Reconciliation, last_run: OwnerClaim) -> bool:
-    has_unlogged = any(state.log_end > state.logged_end for state in found.wal.tail.state.values())
+def _list_left_out(tail: WalTail) -> tuple[PartitionId, ...]:
+    return tuple(part for part, state in tail.state.items() if state.log_end > state.logged_end)
+
+
+def _had_offline_logs(found: Reconciliation, last_run: OwnerClaim) -> bool:
     was_offline = any(NEVER in topic.first_append.values() for topic in last_run.topics)
     lacks_groups = found.wal_groups is not None and found.wal_groups.has_offline_partitions
-    return has_unlogged or was_offline or lacks_groups
+    return was_offline or lacks_groups
 
 
 def _compare_topics_with_catalog(reconciler: BucketReconciler, request: OpenRequest) -> _CatalogTopics:

@@ -202,6 +202,8 @@ class OpenReport:
     """Whether the last run wrote a write-ahead log, so that the bucket has all partitions as of one instant."""
     is_cut_incomplete: bool = False
     """Whether the last cut has left out a backlog or an offline partition."""
+    left_out: tuple[PartitionId, ...] = ()
+    """The partitions with such a backlog."""
     last_cut: LastCut | None = None
     """Set only if there are repairs, the last run wrote that cut, and no later one is missing."""
 

@@ -156,7 +156,7 @@ def test_end_of_a_lost_directory_is_unverified_unless_a_shutdown_has_recorded_it
         daemon_ops.copy(daemon, roll=True)
         (daemon.stop if is_clean else daemon.kill)()
         shutil.rmtree(daemon.data / "t-0")
-        daemon.env["RUNTIME_DIRECTORY"] = str(tmp_path / "empty")  # as in a new container
+        daemon.forget_runtime_files()
         for _ in range(2):  # the second start adds no range
             daemon.start()
             write_segments(daemon, "t", 1)

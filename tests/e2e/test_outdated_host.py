@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
     AclBindingFilter,
@@ -302,6 +302,7 @@ def test_erased_records_do_not_outlast_a_start_without_the_bucket(
         assert tierd.stop() == 0
 
         roll_back(tmp_path, *names)
+        tierd.forget_runtime_files()
         s3_link.cut()
         tierd.start()
         if STATE in names:
@@ -345,6 +346,7 @@ def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
         assert tierd.stop() == 0
 
         roll_back(tmp_path, DATA, STATE)
+        tierd.forget_runtime_files()
         s3_link.cut()
         tierd.start()
         traffic.produce_confluent(tierd.address, "t", traffic.stream("other", 10, 25, 100))
@@ -373,4 +375,36 @@ def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
         for topic in ("t", "hidden", "gone"):
             tierd.run_command("gaps", "accept", f"{topic}-0", "--why", "rolled back")
         restart(tierd)
+        assert list_losses(tierd) == []
+
+
+@pytest.mark.s3
+def test_clients_of_a_known_rollback_wait_for_the_bucket(
+    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
+) -> None:
+    remote = bucket.in_s3(weed_server, "known-rollback")
+    sets = (*SETS, "--set", "remote.s3.region=us-east-1", "--set", f"remote.s3.endpoint={s3_link.endpoint}")
+    with running(tmp_path / DATA, remote.url, *sets, env=remote.env) as tierd:
+        write(tierd, "t", 0, 10)
+        commit(tierd, "g", 3)
+        daemon_ops.copy(tierd, roll=True)
+        assert tierd.stop() == 0
+        take_snapshot(tmp_path)
+        tierd.start()
+        write(tierd, "t", 10, 20)
+        commit(tierd, "g", 15)
+        daemon_ops.copy(tierd, roll=True)
+        assert tierd.stop() == 0
+
+        roll_back(tmp_path, DATA, STATE)
+        s3_link.cut()
+        tierd.start()
+        config = {"bootstrap.servers": tierd.address, "reconnect.backoff.max.ms": 200}
+        producer, delivered = Producer(config | {"enable.idempotence": True}), []
+        producer.produce("t", b"new", on_delivery=lambda error, message: delivered.append(error or message.offset()))
+        with closing(Consumer(config | {"group.id": "g", "auto.offset.reset": "earliest"})) as consumer:
+            consumer.subscribe(["t"])
+            assert (consumer.poll(2), producer.flush(0)) == (None, 1)
+            s3_link.restore()
+            assert (consumer.poll(120).offset(), producer.flush(120), delivered) == (15, 0, [20])
         assert list_losses(tierd) == []

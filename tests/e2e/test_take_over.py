@@ -143,6 +143,7 @@ def test_divergent_records_are_quarantined_and_reported_at_the_next_start(
         tierd.stop()
         for name in ("data", "data.tierd"):  # restore both from a backup during an outage
             _replace_contents(tmp_path / name, tmp_path / "older" / name)
+        tierd.forget_runtime_files()
         s3_link.cut()
         tierd.start()
         traffic.produce_confluent(tierd.address, "t", traffic.stream("strange", first, first + 20, 100))

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -71,6 +72,11 @@ class Daemon:
     @property
     def environment(self) -> dict[str, str]:
         return _environment(self.env)
+
+    def forget_runtime_files(self) -> None:
+        """Start with an empty runtime directory from now on, as after a reboot or in a new container."""
+        empty = tempfile.mkdtemp(dir=os.environ["RUNTIME_DIRECTORY"])
+        self.env = {**self.env, "RUNTIME_DIRECTORY": empty}
 
     @property
     def log(self) -> Path:

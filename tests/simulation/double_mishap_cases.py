@@ -275,6 +275,18 @@ def known_rollback_takes_no_writes_without_the_bucket(case):
     _require_no_writes_until_the_bucket_returns(case, _PLACE)
 
 
+def rollback_within_a_run_records_no_gap_without_the_bucket(case):
+    """The runtime directory has the log end offsets, but only the bucket knows that those records were uploaded."""
+    node = case.node
+    node.keeps_runtime_files = True
+    case.snapshot = Snapshot(node.data.parent)
+    case.produce(node, _PLACE)
+    assert node.copy()[0] == 0
+    _roll_back_without_the_bucket(case)
+    _require_no_writes_until_the_bucket_returns(case, _PLACE)
+    assert not node.command("gaps", "list")[1]
+
+
 def _commit_and_back_up(case):
     case.node.settings |= {"offsets.topic.num.partitions": 1, "remote.groups.interval.ms": 1_000}
     case.node.stop()

@@ -257,8 +257,7 @@ class ClaimAcquirer:
         waiting = set(partitions_with_unknown_end(self._catalog, self._request))
         waiting |= {view.id for view in self._request.views if view.id in self._logs_behind_wal}
         had_wal = was_wal_enabled(self._catalog)
-        if had_wal:
-            waiting |= list_damaged_logs(self._request, self._local_repairs)
+        waiting |= list_damaged_logs(self._request, self._local_repairs, had_wal=had_wal)
         run = new_run(
             self._catalog,
             self._request,

@@ -156,16 +156,19 @@ def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[
     ]
 
 
-def list_damaged_logs(request: OpenRequest, repairs: Sequence[Repair]) -> set[PartitionId]:
-    """Return the tiered logs that are about to record a gap. The write-ahead log may have those records."""
+def list_damaged_logs(request: OpenRequest, repairs: Sequence[Repair], *, had_wal: bool) -> set[PartitionId]:
+    """Return the tiered logs that are about to record a gap, although the bucket may have those records.
+
+    The write-ahead log may have any of them. After a rollback, so may segments that the catalog does not know.
+    """
     skipping_offsets = {repair.part for repair in select_repairs(repairs, RepairKind.SKIP_OFFSETS)}
     damaged = set()
     for view in request.views:
         if not view.settings.remote_storage_enable:
             continue
-        has_lost_its_end = view.id in skipping_offsets or view.reserved_end > view.log_end
-        has_hole = bool(view.unresolved)
-        if has_lost_its_end or has_hole:
+        may_be_rolled_back = view.id in skipping_offsets
+        has_lost_files = view.reserved_end > view.log_end or bool(view.unresolved)
+        if may_be_rolled_back or (had_wal and has_lost_files):
             damaged.add(view.id)
     return damaged
 

@@ -113,7 +113,9 @@ def test_verdict_depends_on_the_recorded_policy(tmp_path, capsys, shape, policy)
     async def work(harness):
         await archive(harness, write_without(tmp_path, missing, bases=bases), **topic)
         assert problems(harness, DEEP) == [(verdict, missing.start, missing.stop)]
-        assert problems(harness, FRESH) == [(verdict, *segment)]
+        is_recorded = topic["adopted"] is False and missing.stop == segment[1]  # the head has a lost end of its own log
+        known = (missing.start, missing.stop) if is_recorded else segment
+        assert problems(harness, FRESH) == [(verdict, *known)]
         code, partition = restore(harness, capsys)
         reported = partition["lost" if verdict is FAILURE else "warnings"]
         assert code == (1 if verdict is FAILURE else 0)

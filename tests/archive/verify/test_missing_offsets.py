@@ -113,9 +113,7 @@ def test_verdict_depends_on_the_recorded_policy(tmp_path, capsys, shape, policy)
     async def work(harness):
         await archive(harness, write_without(tmp_path, missing, bases=bases), **topic)
         assert problems(harness, DEEP) == [(verdict, missing.start, missing.stop)]
-        is_recorded = topic["adopted"] is False and missing.stop == segment[1]  # the head has a lost end of its own log
-        known = (missing.start, missing.stop) if is_recorded else segment
-        assert problems(harness, FRESH) == [(verdict, *known)]
+        assert problems(harness, FRESH) == [(verdict, *segment)]
         code, partition = restore(harness, capsys)
         reported = partition["lost" if verdict is FAILURE else "warnings"]
         assert code == (1 if verdict is FAILURE else 0)
@@ -211,7 +209,7 @@ def test_offsets_below_the_log_start_are_not_missing(tmp_path):
 
 def test_smallest_sample_checks_one_segment_and_all_record_counts(tmp_path):
     async def work(harness):
-        await archive(harness, write_without(tmp_path, range(10, 15), bases=(0, 20)), adopted=False)
+        await archive(harness, write_without(tmp_path, range(10, 20), bases=(0, 20)), adopted=False)
         verify = VerifyHarness(Bucket(harness.store, KEYS, "memory:"))
         reports = [verify(replace(DEEP, percent=0.001)) for _ in range(2)]
         assert [(item.complete, item.checkpoint.reports[0].looked_into) for item in reports] == [(True, 1)] * 2

@@ -148,8 +148,7 @@ def test_empty_range_survives_the_loss_of_the_catalog(tmp_path: Path, all_copied
         first = TiererHarness(tmp_path, store, clock)
         view = first.adopt("codec-none-0")
         before, lost, *after = view.closed
-        for suffix in (".log", ".index", ".timeindex"):  # as compaction leaves them
-            (view.directory / log_file(lost.base)).with_suffix(suffix).write_bytes(b"")
+        (view.directory / log_file(lost.base)).write_bytes(b"")
         closed = (before, replace(lost, size_bytes=0), *(after if all_copied else ()))
         end = closed[-1].next_base
         first.local.views[view.id] = replace(

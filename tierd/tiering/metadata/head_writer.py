@@ -89,7 +89,7 @@ class HeadWriter:
             return None
         view = self._context.views.get(part)
         self._known[part] = StoredHead(_trimmed(stored.head, None if view is None else view.local_start), stored.etag)
-        if self._context.owns_logs:  # a log forgets its gaps with its gap file, and a mirrored one if it is shortened
+        if self._context.options.mirror is not None:  # a mirrored log forgets its gaps if recovery shortens it
             catalog.never_uploaded.add(part, intersect(stored.head.lost, 0, stored.head.copied_to or 0))
         catalog.heads.finish_write(write, stored)
         return stored.head
@@ -177,7 +177,6 @@ class HeadWriter:
         erased_to = context.catalog.erased.of(part)
         expiry = _build_expiry(context.catalog, part, old)
         recoverable_from = log_start if expiry is None else expiry.fit_to(log_start, erased_to).start
-        compacted_below = self._find_compacted_below(part, old, view)
         new = Head(
             topic=topic,
             topic_id=part.topic_id,
@@ -190,12 +189,12 @@ class HeadWriter:
             log_start=log_start if old is None else self._merge_log_start(part, old, log_start),
             copied_to=row.copied_to if row else None,
             gaps=merge_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
-            lost=compute_lost(old, view and self._without_pending(view), recoverable_from, rows, compacted_below),
+            lost=compute_lost(old, view and self._without_pending(view), recoverable_from, rows),
             purged_to=context.purges.source_starts.get(part, old.purged_to if old else 0),
             pending_deletes=pending_deletes(context.catalog, row),
             expiry=expiry,
             kept_from=context.catalog.expiries.find_kept_from(part),
-            compacted_below=compacted_below,
+            compacted_below=self._find_compacted_below(part, old, view),
             erased_to=0 if erased_to == ALL_OFFSETS else erased_to,
             erased_epoch=old.erased_epoch if old else None,
             erased_all=erased_to == ALL_OFFSETS,
@@ -265,11 +264,7 @@ def merge_gaps(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:
 
 
 def compute_lost(
-    old: Head | None,
-    view: PartitionView | None,
-    log_start: int,
-    rows: Iterable[CatalogSegment],
-    compacted_below: int | None,
+    old: Head | None, view: PartitionView | None, log_start: int, rows: Iterable[CatalogSegment] = ()
 ) -> tuple[Span, ...]:
     """Return the next `Head.lost`, which lets `verify` tell lost records from compacted ones. Blocking.
 
@@ -277,30 +272,21 @@ def compute_lost(
     """
     listed = {entry.segment_id for entry in old.entries} if old else set()
     added = (row for row in rows if row.remote.segment_id not in listed)
-    local = () if view is None else (*view.lost, *_find_truncated(view, added, compacted_below))
+    local = () if view is None else (*view.lost, *_find_truncated(view, added))
     return tuple(span for span in merge_spans([*(old.lost if old else ()), *local]) if span[1] > log_start)
 
 
-def _find_truncated(view: PartitionView, rows: Iterable[CatalogSegment], compacted_below: int | None) -> Iterator[Span]:
-    """Find the committed segments that have lost their end, even if the log has no record of a gap there.
+def _find_truncated(view: PartitionView, rows: Iterable[CatalogSegment]) -> Iterator[Span]:
+    """The ends of committed segments whose local indexes refer to records after the last batch.
 
-    Either their local indexes refer to records after the last batch. The bucket lacks this evidence, because an invalid
-    index is rebuilt for upload. Or tierd's own log was never compacted there, and its gap file is lost.
+    The bucket lacks this evidence: an invalid index is rebuilt for upload, and an empty segment has no objects.
     """
-    has_known_history = compacted_below is not None and not view.is_external
-    complete_from = max(compacted_below or 0, view.log_start) if has_known_history else ALL_OFFSETS
     for segment in (row.remote for row in rows if row.lacks_records and row.remote.base >= view.local_start):
-        if not segment.size_bytes and segment.base >= complete_from:
-            yield segment.base, segment.next_base  # it may be the remainder of a local segment, without its own file
-            continue
         try:
             extent = measure_segment(SegmentFiles(view.directory, segment.base))
         except OSError:
             continue  # evicted or compacted in the meantime
-        if extent.valid_bytes != segment.size_bytes or extent.next_offset >= segment.next_base:
-            continue
-        is_indexed = extent.next_offset < extent.indexed_to <= segment.next_base
-        if is_indexed or extent.next_offset >= complete_from:
+        if extent.valid_bytes == segment.size_bytes and extent.next_offset < extent.indexed_to <= segment.next_base:
             yield extent.next_offset, segment.next_base
 
 

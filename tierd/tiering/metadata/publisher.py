@@ -200,7 +200,6 @@ class MetadataPublisher:
     ) -> bool:
         context = self._context
         gaps: list[Gap] = []
-        known_losses = context.catalog.never_uploaded.spans(part)
 
         def write() -> None:
             # A later batch may have overtaken this one, and a head's `updated_ms` must not decrease.
@@ -217,8 +216,6 @@ class MetadataPublisher:
         context.failures.succeeded(Operation.HEAD, part)
         if context.corrupt_heads.pop(part, None) is not None:
             log.warning("rewrote a corrupt head", extra={"partition": context.views.name_of(part)})
-            context.notify_broker(part)
-        elif context.catalog.never_uploaded.spans(part) != known_losses:
             context.notify_broker(part)
         if gaps:
             self.on_gaps(part, gaps)

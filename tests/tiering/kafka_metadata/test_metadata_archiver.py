@@ -440,18 +440,23 @@ def test_end_offsets_are_read_after_the_groups_and_written_when_they_change(flee
 @pytest.mark.parametrize(("interval_ms", "lag_ms"), [(1_000, 45_000), (60_000, 3_000_000)])
 def test_snapshots_since_the_earliest_recovery_point_are_kept(fleet, interval_ms, lag_ms):
     clock, keys, store = fleet.clocks[1], fleet.bucket.keys, fleet.bucket.store
-    start_ms = clock.now_ms()
     counts = dict.fromkeys(("written_ms", "partitions", "waiting_segments", "waiting_bytes", "only_here_bytes"), 0)
-    for node, time_ms in enumerate((start_ms - 10**9, start_ms + 60 * interval_ms - lag_ms)):
+
+    def report_point(node, time_ms):
         point = RecoveryPoint(topic="t", topic_id=OLD, partitions=(0,), time_ms=time_ms)
         report = NodeReport(node=node, host="h", tierd="0", oldest_waiting_ms=None, recovery_points=(point,), **counts)
         put_node(store, keys, report)
+
+    report_point(0, clock.now_ms() - 10**9)
+    point_ms = clock.now_ms() + 60 * interval_ms - lag_ms
     for offset in range(61):
+        if clock.now_ms() == point_ms:
+            report_point(1, point_ms)
         fleet.kafka.groups["g"]["t"] = offset
         fleet.step()
         clock.advance(interval_ms)
         fleet.bucket_clock.advance(interval_ms)
-    for cut_ms in range(time_ms - 2 * interval_ms, clock.now_ms(), interval_ms):
+    for cut_ms in range(point_ms - 2 * interval_ms, clock.now_ms(), interval_ms):
         assert read_kafka_group_offsets(store, keys, cut_ms).taken_ms == cut_ms
 
 

@@ -149,7 +149,8 @@ class Log:
         sealed = min(self._segments[self._segments.find(before)].base, before)
         now_ms = context.clock.monotonic_ms()
         self._flush_state = FlushState(loaded.recovery_point, sealed, now_ms, directory.parent)
-        self._gaps = GapTracker(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
+        gap_file = context.set_aside.gap_file(name, topic_id, directory)
+        self._gaps = GapTracker(gap_file, loaded.log_start, loaded.log_end)
         if self._gaps.reserved_end and is_mirrored(directory):  # the lost offsets are fetched again
             self._gaps.cancel_reserved()
         self._find_forgotten_gaps()
@@ -1024,6 +1025,7 @@ class Log:
             segment.rehome(directory, context.fds, context.disk)
         self._snapshots.rehome(directory, context.disk)
         self._epoch_cache.rehome(directory, context.disk)
+        self._gaps.rehome(directory, context.disk)
         self._context, self.directory = context, directory
         self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
         self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)

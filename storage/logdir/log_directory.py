@@ -258,11 +258,11 @@ class LogDirectory:
         elif known is None:
             write_topic_id(directory, self._disk, topic_id)
         if topic_id is not None:  # gaps may have been recorded while the id was unknown
-            self.set_aside.gap_file(tp, topic_id).take_over(self._placeholder_gap_file(tp))
+            self.set_aside.gap_file(tp, topic_id, directory).take_over(self._placeholder_gap_file(tp, directory))
         return topic_id
 
-    def _placeholder_gap_file(self, tp: TopicPartition) -> GapFile:
-        return self.set_aside.gap_file(tp, placeholder_topic_id(tp.topic))
+    def _placeholder_gap_file(self, tp: TopicPartition, directory: Path) -> GapFile:
+        return self.set_aside.gap_file(tp, placeholder_topic_id(tp.topic), directory)
 
     def _register_read_only(self, opened: Log) -> None:
         """Make *opened* read-only, and flush it if its records are otherwise invisible. Raises TierdError."""
@@ -306,7 +306,7 @@ class LogDirectory:
             raise FileExistsError(f"{directory} already contains a log")
         for name in CHECKPOINTS:  # entries of an earlier partition with this name must not apply to the new one
             self._files.strike(name, tp)
-        self._placeholder_gap_file(tp).forget()
+        self._placeholder_gap_file(tp, directory).forget()
         self._disk.mkdir(directory)
         if not is_internal(tp.topic) or topic_id != placeholder_topic_id(tp.topic):
             write_topic_id(directory, self._disk, topic_id)

@@ -18,6 +18,7 @@ from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.storage.format.file_names import (
     LEADER_EPOCH_CHECKPOINT,
     PARTITION_METADATA,
+    TMP,
     Mark,
     Suffix,
     parse_segment_file,
@@ -25,6 +26,7 @@ from tierd.storage.format.file_names import (
 from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.fs.posix_disk import make_directory
 from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE
+from tierd.storage.state.offset_gaps import GAP_COPY_PREFIX
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 _CHUNK_BYTES = 1024 * 1024
@@ -183,6 +185,8 @@ class PartitionCopy:
 def _is_partition_file(name: str) -> bool:
     if name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, OUTCOMES_FILE, INVENTORY_FILE):
         return True
+    if name.startswith(GAP_COPY_PREFIX):
+        return not name.endswith(TMP)
     file = parse_segment_file(name)
     return file is not None and file.mark is Mark.NONE
 

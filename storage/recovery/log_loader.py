@@ -149,7 +149,7 @@ class _Loader:
         self._now_ms = context.clock.now_ms()
         self._active_epoch: int | None = None
         """The leader epoch of the active segment's last batch, if `_open_active` has read it."""
-        self._gaps = context.set_aside.gap_file(name, topic_id)
+        self._gaps = context.set_aside.gap_file(name, topic_id, directory)
         self._txn_inventory = context.set_aside.txn_listed(name, topic_id)
 
     def load(self) -> LoadedLog:

@@ -1,7 +1,10 @@
-"""Tracks the offset ranges that a local log has lost, in a JSON file in the state directory.
+"""Tracks the offset ranges that a local log has lost, in a JSON file.
 
 The segments cannot distinguish a lost offset from one that was never assigned, so a gap is recorded when it is found.
 It is compared with the bucket once, before the truncated segment can be uploaded.
+
+The file is in the state directory, and has a copy in the partition directory. Either directory can be lost or rolled
+back alone, so each write raises a revision, and the file with the higher one is valid.
 """
 
 import json
@@ -13,11 +16,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.file_names import partition_directory
 from tierd.storage.fs.posix_disk import make_directory
 
 log = logging.getLogger(__name__)
+
+GAP_COPY_PREFIX = "tierd-gaps-"
+"""Begins the name of the copy in a partition directory."""
 
 Gap = tuple[int, int]
 """Offsets [start, stop)."""
@@ -70,6 +77,15 @@ class RecordedGaps:
         return any(start <= gap[0] and gap[1] <= stop for start, stop in (*self.found, *self.lost))
 
 
+class _StoredGaps(NamedTuple):
+    revision: int
+    """0 in a file of release 0.3.0 or earlier, and -1 if the file is missing or corrupt."""
+    gaps: RecordedGaps
+
+
+_NOT_STORED = _StoredGaps(-1, RecordedGaps())
+
+
 @dataclass(frozen=True, slots=True)
 class GapFile:
     """The gap file of one partition. A re-created topic has a new id and therefore a new file."""
@@ -78,27 +94,29 @@ class GapFile:
     disk: Disk = field(repr=False)
     name: TopicPartition
     topic_id: Uuid
+    directory: Path | None = None
+    """The partition directory, which has the copy."""
 
     @property
     def _path(self) -> Path:
         return self.root / partition_directory(self.name) / f"gaps-{self.topic_id}.json"
 
+    @property
+    def _paths(self) -> list[Path]:
+        if self.directory is None:
+            return [self._path]
+        return [self._path, self.directory / f"{GAP_COPY_PREFIX}{self.topic_id}.json"]
+
     def load(self) -> RecordedGaps:
-        """Read the file. A missing or corrupt file has no gaps."""
-        try:
-            document = json.loads(self._path.read_text())
-            return RecordedGaps(
-                _pairs(document["found"]),
-                _pairs(document["lost"]),
-                int(document.get("reserved_end", 0)),
-                tuple(AcceptedGap(int(start), int(stop), *rest) for start, stop, *rest in document.get("accepted", ())),
-                _pairs(document.get("undecided", [])),
-            )
-        except FileNotFoundError:
-            return RecordedGaps()
-        except (ValueError, KeyError, TypeError) as error:
-            log.warning("ignoring a corrupt gap file", extra={"file": str(self._path), "why": str(error)})
-            return RecordedGaps()
+        """Read the newer of the file and its copy. A missing or corrupt file has no gaps."""
+        return _select_newest(map(_read_gaps, self._paths)).gaps
+
+    def synchronize(self) -> RecordedGaps:
+        """Like `load`, but also replace an outdated file or copy. A full disk postpones that. Raises OSError."""
+        stored = {path: _read_gaps(path) for path in self._paths}
+        newest = _select_newest(stored.values())
+        self._write_copies((path for path in stored if stored[path] != newest), newest)
+        return newest.gaps
 
     def add(self, gap: Gap) -> None:
         """Durably record a newly found gap. Raises DiskFull, OSError."""
@@ -118,7 +136,7 @@ class GapFile:
 
     def take_over(self, other: "GapFile") -> None:
         """Merge the gaps of *other* into this file and delete *other*. Raises DiskFull, OSError."""
-        if other._path.exists():
+        if any(path.exists() for path in other._paths):
             mine, theirs = self.load(), other.load()
             found, lost = _merge_overlapping((*mine.found, *theirs.found)), merge_gaps((*mine.lost, *theirs.lost))
             reserved_end = max(mine.reserved_end, theirs.reserved_end)
@@ -127,21 +145,61 @@ class GapFile:
             other.forget()
 
     def forget(self) -> None:
-        """Delete the file if it exists. Raises OSError."""
-        if self._path.exists():
-            self.disk.unlink(self._path)
+        """Delete the file and its copy if they exist. Raises OSError."""
+        for path in self._paths:
+            if path.exists():
+                self.disk.unlink(path)
 
     def save(self, gaps: RecordedGaps) -> None:
-        """Durably replace the file. Raises DiskFull, OSError."""
-        make_directory(self.disk, self._path.parent)
+        """Durably replace the file, and its copy unless the data directory is full. Raises DiskFull, OSError."""
+        newest = _select_newest(map(_read_gaps, self._paths))
+        stored = _StoredGaps(newest.revision + 1, gaps)
+        original, *copies = self._paths
+        self._write(original, stored)
+        self._write_copies(copies, stored)
+
+    def _write_copies(self, paths: Iterable[Path], stored: _StoredGaps) -> None:
+        for path in paths:
+            try:
+                self._write(path, stored)
+            except (DiskFull, FileNotFoundError) as error:  # a deletion of the topic renames its directory
+                log.warning("cannot copy the gap file", extra={"file": str(path), "why": str(error)})
+
+    def _write(self, path: Path, stored: _StoredGaps) -> None:
+        if path == self._path:
+            make_directory(self.disk, path.parent)
         document = {
-            "found": gaps.found,
-            "lost": gaps.lost,
-            "reserved_end": gaps.reserved_end,
-            "accepted": gaps.accepted,
-            "undecided": gaps.undecided,
+            "revision": stored.revision,
+            "found": stored.gaps.found,
+            "lost": stored.gaps.lost,
+            "reserved_end": stored.gaps.reserved_end,
+            "accepted": stored.gaps.accepted,
+            "undecided": stored.gaps.undecided,
         }
-        write_atomically(self.disk, self._path, json.dumps(document).encode())
+        write_atomically(self.disk, path, json.dumps(document).encode())
+
+
+def _read_gaps(path: Path) -> _StoredGaps:
+    try:
+        document = json.loads(path.read_text())
+        gaps = RecordedGaps(
+            _pairs(document["found"]),
+            _pairs(document["lost"]),
+            int(document.get("reserved_end", 0)),
+            tuple(AcceptedGap(int(start), int(stop), *rest) for start, stop, *rest in document.get("accepted", ())),
+            _pairs(document.get("undecided", [])),
+        )
+        return _StoredGaps(int(document.get("revision", 0)), gaps)
+    except FileNotFoundError:
+        return _NOT_STORED
+    except (ValueError, KeyError, TypeError) as error:
+        log.warning("ignoring a corrupt gap file", extra={"file": str(path), "why": str(error)})
+        return _NOT_STORED
+
+
+def _select_newest(stored: Iterable[_StoredGaps]) -> _StoredGaps:
+    """Of equal revisions, the first one wins."""
+    return max(stored, key=lambda candidate: candidate.revision)
 
 
 class GapTracker:
@@ -150,8 +208,13 @@ class GapTracker:
     def __init__(self, file: GapFile, log_start: int, log_end: int) -> None:
         self._file = file
         self._lock = threading.Lock()
-        self._saved = self._current = file.load()
+        self._saved = self._current = file.synchronize()
         self._replace(self._current.within(log_start, log_end))
+
+    def rehome(self, directory: Path, disk: Disk) -> None:
+        """Switch to the copy in *directory*, to which the partition has moved."""
+        with self._lock:
+            self._file = replace(self._file, directory=directory, disk=disk)
 
     def within(self, log_start: int, log_end: int) -> tuple[Gap, ...]:
         """Return the gaps that overlap [log_start, log_end)."""

@@ -77,9 +77,9 @@ class Quarantine:
         self._count()
         return target
 
-    def gap_file(self, tp: TopicPartition, topic_id: Uuid) -> GapFile:
-        """Return the file that records the partition's lost offsets."""
-        return GapFile(self._root, self._disk, tp, topic_id)
+    def gap_file(self, tp: TopicPartition, topic_id: Uuid, directory: Path | None = None) -> GapFile:
+        """Return the file that records the partition's lost offsets. It has a copy in the partition's *directory*."""
+        return GapFile(self._root, self._disk, tp, topic_id, directory)
 
     def txn_listed(self, tp: TopicPartition, topic_id: Uuid) -> TxnIndexInventory:
         """Return the inventory of the partition's transaction indexes."""

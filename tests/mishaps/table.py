@@ -92,6 +92,7 @@ _DATA_ROWS = (
     Row("producer-snapshot", f"{_DATA}/*/*.snapshot", {"newest": Target(f"{_PAYMENTS}/*.snapshot", _IMMUTABLE)}),
     Row("deleted-segment", f"{_DATA}/*/*.deleted", {"": Target(f"{_DATA}/profiles-0/*.log.deleted", _PUT_BACK)}),
     Row("segment-inventory", f"{_DATA}/*/tierd-segments", {"": Target(f"{_ORDERS}/tierd-segments")}),
+    _single("gap-copy", f"{_DATA}/*/tierd-gaps-*.json", _IMMUTABLE, after="lose_batches"),
     Row("leader-epochs", f"{_DATA}/*/leader-epoch-checkpoint", {"": Target(f"{_ORDERS}/leader-epoch-checkpoint")}),
     Row(
         "partition-metadata",

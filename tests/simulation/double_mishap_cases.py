@@ -333,6 +333,28 @@ def groups_of_a_known_rollback_wait_for_the_bucket(case):
     assert _require_no_offsets_until_the_bucket_returns(case) == 1
 
 
+def state_is_rolled_back_before_the_bucket_has_a_lost_segment(case):
+    """Only the gap file knew of the loss, because the startup has recorded the new list of segments."""
+    node, start = case.node, case.archived_end
+    assert node.command("topics", "alter", "t", "--set", "internal.segment.bytes=100", "--yes")[0] == 0
+    case.bucket.unreachable.add(node.name)
+    for _ in range(3):
+        case.produce(node, _PLACE)
+    node.stop()
+    lost, following = sorted(log for log in case.directory.glob("*.log") if int(log.stem) >= start)[:2]
+    case.lose(lost)
+    case.start()
+    node.stop()
+    case.roll_back_state()
+    case.bucket.unreachable.clear()
+    case.start()
+    node.command("copy", "--roll", "--wait", "--timeout", "30s")
+    assert [(row["start"], row["stop"]) for row in node.command("gaps", "list")[1]] == [(start, int(following.stem))]
+    assert [problem["kind"] for problem in node.command("status")[1]["problems"]] == ["lost"]
+    assert node.command("gaps", "accept", "t", "--why", "simulated")[0] == 0
+    assert node.command("verify", "--deep")[0] == 0
+
+
 def _commit_transaction(case):
     case.produce(case.node, _PLACE, transaction := Transaction(case.node))
     transaction.end(commit=True)

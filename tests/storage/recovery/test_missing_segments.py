@@ -253,3 +253,35 @@ def test_gap_of_a_log_without_records_ages_from_its_discovery(tmp_path):
         directory.close(clean=True)
         directory = data_dir.open()
     directory.close(clean=True)
+
+
+@pytest.mark.parametrize("mishap", ["lost", "corrupt", "rolled back"])
+def test_gaps_survive_a_mishap_of_the_state_directory(tmp_path, mishap):
+    written = Written(tmp_path)
+    written.stop()
+    written.remove(1)
+    written.start()
+    written.stop()
+    (gap_file,) = tmp_path.rglob("gaps-*.json")
+    with_one_gap = gap_file.read_bytes()
+    written.remove(3)
+    written.start()
+    written.stop()
+    if mishap == "lost":
+        gap_file.unlink()
+    else:
+        gap_file.write_bytes(with_one_gap if mishap == "rolled back" else b"{")
+    assert written.start().gaps == (written.ranges[1], written.ranges[3])
+
+
+def test_start_copies_the_gap_file_of_an_earlier_release(tmp_path):
+    written = Written(tmp_path)
+    written.stop()
+    written.remove(1)
+    written.start()
+    for pattern in ("tierd-gaps-*.json", "gaps-*.json"):
+        written.stop()
+        (path,) = tmp_path.rglob(pattern)
+        path.unlink()
+        written.start()
+        written.assert_lost(*written.ranges[1])

@@ -23,6 +23,7 @@ from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.log import Log
+from tierd.storage.state.offset_gaps import GAP_COPY_PREFIX
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 RECOVERED = ["codec-none", "compacted", "hanging", "idempotent", "txn"]
@@ -35,7 +36,8 @@ def kafkas(recording: str, topic: str) -> Path:
 def differing(ours: Path, want: Path) -> set[str]:
     """Names of files that only one side has, or whose bytes differ."""
     names = {path.name for folder in (ours, want) for path in folder.iterdir() if path.suffix != ".deleted"}
-    return {name for name in names - {INVENTORY_FILE} if read(ours / name) != read(want / name)}
+    only_ours = {INVENTORY_FILE, *(name for name in names if name.startswith(GAP_COPY_PREFIX))}
+    return {name for name in names - only_ours if read(ours / name) != read(want / name)}
 
 
 def read(path: Path) -> bytes | None:

@@ -40,6 +40,7 @@ from tierd.status.document import (
 from tierd.status.mirror_progress import FetchState
 from tierd.status.problems import Problem, ProblemKind
 from tierd.status.stored_problems import StoredOffsets, find_stored_problems
+from tierd.storage.format.file_names import partition_directory
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
@@ -100,7 +101,8 @@ def offline_status(settings: Settings) -> StatusDocument:
 def _read_stored_offsets(stored: StoredPartition, quarantine: Path, mode: Mode) -> StoredOffsets:
     gaps = RecordedGaps()
     if stored.topic_id is not None:
-        gaps = GapFile(quarantine, PosixDisk(), stored.name, stored.topic_id).load()
+        directory = stored.local and stored.local.directory / partition_directory(stored.name)
+        gaps = GapFile(quarantine, PosixDisk(), stored.name, stored.topic_id, directory).load()
     gaps = gaps.within(stored.log_start or 0, ALL_OFFSETS)
     return StoredOffsets(
         name=stored.name,

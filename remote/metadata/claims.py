@@ -62,6 +62,14 @@ class OwnerClaim:
     writes_wal: bool | None = None
     """Whether the run may write WAL objects, so that its successor must fence it first. None from release 0.2.0."""
 
+    @property
+    def is_fence(self) -> bool:
+        """Whether the claim only stops earlier runs, as that of an import does too.
+
+        The final claim of a daemon without topics has `wal_last`, even if it writes no WAL.
+        """
+        return not self.topics and self.wal_last is None
+
     def first_append(self, part: PartitionId) -> int | None:
         """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""
         offsets = self._first_appends_by_topic.get(part.topic_id)

@@ -52,10 +52,7 @@ def read_last_run(bucket: Bucket) -> list[OwnerClaim]:
     """Return the newest claim that is not a fence, if there is one. Raise RemoteUnavailable or NewerFormat."""
     for epoch in reversed(list_claimed_epochs(bucket.store, bucket.keys)):
         claim = read_intact_claim(bucket, epoch)
-        if claim is None:
-            continue
-        is_fence = not claim.topics and claim.wal_last is None
-        if not is_fence:
+        if claim is not None and not claim.is_fence:
             return [claim]
     return []
 

@@ -195,7 +195,7 @@ class Recovery:
             baseline = replace(self._groups, is_claimed=self._is_compared)
             group_recovery.save_baseline(self._registry, self._report.claim.epoch, baseline)
         if self._groups is not None and not self._is_compared:
-            self.journal.add_outdated_groups(self._list_outdated_groups())
+            self.journal.add_outdated_shards(self._list_outdated_shards())
         if RepairKind.RESTORE_ACCESS in kinds or not self._is_compared:
             acl_recovery.save_baseline(self._registry, self._access)
         if RepairKind.RESET_TRANSACTIONAL_OFFSETS in kinds:
@@ -203,7 +203,7 @@ class Recovery:
         if RepairKind.REPEAT_ERASURE in kinds:
             journal_repeated_erasures(EraseJournal(self.settings.state_dir / ERASURES, self.disk), repairs)
 
-    def _list_outdated_groups(self) -> Iterable[int]:
+    def _list_outdated_shards(self) -> Iterable[int]:
         """Return partitions of `__consumer_offsets`. An old snapshot may not even have that topic."""
         if not self._is_rolled_back:
             return group_recovery.list_outdated_partitions(self.partitions, self._report.repairs, self.journal.missing)
@@ -341,10 +341,15 @@ class Recovery:
         tails = await describe_kept_tails(self.broker, self.journal, names, has_one_history=has_one_history)
         await self._record_unverified(tails)
         lost = self.journal.lost
-        has_left_out_logs = self.lost_host is not None and self._report.is_cut_incomplete
-        has_left_out_logs |= not lost.isdisjoint(self._report.left_out)
-        if self._is_compared and (has_left_out_logs or not self._report.has_cut) and not self._is_mirror:
+        if self._is_compared and not self._is_mirror and not self._is_in_cut(lost):
             report_missing_cut(self.partitions, [one for one in self.partitions if one.restored or one.id in lost])
+
+    def _is_in_cut(self, lost: set[PartitionId]) -> bool:
+        """Return whether the bucket has a cut that includes the *lost* logs, or all logs of a lost host."""
+        report = self._report
+        if self.lost_host is not None:
+            return report.has_cut and not report.backlogged and not report.had_offline_logs
+        return report.has_cut and lost.isdisjoint(report.backlogged)
 
     async def _record_unverified(self, ranges: Sequence[UnverifiedOffsets]) -> None:
         if ranges and self.tierer is not None:
@@ -362,7 +367,7 @@ class Recovery:
         self.bounds.try_save(self.bounds.capture(self.partitions))  # a discarded log may end below its recorded end
         if self._is_compared:
             self.journal.clear_loss(self.partitions)
-        group_recovery.withhold_groups(self.broker, self.journal.outdated_groups)
+        group_recovery.withhold_groups(self.broker, self.journal.outdated_shards)
         if self.promotion is not None:
             await self.promotion.complete(self.broker)
         if not self._is_mirror:

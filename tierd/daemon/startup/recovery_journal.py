@@ -14,7 +14,7 @@ _MISSING = "lost_directories"
 _LOST = "recovery.lost"
 _TAILS = "recovery.tails"
 _GROUPS = "recovery.groups"
-_OUTDATED_GROUPS = "recovery.outdated_groups"
+_OUTDATED_SHARDS = "recovery.outdated_groups"
 _UNFENCED = "recovery.unfenced"
 _RECOVERED_ENDS = "recovery.ends"
 
@@ -59,12 +59,12 @@ class RecoveryJournal:
 
     # --- groups that await the bucket ---------------------------------------------------------------------------------
     @property
-    def outdated_groups(self) -> frozenset[int]:
+    def outdated_shards(self) -> frozenset[int]:
         """The partitions of `__consumer_offsets` that have lost commits, until they are compared with the bucket."""
-        return frozenset(json.loads(self._read(_OUTDATED_GROUPS)))
+        return frozenset(json.loads(self._read(_OUTDATED_SHARDS)))
 
-    def add_outdated_groups(self, numbers: Iterable[int]) -> None:
-        self._save(_OUTDATED_GROUPS, sorted({*self.outdated_groups, *numbers}))
+    def add_outdated_shards(self, numbers: Iterable[int]) -> None:
+        self._save(_OUTDATED_SHARDS, sorted({*self.outdated_shards, *numbers}))
 
     # --- transactional producers --------------------------------------------------------------------------------------
     @property
@@ -131,7 +131,7 @@ class RecoveryJournal:
         """Call this after the report. The tails stay while a disk is offline, because it may turn out to be lost."""
         self._save(_LOST, [])
         self._save(_GROUPS, [])
-        self._save(_OUTDATED_GROUPS, [])
+        self._save(_OUTDATED_SHARDS, [])
         if not partitions.data_dirs.offline:
             self._save(_TAILS, [])
 

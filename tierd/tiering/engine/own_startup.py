@@ -355,12 +355,12 @@ class OwnStartup:
             claims = result.reconciliation.claims
         earlier_claims = [claim for claim in claims if claim.incarnation != request.identity.incarnation]
         last_run = next((claim for claim in reversed(earlier_claims) if claim.wal_last is not None), None)
-        last_cut, is_cut_incomplete = None, False
-        left_out: tuple[PartitionId, ...] = ()
+        last_cut, had_offline_logs = None, False
+        backlogged: tuple[PartitionId, ...] = ()
         if result.reconciliation is not None and result.repairs and last_run is not None:
             last_cut = _describe_last_cut(result.reconciliation.wal.tail, last_run)
-            left_out = _list_left_out(result.reconciliation.wal.tail)
-            is_cut_incomplete = bool(left_out) or _had_offline_logs(result.reconciliation, last_run)
+            backlogged = _list_backlogged(result.reconciliation.wal.tail)
+            had_offline_logs = _had_offline_logs(result.reconciliation, last_run)
         archive_id = context.catalog.get(ARCHIVE_ID)
         return OpenReport(
             claim=result.claim,
@@ -371,8 +371,8 @@ class OwnStartup:
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=max((claim.claimed_ms for claim in earlier_claims), default=None),
             has_cut=last_run is not None and bool(last_run.writes_wal),
-            is_cut_incomplete=is_cut_incomplete,
-            left_out=left_out,
+            had_offline_logs=had_offline_logs,
+            backlogged=backlogged,
             last_cut=last_cut,
             was_mirrored=any(claim.mirror for claim in claims),
         )
@@ -384,7 +384,7 @@ def _describe_last_cut(tail: WalTail, last_run: OwnerClaim) -> LastCut | None:
     return LastCut(tail.cut_ms, {part: state.logged_end for part, state in tail.state.items()})
 
 
-def _list_left_out(tail: WalTail) -> tuple[PartitionId, ...]:
+def _list_backlogged(tail: WalTail) -> tuple[PartitionId, ...]:
     return tuple(part for part, state in tail.state.items() if state.log_end > state.logged_end)
 
 

@@ -200,10 +200,10 @@ class OpenReport:
     """Whether a mirror has ever claimed the bucket."""
     has_cut: bool = False
     """Whether the last run wrote a write-ahead log, so that the bucket has all partitions as of one instant."""
-    is_cut_incomplete: bool = False
-    """Whether the last cut has left out a backlog or an offline partition."""
-    left_out: tuple[PartitionId, ...] = ()
-    """The partitions with such a backlog."""
+    had_offline_logs: bool = False
+    """Whether the last cut has left out an offline partition."""
+    backlogged: tuple[PartitionId, ...] = ()
+    """The partitions whose backlog the last cut has left out."""
     last_cut: LastCut | None = None
     """Set only if there are repairs, the last run wrote that cut, and no later one is missing."""
 

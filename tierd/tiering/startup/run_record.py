@@ -284,7 +284,5 @@ def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
 
 
 def is_own_fence(claim: OwnerClaim | None, request: OpenRequest) -> bool:
-    """Return whether *claim* is a fence of this run. A daemon's final claim has `wal_last`, even without a WAL."""
-    if claim is None:
-        return False
-    return claim.incarnation == request.identity.incarnation and claim.wal_last is None
+    """Return whether *claim* is a fence of this run."""
+    return claim is not None and claim.is_fence and claim.incarnation == request.identity.incarnation

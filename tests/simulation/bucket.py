@@ -82,6 +82,8 @@ class Bucket:
         self.requests = Counter()
         """By host."""
         self.in_flight = 0
+        self.orphaned_writes = set()
+        """The keys whose PUT has arrived after the death of its sender."""
         self.is_snapshot = False
         BUCKETS[str(root / name)] = self
 
@@ -135,6 +137,8 @@ class Bucket:
                 outcome.append(None if fault == "failed" else effect())
             except TierdError as error:
                 outcome.append(error)
+            if operation == "put" and not process.is_alive:
+                self.orphaned_writes.add(key)
             note = fault or (type(outcome[0]).__name__ if isinstance(outcome[0], TierdError) else "")
             delay = f" after {arrival_s:.1f} s" if arrival_s > 0.5 else ""
             kernel.record(process.name, f"{operation} {key} {note}{delay}".rstrip(), "request")

@@ -49,6 +49,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         self._writers = 0
         self._is_quiet = False
         self._awaits_comparison = False
+        self._has_restored_snapshot = False
         self._flags = ()
         """Those of the next start."""
         self.mishaps = MishapLog(self.owner)
@@ -108,11 +109,19 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         return self.rng.choices(events, k=self.rng.randint(4, 10))
 
     def supervise(self):
+        if self._is_fenced_by_forgotten_start() and not self.owner.is_down:
+            self.owner.stop()
         if not self.owner.is_running and not self.owner.is_down:
             self.owner.start(*self._flags)
 
+    def _is_fenced_by_forgotten_start(self):
+        """A rollback forgets the epoch of a killed start, whose claim may still arrive. A live clone looks the same."""
+        newest = max(info.key for info in self.bucket.store.list("tierd/owner/"))
+        is_forgotten = self._has_restored_snapshot and newest in self.bucket.orphaned_writes
+        return is_forgotten and (self.owner.observe() or {}).get("claim") == "lost"
+
     def find_owner(self):
-        """No mishap needs an operator."""
+        """No mishap needs more than a restart."""
         self.supervise()
         if not self.owner.wait_until_ready():
             raise Violation(f"3: the daemon does not start: {self.owner.daemon.err}")
@@ -224,6 +233,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
 
     def restore_snapshot(self, *arguments):
         self.mishaps.add()
+        self._has_restored_snapshot = True
         super().restore_snapshot(*arguments)
 
     def jump_clock(self, *arguments):

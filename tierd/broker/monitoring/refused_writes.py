@@ -35,7 +35,8 @@ def list_refusal_conditions(
     else:
         failing += _describe_directories(partitions, settings, "Produce requests are rejected")
     if tier is not None and is_fenced(tier):
-        failing.append(f"the bucket has another owner: {tier.claim.detail}")
+        remedy = "stop one of the two daemons, and restart this one if it is to continue"
+        failing.append(f"the bucket has another owner: {tier.claim.detail}; {remedy}")
     degraded += [
         f"{data_dir.path} is offline: {data_dir.reason}; mount or repair its disk, and restart tierd"
         for data_dir in partitions.data_dirs.offline

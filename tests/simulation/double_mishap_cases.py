@@ -387,6 +387,23 @@ def directory_is_lost_while_the_wal_has_a_backlog_of_it(case):
     assert "recovered t-0 without a common cut" in str(node.command("status")[1]["warnings"])
 
 
+def host_is_lost_while_a_topic_file_is_slow(case):
+    """A successor that finds only segments would lose the topic's settings, and never roll its segments by age."""
+    node = case.node
+    case.before(node, "put", "topics/u-", lambda: kernel.sleep(5))
+    case.bucket.observers.append(lambda _, key: key.endswith(".rsm-manifest") and kernel.call_later(1e-4, node.crash))
+    assert node.command("topics", "create", "u", "--set", "internal.segment.bytes=100")[0] == 0
+    case.ledger.topics["u"] = 1
+    with suppress(OSError):
+        while node.is_running:
+            case.produce(node, ("u", 0))
+            kernel.sleep(0.2)
+    case.bucket.observers.pop()
+    case.recover(node)
+    assert node.wait_until_ready(), node.daemon.err
+    assert node.command("topics", "describe", "u")[1]["settings"]["internal.segment.bytes"]["source"] == "topic"
+
+
 CASES = {
     function.__name__: lambda rng, root, function=function: function(Case(rng, root))
     for function in list(globals().values())

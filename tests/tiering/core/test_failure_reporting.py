@@ -67,8 +67,11 @@ def test_copy_fails_and_reports_a_failing_write(tmp_path, fragment, operation, w
         result = await harness.copy()
         assert result.outcome is outcome
         assert str(error) in result.detail
-        assert reported(harness) == [(operation, where, str(error))]
-        assert (harness.tierer.context.failures.failed_uploads > 0) == (operation is Operation.UPLOAD)
+        is_upload_waiting = operation is Operation.TOPIC_FILE and type(error) is RemoteUnavailable
+        waiting = [(Operation.UPLOAD, "codec-none-0", str(error))] if is_upload_waiting else []
+        assert reported(harness) == [*waiting, (operation, where, str(error))]
+        has_failed_upload = operation is Operation.UPLOAD or is_upload_waiting
+        assert (harness.tierer.context.failures.failed_uploads > 0) == has_failed_upload
         recover(harness)
         harness.clock.advance(DAY_MS)  # an upload with an unknown result is resolved only after a delay
         assert (await harness.copy()).outcome is CommandOutcome.DONE

@@ -99,7 +99,7 @@ class BaseTierer:
         self.scheduler = UploadScheduler(
             self.context,
             self.publisher.ensure_head_current,
-            self.publisher.ensure_durability_stored,
+            self.publisher.store_topic_first,
             self._record_upload,
             self._on_expired_before_upload,
         )

@@ -105,13 +105,13 @@ class UploadScheduler:
         self,
         context: TiererContext,
         ensure_head_current: Callable[[PartitionId], Awaitable[bool]],
-        ensure_durability_stored: Callable[[PartitionId], Awaitable[bool]],
+        store_topic_first: Callable[[PartitionId], Awaitable[Exception | None]],
         on_copied: Callable[[PartitionId], None],
         on_expired: Callable[[PartitionId], None] = lambda _: None,
     ) -> None:
         self._context = context
         self._ensure_head_current = ensure_head_current
-        self._ensure_durability_stored = ensure_durability_stored
+        self._store_topic_first = store_topic_first
         self._on_copied = on_copied
         self._on_expired = on_expired
         self.runner = UploadRunner(context, self._count_bytes)
@@ -498,8 +498,8 @@ class UploadScheduler:
         """
         context, part, base = self._context, upload.view.id, upload.segment.base
         try:
-            if not await self._ensure_durability_stored(part):
-                raise RemoteUnavailable(f"cannot store the settings of topic {upload.view.name.topic} in the bucket")
+            if (error := await self._store_topic_first(part)) is not None:
+                raise error
             await self._publish_losses(upload)
             await context.unverified.flush()  # first, so that no loss of this host leaves the records without it
             row = context.catalog.partition(part)

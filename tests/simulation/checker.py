@@ -109,7 +109,7 @@ class Checker:
             earlier = assigned.setdefault(place, entry)
             if reports.covers(*place):
                 continue
-            if earlier is not entry:
+            if earlier is not entry and entry.topic not in self.ledger.deleted_topics:
                 raise Violation(f"7: {entry} has the offset of {earlier}. tierd reports {reports}")
             if entry.value not in found and not self.ledger.is_removable_on_request(entry):
                 raise Violation(f"7: {entry} is lost. tierd reports {reports}")

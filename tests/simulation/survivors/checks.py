@@ -68,12 +68,18 @@ class OutcomeCheck:
         by_input = defaultdict(list)
         for transaction in application.transactions:
             by_input[transaction.input_offset].append(transaction)
+        group = self._find_surviving_name(application)
         for offset in range(kafka_client.committed_offset(self._scenario.owner, application.name, *INPUT)):
             results = [one for one in by_input[offset] if not self._visible.isdisjoint(one.entries)]
-            if repeated := [one for one in results[:-1] if not self._is_in_kept_tail(one, application.name)]:
+            if repeated := [one for one in results[:-1] if not self._is_in_kept_tail(one, group)]:
                 self._fail(f"26: {repeated[0]} is repeated by {results[-1]}")
             if not results and not self._is_skip_reported(by_input[offset], offset, application):
                 self._fail(f"26: {application.name} has passed input {offset}, which has no result")
+
+    def _find_surviving_name(self, application):
+        """Return the group's name, unless even its first commit came after a cut, so that no place may have it."""
+        first = next((one for one in application.transactions if not self._visible.isdisjoint(one.entries)), None)
+        return None if first is not None and self._is_in_kept_tail(first) else application.name
 
     def _is_skip_reported(self, attempts, offset, application):
         entries = (entry for one in attempts for entry in one.entries if entry.may_be_committed)

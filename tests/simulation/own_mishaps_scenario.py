@@ -19,6 +19,7 @@ from simulation.survivors.mishap_log import MishapLog
 from simulation.survivors.workload import Workload
 
 _START_ATTEMPTS = 20
+_LONGEST_CLAIM_BACKOFF_MS = 30_000
 _OFFSETS_TOPIC = "__consumer_offsets"
 _CONSUMED_TOPIC = "consumed"
 """The groups commit offsets for this topic, which is never deleted."""
@@ -125,6 +126,9 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         self.supervise()
         if not self.owner.wait_until_ready():
             raise Violation(f"3: the daemon does not start: {self.owner.daemon.err}")
+        deadline_ms = kernel.now_ms + _LONGEST_CLAIM_BACKOFF_MS
+        while kernel.now_ms < deadline_ms and (self.owner.observe() or {}).get("claim") != "held":
+            kernel.sleep(2)
         return self.owner
 
     def _upload_everything(self, owner):

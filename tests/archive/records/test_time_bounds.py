@@ -1,5 +1,7 @@
 """Uploads record each segment's smallest timestamp, and reads by time use it to skip segments."""
 
+from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -11,6 +13,7 @@ from kit.harnesses.own_tierer import KEYS, REMOTE
 from kit.harnesses.records import T0_MS, open_reader, read_all, upload_with_tierer
 from tierd.archive.records.selection import Selection
 from tierd.base.ids import Uuid
+from tierd.remote.metadata.heads import update_head
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
@@ -91,6 +94,20 @@ def test_lost_segment_with_future_timestamps_is_reported(tmp_path):
     bucket.store.delete([info.key for info in bucket.store.list("") if f"/{20:020d}-" in info.key])
     with open_reader(bucket, tmp_path) as archive:
         assert read_all(archive, "t", since_ms=future_ms) == ([], [(20, 30, "gap")])
+
+
+@pytest.mark.parametrize(("first_ms", "expected"), [(0, [(2, 4, "gap")]), (-1, [])])
+def test_gap_that_a_slow_clock_has_dated_is_reported_if_the_next_record_is_in_range(tmp_path, first_ms, expected):
+    since_ms = T0_MS + 10**12  # far ahead of the uploader's clock
+
+    def encode(base, time_ms):
+        return encode_batch([Record(n, time_ms + n - base, None, b"v", ()) for n in (base, base + 1)], leader_epoch=2)
+
+    segments = {0: encode(0, T0_MS), 2: b"", 4: encode(4, since_ms + first_ms), 6: b""}
+    bucket = upload_with_tierer(tmp_path, TOPIC_ID, segments)
+    update_head(bucket.store, KEYS, partial(replace, lost=((2, 4),)), topic="t", topic_id=TOPIC_ID, partition=0)
+    with open_reader(bucket, tmp_path) as archive:
+        assert read_all(archive, "t", since_ms=since_ms)[1] == expected
 
 
 def test_segment_with_only_a_marker_does_not_end_a_read_with_a_maximum_lateness(tmp_path):

@@ -129,8 +129,8 @@ def _raise_if_error(result: Step | TierdError) -> Step:
 
 def _windows(
     log: PartitionLog, selection: Selection, start: int, stop: int
-) -> Iterator[tuple[Span, SegmentWindow, bool]]:
-    """Yield ascending parts of [start, stop), each with its window, and whether it is a lost range.
+) -> Iterator[tuple[Span, SegmentWindow, Selection, bool]]:
+    """Yield ascending parts of [start, stop), each with its window and selection, and whether it is a lost range.
 
     A segment may span a lost range, or have markers there. Its timestamps and keys say nothing about the lost records,
     so such a range is planned apart from the offsets that a filter may skip.
@@ -139,15 +139,29 @@ def _windows(
     lost = merge_spans(intersect(log.losses.recorded, start, stop)) if may_skip else []
     for lost_start, lost_stop in (*lost, (stop, stop)):
         for span, window in log.segments.windows(start, lost_start, partial(_affects_plan, selection), log.is_excluded):
-            yield span, window, False
-        for span, window in log.segments.windows(lost_start, lost_stop, partial(_may_have_lost_match, selection)):
-            yield span, window, True
+            yield span, window, selection, False
+        for_lost = _widen_for_lost_range(log, selection, lost_stop) if lost_start < lost_stop else selection
+        for span, window in log.segments.windows(lost_start, lost_stop, partial(_may_have_lost_match, for_lost)):
+            yield span, window, for_lost, True
         start = lost_stop
 
 
-def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[Step]:
-    horizon_ms, is_unlikely = selection.horizon_ms, False
-    for (first, last), window, is_lost in _windows(log, selection, start, stop):
+def _widen_for_lost_range(log: PartitionLog, selection: Selection, lost_stop: int) -> Selection:
+    """Drop the start time if the records after a lost range begin within the time range.
+
+    The range may have a segment without records, which only its writer's clock has dated. That may have been slow.
+    """
+    if selection.since_ms is None:
+        return selection
+    following = next(iter(log.segments.rows(lost_stop, lost_stop + 1)), None)
+    first_ms = None if following is None else following.remote.smallest_timestamp_ms
+    begins_in_range = first_ms is not None and first_ms >= selection.since_ms
+    return replace(selection, since_ms=None) if begins_in_range else selection
+
+
+def _steps(log: PartitionLog, requested: Selection, start: int, stop: int) -> Iterator[Step]:
+    horizon_ms, is_unlikely = requested.horizon_ms, False
+    for (first, last), window, selection, is_lost in _windows(log, requested, start, stop):
         hiding, offset = _hiding_timestamps(window.rows, selection.since_ms), first
         for row in window.rows:
             segment = row.remote

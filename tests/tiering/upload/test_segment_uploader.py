@@ -6,16 +6,20 @@ import os
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from kit.builders.logs import T0, DataDirectory, batch
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import view_of
 from kit.golden import golden, partitions
+from kit.harnesses import compaction
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.refused_deletes import RefusedDeletes
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.segments.open_transactions import read_producers
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.model import RemoteSettings
@@ -36,6 +40,7 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.retention import remote_deleter
 from tierd.tiering.startup.bucket_reconciler import resolve_interrupted_upload as settle
 from tierd.tiering.upload import index_files
+from tierd.tiering.upload.archive_history import ArchiveHistory
 from tierd.tiering.upload.producer_snapshots import snapshot_at
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
@@ -183,6 +188,30 @@ def test_missing_snapshot_is_rebuilt(tmp_path: Path, name: str) -> None:
         assert {entry.producer_id: entry for entry in parse_snapshot(original)}.items() <= {
             entry.producer_id: entry for entry in created
         }.items()
+
+
+def test_snapshot_is_rebuilt_from_the_bucket_if_the_earlier_segments_are_evicted(harness: Harness, tmp_path: Path):
+    """Without the open transaction, readers of the bucket would take its records for committed."""
+    data_dir = DataDirectory(tmp_path / "data")
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
+    log.append(batch(producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+    log.roll()
+    log.append(batch(), now_ms=T0)
+    log.roll()
+    log.end_transaction(7, 0, 0, commit=False, now_ms=T0)
+    compaction.flush(log)
+    view = log.view()
+    directory.close(clean=False)
+    evicted, segment = view.closed
+    harness.copier(view, evicted).run()
+    for path in (*view.directory.glob(f"{0:020d}.*"), *view.directory.glob("*.snapshot")):
+        path.unlink(missing_ok=True)
+
+    view = replace(view, closed=(segment,))
+    history = ArchiveHistory(harness.bucket, harness.clock, view, segment, partial(harness.catalog.covering, view.id))
+    row = SegmentUploader(harness.parts, OWNER, view, segment, history=history).run()
+    assert open_transactions(read_producers(harness.bucket, row.remote)) == [(0, 7)]
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ class ArchiveHistory:
             return False
         if validator.has_transactions or last.open_producers or list_open(parse_snapshot(snapshot)):
             return True
-        previous = self._find_previous()
+        previous = self._find_before(self.segment.base)
         if previous is not None and previous.layout.producer_snapshot.length - len(snapshot) >= ENTRY_BYTES:
             return True  # the replica does not know one of the producers
         self._remember(None, [], is_agreed=True)
@@ -103,7 +103,7 @@ class ArchiveHistory:
 
     def reconcile(self, files: IndexFiles, validator: BatchValidator, segment_id: Uuid) -> IndexFiles:
         """Return the corrected *files*. Earlier segments must be committed. Raises TierdError, OSError."""
-        previous, producers = self._find_previous(), parse_snapshot(files.producer_snapshot)
+        previous, producers = self._find_before(self.segment.base), parse_snapshot(files.producer_snapshot)
         carried = [] if previous is None else self._read_open(previous)
         in_source = {transaction.producer_id: transaction for transaction in list_open(producers)}
         if carried or in_source or validator.has_transactions:
@@ -122,15 +122,29 @@ class ArchiveHistory:
         self._remember(segment_id, _only_open(producers), is_agreed=is_agreed)
         return files
 
+    def read_archived_snapshot(self, offset: int) -> bytes | None:
+        """Return the bucket's producer snapshot at *offset*, if it has a readable one. Raises RemoteUnavailable.
+
+        For Kafka's log, return None. `is_needed` must see what the replica itself knows.
+        """
+        previous = self._find_before(offset)
+        if previous is None or previous.next_base > offset or isinstance(self.view, KafkaLogView):
+            return None
+        try:
+            return encode_snapshot(read_producers(self.bucket, previous))
+        except _UNREADABLE as error:
+            log.error("cannot rebuild a lost producer snapshot; earlier transactions will appear closed: %s", error)
+            return None
+
     def _remember(self, segment_id: Uuid | None, open_producers: list[ProducerEntry], *, is_agreed: bool) -> None:
         """A segment that Kafka no longer has shows nothing about the replica, which may have begun again since."""
         path = self.view.directory / log_file(locate_data(self.segment)[0])
         agreed_epoch = self.view.leader_epoch if is_agreed and self._source.has_file(path) else None
         self.cache[self.view.id] = LastUpload(segment_id, open_producers, agreed_epoch)
 
-    def _find_previous(self) -> RemoteSegment | None:
-        """Return the last earlier segment that is not empty, unless a gap follows it."""
-        previous = self.covering(self.segment.base - 1)
+    def _find_before(self, offset: int) -> RemoteSegment | None:
+        """Return the last segment before *offset* that is not empty, unless a gap follows it."""
+        previous = self.covering(offset - 1)
         while previous is not None and not previous.size_bytes:
             previous = self.covering(previous.base - 1)
         return previous

@@ -45,11 +45,15 @@ class IndexedSegment(SegmentView):
 
 
 def load_indexes(
-    view: PartitionView, segment: SegmentView, validator: BatchValidator, builder: IndexBuilder
+    view: PartitionView,
+    segment: SegmentView,
+    validator: BatchValidator,
+    builder: IndexBuilder,
+    read_archived: Callable[[int], bytes | None] = lambda _: None,
 ) -> SegmentIndexes:
-    """Return the indexes of a segment that *validator* has read. Blocking. Raises CorruptFile, OSError.
+    """Return the indexes of a segment that *validator* has read. Blocking. Raises TierdError, OSError.
 
-    A slice has no files of its own, so *builder* must have received its batches.
+    A slice has no files of its own, so *builder* must have received its batches. See `snapshot_at` for *read_archived*.
     """
     if isinstance(segment, IndexedSegment):
         return segment.load_indexes()
@@ -58,7 +62,7 @@ def load_indexes(
         (offset, timestamp), snapshot, aborted = _finish(builder), segment.snapshot, list(segment.aborted)
     else:
         offset, timestamp = _offset_and_time_indexes(view, segment, validator)
-        snapshot = snapshot_at(directory, view.closed, segment.next_base)
+        snapshot = snapshot_at(directory, view.closed, segment.next_base, read_archived=read_archived)
         aborted = _aborted_transactions(view, segment, validator)
     epochs = _leader_epochs(directory, segment, validator, view.log_start)
     files = IndexFiles(

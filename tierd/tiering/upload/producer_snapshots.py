@@ -16,12 +16,17 @@ from tierd.tiering.upload.segment_slice import SegmentSlice
 
 
 def snapshot_at(
-    directory: Path, closed: Iterable[SegmentView], offset: int, keep: Callable[[int, bytes], None] = lambda *_: None
+    directory: Path,
+    closed: Iterable[SegmentView],
+    offset: int,
+    keep: Callable[[int, bytes], None] = lambda *_: None,
+    read_archived: Callable[[int], bytes | None] = lambda _: None,
 ) -> bytes:
     """Return the producer snapshot at *offset*, the end of a *closed* segment.
 
     If its file is missing or corrupt, replay the segments since the previous snapshot. *keep* receives the offset and
-    the content of each snapshot that is rebuilt. Raises CorruptFile, OSError.
+    the content of each snapshot that is rebuilt. If the directory has no earlier one, *read_archived* returns the
+    bucket's snapshot at the first local offset. Raises TierdError, OSError.
     """
     if (stored := read_snapshot(directory, offset)) is not None:
         return stored
@@ -37,7 +42,8 @@ def snapshot_at(
         )
 
     found, later = find_snapshot(reversed(below), read)
-    snapshot = found or read_snapshot(directory, below[0].base) or encode_snapshot([])
+    start = below[0].base
+    snapshot = found or read_snapshot(directory, start) or read_archived(start) or encode_snapshot([])
     for segment in later:
         snapshot = _replay(directory, segment, snapshot)
         keep(ends[segment], snapshot)

@@ -289,7 +289,10 @@ class SegmentUploader:
             on_batch = index_files.index_batches(builder, view.settings.index_interval_bytes)
         scan_timestamps = self._resources.scan_timestamps
         validator = BatchValidator(segment.base, segment.next_base, where, on_batch, scan_timestamps=scan_timestamps)
-        return validator, partial(index_files.load_indexes, view, segment, validator, builder)
+        load_indexes = partial(index_files.load_indexes, view, segment, validator, builder)
+        if self._history is not None:
+            load_indexes = partial(load_indexes, self._history.read_archived_snapshot)
+        return validator, load_indexes
 
     def _choose_encoding(self) -> StorageEncoding:
         compress = self._resources.compress and is_worth_compressing(self._view.directory, self._segment)

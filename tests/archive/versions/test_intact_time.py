@@ -198,6 +198,27 @@ def test_head_is_put_back_only_with_its_pages(partition, page_returns):
     assert partition.search().time_ms == (before_copy if page_returns == "never" else before_delete)
 
 
+@pytest.mark.parametrize("segment_returns", ["never", "before the head", "after the head"])
+def test_head_is_put_back_only_with_the_segments_that_have_expired_since(partition, segment_returns):
+    partition.expire(0)
+    old_head = partition.store.get(HEAD_KEY)
+    partition.wait()
+    partition.put(partition.keys[20][0])
+    partition.wait()
+    partition.put(partition.keys[20][0], b"records")
+    partition.expire(10)
+    for key in partition.keys[10] if segment_returns == "before the head" else ():
+        partition.put(key, b"records")
+    before_copy = partition.wait()
+    partition.put(HEAD_KEY, old_head)
+    partition.wait()
+    for key in partition.keys[10] if segment_returns == "after the head" else ():
+        partition.put(key, b"records")
+    before_delete = partition.wait()
+    partition.delete(20)
+    assert partition.search().time_ms == (before_copy if segment_returns == "never" else before_delete)
+
+
 def test_repeated_garbage_is_not_a_repair(partition):
     partition.put(HEAD_KEY)
     partition.wait()

@@ -49,7 +49,7 @@ class DamageTimeline:
             lambda key: HeadHistory(reader, keys, list_history(reader, key))
         )
         self._is_copy = cache(self._compare)
-        self._load_page_histories = cache(self._list_page_histories)
+        self._load_deleted_objects = cache(self._list_deleted_objects)
         self._wal = WalEvidence(reader, keys)
 
     @property
@@ -115,7 +115,7 @@ class DamageTimeline:
             if not (new.version_id in foreign or is_repeated or (old.marker and is_immutable)):
                 break
             is_put_back = not is_immutable and new.version_id in foreign and self._is_put_back(new, history, foreign)
-            if is_put_back and not self._lacks_page(new, time_ms):
+            if is_put_back and not self._lacks_object(new, time_ms):
                 break
             run.append(Change(old, new))
         while run and run[-1].new.version_id not in foreign:
@@ -136,25 +136,41 @@ class DamageTimeline:
         has_same_etag = any(old.etag == new.etag for old in sources)
         return has_same_etag or any(self._is_copy(old, new) for old in sources[-_COMPARED_VERSIONS:])
 
-    def _lacks_page(self, version: ObjectVersion, time_ms: int) -> bool:
-        """Return whether *version* is a head with a page that was already deleted, and was not put back by *time_ms*.
+    def _lacks_object(self, version: ObjectVersion, time_ms: int) -> bool:
+        """Return whether *version* is a head that needs an already deleted object, not put back by *time_ms*.
 
-        Such a head is unreadable. The page's deletion does not show this damage, because tierd deletes unused pages.
+        The deletion does not show this damage, because tierd itself deletes unused pages and expired segments.
         """
-        for history in self._load_page_histories(version):
-            earlier = [page for page in history if page.modified_ms <= version.modified_ms]
-            later = (page for page in history[len(earlier) :] if page.modified_ms <= time_ms)
-            if earlier and earlier[-1].marker and all(page.marker for page in later):
+        for history in self._load_deleted_objects(version):
+            earlier = [item for item in history if item.modified_ms <= version.modified_ms]
+            later = (item for item in history[len(earlier) :] if item.modified_ms <= time_ms)
+            if earlier and earlier[-1].marker and all(item.marker for item in later):
                 return True
         return False
 
-    def _list_page_histories(self, version: ObjectVersion) -> list[History]:
+    def _list_deleted_objects(self, version: ObjectVersion) -> list[History]:
+        """If *version* is a head, return the histories with a delete marker among its pages and live segments."""
         is_head = isinstance(self._keys.parse(version.key), HeadKey)
         head = read_document(self._reader, HEAD, version) if is_head else None
         if head is None:
             return []
-        keys = (page_key(self._keys, head, page) for page in head.pages)
-        return [list_history(self._reader, key) for key in keys]
+        pages = (list_history(self._reader, page_key(self._keys, head, page)) for page in head.pages)
+        folder = self._keys.partition_folder(head.topic, head.topic_id, head.partition)
+        deleted = filter(_has_marker, self._reader.list_versions(folder))
+        heads = self._load_heads(version.key)
+        segments = (newest_first[::-1] for newest_first in deleted if self._is_live(heads, head, newest_first[0].key))
+        return [*filter(_has_marker, pages), *segments]
+
+    def _is_live(self, heads: HeadHistory, head: Head, key: str) -> bool:
+        """Return whether *key* is an object of a segment that *head* serves."""
+        parsed = self._keys.parse(key)
+        if not isinstance(parsed, SegmentObject):
+            return False
+        try:
+            entry = heads.find_entry(head, max(parsed.name.base, head.log_start))
+        except MissingEvidence:
+            return False
+        return entry is not None and entry.segment_id == parsed.name.segment_id
 
     def _find_unrepaired(self, run: list[Change]) -> Change | None:
         """Return the change that follows the last copy of the original version, unless that copy ends the *run*."""
@@ -213,6 +229,10 @@ class DamageTimeline:
             with suppress(MissingEvidence):
                 return heads, heads.read(index)
         raise MissingEvidence
+
+
+def _has_marker(versions: History) -> bool:
+    return any(version.marker for version in versions)
 
 
 def _get_folder(key: str) -> str:

@@ -1,16 +1,22 @@
 """The recovery point of `tierd status --remote` agrees with `restore --consistent`, and names its cause."""
 
 import json
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
 from kit.builders.watch_archive import MINUTE_MS, WatchArchive
 from kit.harnesses.cli import tierd
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.base.clock import SystemClock, format_utc
+from tierd.base.ids import PartitionId
+from tierd.remote.crc import crc32c
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.commit_files import LOG_START, CommitPoint
-from tierd.remote.metadata.node_reports import ReportedWait, StoppedTopic, put_node, read_node
+from tierd.remote.metadata.node_reports import ArchivedEnds, ReportedWait, StoppedTopic, put_node, read_node
+from tierd.remote.store_factory import Bucket
 
 POINT_MS = SystemClock().now_ms() - 10 * MINUTE_MS
 
@@ -111,3 +117,22 @@ def test_group_offsets_are_exact_if_the_commit_history_reaches_the_point(
     coverage = replace(CommitCoverage(partition_count=1, points=(point,)), **changes)
     report(archive, 2, {"sums": POINT_MS}, commit_history=coverage)
     assert f"\n  group offsets: {text}\n" in tierd(capsys, "status", "--remote", archive.url).out
+
+
+@pytest.mark.parametrize("evidence", ["topic files", "reports", "corrupt reports", "catalog", None])
+def test_damaged_archive_is_not_empty(archive, tmp_path, evidence):
+    ends = ArchivedEnds(topic="sums", topic_id=archive.logs["sums"].topic_id, ends={0: 1})
+    report(archive, 2, {"sums": POINT_MS}, archived_ends=(ends,))
+    kept = {"topic files": archive.keys.topics_folder, "reports": archive.keys.nodes_folder}
+    kept["corrupt reports"] = kept["reports"]
+    for info in list(archive.store.list("")):
+        if evidence not in kept or not info.key.startswith(kept[evidence]):
+            archive.store.delete([info.key])
+        elif evidence != "reports":
+            archive.store.put(info.key, b"garbage", crc32c=crc32c(b"garbage"))
+    with closing(Catalog.open(tmp_path / "catalog.sqlite")) as catalog:
+        catalog.ensure_partition(part := PartitionId(ends.topic_id, 0), "sums")
+        if evidence == "catalog":
+            catalog.set_copied_to(part, 1)
+        status = RecoveryReader(Bucket(archive.store, archive.keys, archive.url), catalog, SystemClock()).read(())
+    assert status.state == ("empty" if evidence is None else "unknown")

@@ -25,6 +25,10 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
 
+_DAMAGED = RecoveryStatus(
+    state=RecoveryState.UNKNOWN, error="the archive's metadata is missing or corrupt; run `tierd verify`"
+)
+
 
 class RecoveryReader:
     """Only one call may run at a time. Unchanged topic files are read once."""
@@ -41,10 +45,14 @@ class RecoveryReader:
         Raises the bucket's errors.
         """
         store, keys = self._bucket.store, self._bucket.keys
-        reports = list(read_nodes(store, keys, on_unreadable=lambda *_: None))  # `status` lists those separately
-        topics = list(self._list_topics(scanned))
+        unreadable_nodes: dict[int, str] = {}
+        reports = list(read_nodes(store, keys, unreadable_nodes.__setitem__))
+        files = self._read_topic_files()
+        topics = list(self._list_topics(scanned, files))
         if not topics:
-            return RecoveryStatus(state=RecoveryState.EMPTY)
+            has_corrupt_metadata = bool(unreadable_nodes or self._files.unreadable)
+            is_damaged = has_corrupt_metadata or self._has_uploads_without_file(reports, files)
+            return _DAMAGED if is_damaged else RecoveryStatus(state=RecoveryState.EMPTY)
         if not self._follows_cluster(reports):
             return RecoveryStatus(state=RecoveryState.PER_PARTITION)
         reports = include_wal(self._bucket, reports)
@@ -65,8 +73,13 @@ class RecoveryReader:
         archive = read_archive(store, keys)
         return archive is not None and archive.kafka_cluster is not None
 
-    def _list_topics(self, scanned: Iterable[ArchivedTopic]) -> Iterator[RecoveredTopic]:
-        files = self._read_topic_files()
+    def _has_uploads_without_file(self, reports: Sequence[NodeReport], files: Sequence[TopicFile]) -> bool:
+        """Return whether a report or the catalog has segments of a topic that has no topic file or tombstone."""
+        uploaded = {item.topic_id for report in reports for item in report.archived_ends or ()}
+        uploaded.update(row.part.topic_id for row in self._catalog.partitions() if row.copied_to)
+        return bool(uploaded - {file.topic_id for file in files})
+
+    def _list_topics(self, scanned: Iterable[ArchivedTopic], files: Sequence[TopicFile]) -> Iterator[RecoveredTopic]:
         deleted = {file.topic_id for file in files if file.deleted_ms is not None}
         unscanned = {topic.topic_id: topic for topic in _describe_files([f for f in files if f.deleted_ms is None])}
         for topic in scanned:

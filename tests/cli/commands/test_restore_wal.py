@@ -365,19 +365,44 @@ def test_encrypted_wal_needs_its_key(capsys, tmp_path, to):
     assert read_logs(to) == [log.read() for log in wal.logs]
 
 
-def test_as_of_reads_the_wal_of_that_time(capsys, to, monkeypatch):
+@pytest.fixture
+def versioned(monkeypatch):
+    """A bucket that the commands read with --as-of, and its clock."""
+
     def open_store(url, *_, as_of_ms, **__):
         past = AsOfStore(bucket.store, bucket.keys, as_of_ms, url=url, transfers=bucket.transfers)
         return replace(bucket, store=past, as_of_ms=as_of_ms)
 
     clock = FakeClock()
     bucket = Bucket(VersionedMemoryStore(clock), Keys(""), "s3://versioned/")
+    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
+    return bucket, clock
+
+
+def test_as_of_reads_the_wal_of_that_time(capsys, to, versioned):
+    bucket, clock = versioned
     wal = WalArchive(bucket)
     first = wal.fill()
     as_of_ms = clock.now_ms() + 10_000
     clock.advance(600_000)
     bucket.store.delete([first, wal.fill(), bucket.keys.wal_record])
-    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
     done = tierd(capsys, "restore", "--remote", bucket.url, "--to", to, "--as-of", str(as_of_ms))
     assert done.code == 0, done
     assert read_logs(to) == [log.read(0, 1) for log in wal.logs]
+
+
+@pytest.mark.parametrize("is_erased", [False, True])
+@pytest.mark.parametrize("flags", [(), ("--dry-run",)])
+def test_as_of_warns_if_the_last_wal_object_of_that_time_may_be_erased(capsys, to, versioned, is_erased, flags):
+    bucket, clock = versioned
+    wal = WalArchive(bucket)
+    wal.fill()
+    last = wal.fill()
+    as_of_ms = clock.now_ms() + 10_000
+    clock.advance(600_000)
+    wal.fill()
+    if is_erased:
+        bucket.store.delete_versions([(last, version.version_id) for version in bucket.store.iter_versions(last)])
+    done = tierd(capsys, "restore", "--remote", bucket.url, "--to", to, "--as-of", str(as_of_ms), "--json", *flags)
+    assert done.code == 0, done
+    assert len(json.loads(done.out)["wal"]["warnings"]) == is_erased

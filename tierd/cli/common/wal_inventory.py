@@ -3,14 +3,18 @@
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.versions.wal_end import describe_erased_wal_end
 from tierd.archive.wal.view.opening import open_wal_view
 from tierd.archive.wal.view.report import WalReport
 from tierd.base.errors import Archived, StartRefused, UsageError
 from tierd.cli.common.output import progress_bars
 from tierd.remote.errors import KeyMissing
+
+_EMPTY_REPORT = WalReport(cut_ms=None, partitions=(), warnings=(), failures=())
 
 
 @contextmanager
@@ -22,7 +26,11 @@ def open_wal_inventory(
         with _download_progress() as show:
             opening = open_wal_view(unscanned.bucket, wanted, excluded, parent=parent, on_progress=show)
             view = resources.enter_context(opening)
-        yield BucketInventory(view.bucket, unscanned.catalog), view.report
+        report = view.report
+        if (warning := describe_erased_wal_end(unscanned.bucket)) is not None:
+            report = report or _EMPTY_REPORT
+            report = replace(report, warnings=(*report.warnings, warning))
+        yield BucketInventory(view.bucket, unscanned.catalog), report
 
 
 @contextmanager
@@ -44,7 +52,7 @@ def open_for_preview(
             return
     failures = () if isinstance(obstacle, Archived) else (f"the write-ahead log is left out of this plan: {obstacle}",)
     try:
-        yield unscanned, WalReport(cut_ms=None, partitions=(), warnings=(), failures=failures)
+        yield unscanned, replace(_EMPTY_REPORT, failures=failures)
     except (StartRefused, UsageError) as error:  # the WAL may have the offsets or recovery points that the plan lacks
         raise obstacle from error
 

@@ -5,7 +5,8 @@ import pytest
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile
-from tierd.tiering.metadata.resume_policy import OutputEvidence, choose_snapshot, rewind_offsets
+from tierd.remote.metadata.node_reports import ArchivedEnds, NodeReport
+from tierd.tiering.metadata.resume_policy import OutputEvidence, choose_snapshot, find_stalled_ends, rewind_offsets
 from tierd.tiering.model.kafka_resume import ContinuedLog
 
 OUT, OTHER = Uuid(b"o" * 16), Uuid(b"x" * 16)
@@ -36,6 +37,8 @@ CASES = {
     "unknown but reached later": ([{OUT: [None]}, {OUT: [10, 1]}], {}, 0),
     "unread topic": ([{OUT: [5]}, {}], {"created_ms": {OUT: 0}}, 0),
     "later topic": ([{}, {}], {"created_ms": {OUT: 2}}, 1),
+    "truncated": ([{OUT: [10]}, {OUT: [8]}], {"recovery_points": {PART: 0}, "stalled_ends": {PART: 10}}, 0),
+    "not uploaded": ([{OUT: [5]}, {OUT: [10]}], {"recovery_points": {PART: 0}, "stalled_ends": {PART: 5}}, 1),
     "no end offsets": ([None, None], {}, 1),
 }
 
@@ -55,6 +58,25 @@ def test_repartition_topic_needs_its_unconsumed_records(consumed, end, is_chosen
     snapshot = KafkaGroupFile(offsets(0, "app-x-repartition", app=consumed), end_offsets={OUT: [end]})
     choice = choose_snapshot([snapshot], OutputEvidence(logs=logs(gaps=((4, 6),))))
     assert (choice.snapshot is not None) == is_chosen
+
+
+@pytest.mark.parametrize(
+    ("snapshot_ms", "other_point_ms", "written_ms", "is_stalled"),
+    [
+        pytest.param(60_000, 0, 60_000, True, id="later snapshot"),
+        pytest.param(1_000, 60_000, 60_000, True, id="later point of another partition"),
+        pytest.param(1_000, 0, 60_000, False, id="source is lost"),
+        pytest.param(60_000, 0, 1_000, False, id="report is not due yet"),
+    ],
+)
+def test_partition_is_stalled_if_its_point_stands_still_alone(snapshot_ms, other_point_ms, written_ms, is_stalled):
+    idle = dict.fromkeys(("node", "partitions", "waiting_segments", "waiting_bytes", "only_here_bytes"), 0)
+    ends = (ArchivedEnds(topic="t", topic_id=OUT, ends={0: 10}),)
+    report = NodeReport(
+        **idle, host="", tierd="", oldest_waiting_ms=None, written_ms=written_ms, mirror=True, archived_ends=ends
+    )
+    points = {PART: 0, PartitionId(OTHER, 0): other_point_ms}
+    assert find_stalled_ends([report], points, snapshot_ms) == ({PART: 10} if is_stalled else {})
 
 
 def test_offsets_only_go_back():

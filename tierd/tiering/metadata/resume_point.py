@@ -18,7 +18,13 @@ from tierd.remote.metadata.wal_coverage import find_wal_points
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.metadata.group_and_acl_backups import has_promotion_backup
-from tierd.tiering.metadata.resume_policy import OutputEvidence, SnapshotChoice, choose_snapshot, rewind_offsets
+from tierd.tiering.metadata.resume_policy import (
+    OutputEvidence,
+    SnapshotChoice,
+    choose_snapshot,
+    find_stalled_ends,
+    rewind_offsets,
+)
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 
 log = logging.getLogger(__name__)
@@ -42,12 +48,14 @@ def choose_resume_point(
     live = {key: topic for key, topic in described.items() if topic.deleted_ms is None}
     reports = list(read_nodes(store, keys))
     left_out = {*retired, *_find_excluded(live, reports), *(t.topic_id for t in topics if t.deleted_ms is not None)}
+    recovery_points = _find_recovery_points(reports, logs)
     evidence = OutputEvidence(
         logs={item.part: item for item in logs},
         ignored=frozenset(left_out | (described.keys() - live.keys())),
         successors=_find_successors(described, live),
         created_ms={topic.topic_id: topic.created_ms for topic in topics if topic.topic_id in live},
-        recovery_points=_find_recovery_points(reports, logs),
+        recovery_points=recovery_points,
+        stalled_ends=find_stalled_ends(reports, recovery_points, newest.offsets.taken_ms),
     )
     choice = choose_snapshot(chain([newest], snapshots), evidence)
     offsets = rewind_offsets(newest.offsets, choice.snapshot.offsets if choice.snapshot else None)

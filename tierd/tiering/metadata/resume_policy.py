@@ -10,9 +10,15 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_names import is_repartition_topic_of
+from tierd.remote.metadata.coverage_report import ungroup_archived_ends
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile
+from tierd.remote.metadata.node_reports import NodeReport
+from tierd.remote.metadata.wal_coverage import find_wal_points
 from tierd.tiering.model.kafka_resume import ContinuedLog
+
+_STALLED_AFTER_MS = 30_000
+"""A mirror that follows a partition confirms its end more often than this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +33,8 @@ class OutputEvidence:
     created_ms: Mapping[Uuid, int] = field(default_factory=dict)
     """A later snapshot that omits one of these topics has failed to read it."""
     recovery_points: Mapping[PartitionId, int] = field(default_factory=dict)
+    stalled_ends: Mapping[PartitionId, int] = field(default_factory=dict)
+    """See `find_stalled_ends`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +43,24 @@ class SnapshotChoice:
     """None if output is missing for every snapshot. One without end offsets could not be checked."""
     behind: Sequence[PartitionId]
     """The partitions that rule out the newest snapshot. Empty if that is chosen."""
+
+
+def find_stalled_ends(
+    reports: Iterable[NodeReport], recovery_points: Mapping[PartitionId, int], newest_snapshot_ms: int
+) -> dict[PartitionId, int]:
+    """Return the archived end offsets of a mirror's partitions whose recovery points stood still while Kafka ran.
+
+    A point normally waits only for an upload. If a later snapshot has an end offset that was already archived, the
+    mirror had stopped instead, as after a truncation, and Kafka may have had other records at these offsets.
+    """
+    running_ms = max([newest_snapshot_ms, *recovery_points.values()])
+    stalled = {}
+    for report in (report for report in reports if report.mirror):
+        ends = {part: end for part, (_, end) in ungroup_archived_ends(report.archived_ends or ()).items()}
+        ends |= {part: max(point.end, ends.get(part, 0)) for part, point in find_wal_points([report.wal]).items()}
+        expected_ms = min(running_ms, report.written_ms) - _STALLED_AFTER_MS
+        stalled |= {part: end for part, end in ends.items() if recovery_points.get(part, expected_ms) < expected_ms}
+    return stalled
 
 
 def choose_snapshot(newest_first: Iterable[KafkaGroupFile], evidence: OutputEvidence) -> SnapshotChoice:
@@ -72,7 +98,8 @@ def _find_lacking(
         log = evidence.logs.get(part) or ContinuedLog(part=part, start=0, end=0, intact_end=0)
         has_later_point = evidence.recovery_points.get(part, -1) >= offsets.taken_ms
         is_archived = has_later_point and log.intact_end == log.end
-        if end is None:
+        may_be_truncated = end is not None and end <= evidence.stalled_ends.get(part, -1) and not has_later_point
+        if end is None or may_be_truncated:
             is_complete = is_archived
         elif part in consumed:
             is_complete = _has_range(log, consumed[part], end)

@@ -54,7 +54,7 @@ def find_stalled_ends(
     mirror had stopped instead, as after a truncation, and Kafka may have had other records at these offsets.
     """
     running_ms = max([newest_snapshot_ms, *recovery_points.values()])
-    stalled = {}
+    stalled: dict[PartitionId, int] = {}
     for report in (report for report in reports if report.mirror):
         ends = {part: end for part, (_, end) in ungroup_archived_ends(report.archived_ends or ()).items()}
         ends |= {part: max(point.end, ends.get(part, 0)) for part, point in find_wal_points([report.wal]).items()}

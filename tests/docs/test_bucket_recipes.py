@@ -15,6 +15,8 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AdminClient
 
 from kit.clients import traffic, transactions
 from kit.harnesses import daemon_ops
@@ -209,6 +211,34 @@ def test_archive_is_put_back_with_later_uploads_and_erasures(site, mode, host, i
     else:
         site.start_host("second", site.url, "--recover", "--take-over")
     site.check_archiving(site.url)
+
+
+@pytest.mark.parametrize("deleted_to", [25, pytest.param(5, marks=FULL)])
+def test_archive_is_put_back_with_later_deletions_and_settings(site, deleted_to):
+    site.open("own")
+    site.archive()
+    site.archive()
+    site.note_time()
+    site.archive()
+    admin = AdminClient({"bootstrap.servers": site.daemon.address})
+    for result in admin.delete_records([TopicPartition("orders", 0, deleted_to)]).values():
+        result.result()
+    del admin  # it would keep connecting to the stopped daemon
+    daemon_ops.alter(site.daemon, "orders", retention_ms="123456789")
+    daemon_ops.delete(site.daemon, "cards")
+    site.daemon.stop()
+    site.damage(site.list_objects())
+
+    site.run(*PUT_BACK)
+    site.start_host("second", site.url, "--recover", "--take-over")
+    assert "cards" not in daemon_ops.topics(site.daemon)
+    assert "123456789" in site.tierd("topics", "describe", "orders", "--json", *site.daemon.location_args)
+    offsets = site.tierd("cat", "orders", "--remote", site.url, "-f", "%o\\n").split()
+    assert list(map(int, offsets)) == list(range(deleted_to, 30))
+    del site.sent["cards"]
+    site.archive()
+    site.tierd("verify", "--deep", "--remote", site.url)
+    assert not site.daemon.status()["problems"]
 
 
 def start_with_wal(site):

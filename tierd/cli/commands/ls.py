@@ -72,8 +72,10 @@ def ls(archive: Archive, topic: str | None, check: bool, as_json: bool, thaw: Th
         }
         if topic is None and archive.reader.inventory.bucket.as_of_ms is not None:
             from tierd.archive.records.recorded_erasures import list_erasures
+            from tierd.archive.versions.later_changes import list_later_changes
 
             document["erasures"] = list(map(asdict, list_erasures(archive.reader.inventory)))
+            document["later_changes"] = list(map(asdict, list_later_changes(archive.reader.inventory.bucket)))
         print_json(document)
     else:
         lines = _topic_table(listing) if topic is None else _partition_tables(listing)

@@ -6,6 +6,7 @@ from unittest.mock import patch
 from simulation import kafka_client
 from simulation.group_commits import GroupCommits
 from simulation.kafka.cluster import Transaction
+from simulation.kernel import kernel
 from simulation.mirror_cases import Case
 from tierd.base.errors import RemoteUnavailable
 from tierd.daemon import registry_state
@@ -75,6 +76,26 @@ def promotion_is_repeated_after_aborting_output(rng, root):
     case.require_offset(1, is_rewound=True)
 
 
+def promotion_from_the_bucket_follows_a_truncation(rng, root):
+    """The source's new log is no longer than the archived one, and only the lost disk knew of the truncation."""
+    case = _Application(rng, root)
+    stale = min(case.partition.state.in_sync - {case.partition.state.leader})
+    case.cluster.shrink_in_sync(case.partition, stale)
+    case.receive()
+    case.produce("ab")
+    case.commit()
+    case.receive()
+    case.copy(case.mirror)
+    case.cluster.elect(case.partition, stale)
+    case.produce("c")
+    kernel.sleep(60)
+    case.commit()
+    kernel.sleep(60)
+    case.mirror.wipe()
+    assert case.promote("--recover", "--take-over"), case.mirror.daemon.err
+    case.require_offset(1, is_rewound=True)
+
+
 def promotion_lacks_a_new_partition(rng, root):
     """Only Kafka's snapshots show the partition. Without it, producers would send their keys elsewhere."""
     case = Case(rng, root, settings={"remote.groups.interval.ms": 5_000, "mirror.refresh.interval.ms": 60_000})
@@ -93,6 +114,7 @@ def _count_partitions(node):
 
 
 CASES = {
+    "promotion_from_the_bucket_follows_a_truncation": promotion_from_the_bucket_follows_a_truncation,
     "promotion_lacks_a_new_partition": promotion_lacks_a_new_partition,
     "promotion_has_all_output": partial(_promote_before_an_upload, loses_disk=False),
     "promotion_from_the_bucket_lacks_output": partial(_promote_before_an_upload, loses_disk=True),

@@ -146,7 +146,7 @@ class ArchivedPartition:
     open_from: int | None = None
     """The first offset of the oldest transaction whose end marker is not in the bucket, or None if there is none."""
     awaited: tuple[PendingGap, ...] = ()
-    """In watch mode, the missing ranges whose loss is not accepted yet, because another instance may have them."""
+    """The missing ranges whose loss is not accepted yet, so that they may still be uploaded or put back."""
 
     @property
     def last_stable(self) -> int:

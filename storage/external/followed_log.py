@@ -172,9 +172,7 @@ class FollowedLog(Log):
         ahead = [awaited for awaited in bucket.awaited if awaited.stop > offset] + [
             PendingGap(bucket.end, self.local_start, bucket.last_stable)
         ]
-        stops = [
-            awaited.stable_to if committed else awaited.start for awaited in ahead if awaited.start < self.local_start
-        ]
+        stops = [awaited.find_read_end(committed=committed) for awaited in ahead if awaited.start < self.local_start]
         return min([super().remote_end(offset, committed=committed), *stops])
 
     @property

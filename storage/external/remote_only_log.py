@@ -1,9 +1,10 @@
 """A read-only log without files, for a partition that exists only in the bucket (archive mode)."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.base.offset_ranges import PendingGap
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format.checkpoint_files import EpochEntry
 from tierd.storage.format.file_names import partition_directory
@@ -21,6 +22,15 @@ from tierd.storage.state.producer_state import ProducerStateManager
 READ_ONLY = "this partition is read-only: tierd is running in archive mode"
 
 
+class RemoteOnlyLog(Log):
+    awaited: Sequence[PendingGap] = ()
+
+    def remote_end(self, offset: int, *, committed: bool) -> int:
+        """Unlike `Log.remote_end`, also stop before missing offsets that may still arrive."""
+        stops = (gap.find_read_end(committed=committed) for gap in self.awaited if gap.stop > offset)
+        return min([super().remote_end(offset, committed=committed), *stops])
+
+
 def make_remote_only_log(
     context: LogContext,
     home: Path,
@@ -33,6 +43,7 @@ def make_remote_only_log(
     log_end: int,
     last_stable: int,
     epochs: Iterable[EpochEntry],
+    awaited: Sequence[PendingGap] = (),
 ) -> Log:
     """Return a log without local segments. Event loop thread only.
 
@@ -44,8 +55,9 @@ def make_remote_only_log(
     loaded = placeholder_state(context, directory, name, topic_id, local_start)
     loaded.log_start, loaded.log_end, loaded.recovery_point = log_start, log_end, log_end
     loaded.lineage.replace(list(epochs))
-    log = Log(context, name, topic_id, directory, settings, loaded)
+    log = RemoteOnlyLog(context, name, topic_id, directory, settings, loaded)
     log.read_only = READ_ONLY
+    log.awaited = awaited
     log.high_watermark, log.last_stable = log_end, last_stable
     return log
 

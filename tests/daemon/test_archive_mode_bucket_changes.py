@@ -24,7 +24,9 @@ from tierd.daemon.offline.status import offline_status
 from tierd.daemon.startup.assembly import LocalStorage
 from tierd.remote import crc
 from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.metadata.heads import Gap, Head, update_head
 from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.wire.errors import ErrorCode
 
@@ -152,7 +154,45 @@ def test_partitions_appear_and_disappear_with_their_objects(tmp_path: Path) -> N
         assert fetched(client, "plain", 0)
 
 
-def test_gap_is_skipped_and_reported(tmp_path: Path) -> None:
+def test_consumers_wait_at_a_gap_until_it_is_repaired_or_accepted(tmp_path: Path) -> None:
+    """The lost segment has the marker of the transaction that begins at offset 1."""
+    partition = with_an_abort_at_2(tmp_path, (0, 2), (2, 3), (3, 4))
+    bucket = in_folder(tmp_path / "bucket").bucket
+    write_head(bucket, partition.topic_id)
+    with serving(tmp_path / "bucket", tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+
+        def fetch(offset: int, isolation: int = 0) -> bytes:
+            got = client.fetch("orders", offset, isolation_level=isolation, max_wait=200)
+            assert got.error_code == 0
+            return bytes(got.records or b"")
+
+        def lose_segment() -> list[tuple[Path, Path]]:
+            taken = moved(tmp_path / "bucket", tmp_path / "lost", f"{2:020d}-*")
+            (problem,) = until("the gap", lambda: archive.status()["problems"] or None)
+            assert "consumers wait" in problem["detail"]
+            return taken
+
+        taken = lose_segment()
+        assert bytes(fetched(client, "orders", 0, isolation_level=1).records) == partition.log(0, 1)
+        assert (fetch(1, isolation=1), fetch(2)) == (b"", b"")
+        assert bytes(fetched(client, "orders", 3).records) == partition.log(3, 4)
+        for where, path in taken:
+            path.rename(where)
+        until("the repair", lambda: fetch(2).startswith(partition.log(2, 3)))
+
+        lose_segment()
+        write_head(bucket, partition.topic_id, gaps=(Gap(start=2, stop=3, reason="test"),))
+        until("the acceptance", lambda: fetch(2) == partition.log(3, 4))
+        assert not archive.status()["problems"]
+
+
+def write_head(bucket: Bucket, topic_id: Uuid, **fields: object) -> None:
+    """Give the partition a head of own mode. It has no entries yet, so the listing decides."""
+    head = Head(topic="orders", topic_id=topic_id, partition=0, epoch=0, incarnation=topic_id, updated_ms=0, **fields)
+    update_head(bucket.store, bucket.keys, lambda _: head, topic="orders", topic_id=topic_id, partition=0)
+
+
+def test_gap_in_a_bucket_of_the_plugin_is_skipped_and_reported(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "txn")
     moved(bucket, tmp_path / "lost", f"{72:020d}-*.log")
     with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:

@@ -16,6 +16,9 @@ class PendingGap:
     stable_to: int
     """Where read_committed consumers wait: the start of a transaction that may end in the missing range."""
 
+    def find_read_end(self, *, committed: bool) -> int:
+        return self.stable_to if committed else self.start
+
 
 def merge_spans(spans: Iterable[Span]) -> list[Span]:
     """Merge adjacent and overlapping ranges, and return them in ascending order."""

@@ -127,7 +127,7 @@ def _describe_remote_loss(start: int, stop: int, stored: StoredOffsets) -> str:
     if start in stored.awaited_starts:
         return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
     if stored.is_bucket_only:
-        return f"offsets {start} to {stop - 1} are lost in the bucket: consumers skip them"
+        return f"offsets {start} to {stop - 1} are lost in the bucket, so consumers do not get them"
     on_disk = start >= stored.local_start
     refetch = "run `tierd refetch` if the source has them, " if stored.is_mirrored else ""
     remedy = (

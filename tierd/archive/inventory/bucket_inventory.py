@@ -30,7 +30,7 @@ from tierd.archive.wal.logged_ends import read_logged_ends
 from tierd.archive.wal.presence import has_wal
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, uncovered
+from tierd.base.offset_ranges import Span, covers, subtract, uncovered
 from tierd.base.text import counted
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
@@ -278,7 +278,9 @@ class BucketInventory:
             )
         live_tails = [item for item in tails.items() if item[0].topic_id in topics]
         scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_tail(bucket, *item)), live_tails))
-        awaiting = {part: item for part, item in scanned.items() if item.view.awaited}
+        awaiting = {
+            part: item for part, item in scanned.items() if item.view.awaited and by_head[part].node is not None
+        }
         self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
         for part in (scanned.keys() - by_head.keys()) & self.coverage.archived_ends.keys():
@@ -337,6 +339,14 @@ class BucketInventory:
         """Return whether the remote end offset is at or after the end of [start, stop). Thread-safe."""
         entry = self._partitions.get(part)
         return entry is not None and stop <= entry.inventory.view.log_end
+
+    def is_skippable(self, part: PartitionId, start: int, stop: int) -> bool:
+        """Return whether a scan has found [start, stop) to be deleted, or lost and not awaited. Thread-safe."""
+        if (entry := self._partitions.get(part)) is None:
+            return False
+        view = entry.inventory.view
+        given_up = subtract(view.remote.lost, [(gap.start, gap.stop) for gap in view.awaited])
+        return covers([(0, view.log_start), *given_up], start, stop)
 
     @property
     def topics_with_file(self) -> set[Uuid]:

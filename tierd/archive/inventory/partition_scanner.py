@@ -119,7 +119,7 @@ class PartitionScanner:
         if head is not None and head.kept_from is not None:
             view = replace(view, kept_from=head.kept_from)
         losses = LossMap.of(head)
-        if head is not None and head.node is not None:
+        if head is not None:  # without one, no gap can be accepted
             view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, losses)))
             view = replace(view, remote=replace(view.remote, accepted=losses.gap_spans))
         if losses.purged:

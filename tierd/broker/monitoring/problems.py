@@ -55,7 +55,7 @@ def _partition_problems(partitions: PartitionManager, partition: Partition, now_
 def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -> StoredOffsets:
     local_log = partition.log
     remote = partition.remote
-    lost = remote.lost if remote is not None and local_log.may_lag else ()
+    lost = remote.lost if remote is not None and partition.archived else ()
     return StoredOffsets(
         name=partition.name,
         remote=remote,

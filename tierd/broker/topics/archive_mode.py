@@ -122,6 +122,7 @@ def remote_only_log_factory(data_dir: LogDirectory) -> LogFactory:
             log_end=archived_partition.log_end,
             last_stable=archived_partition.last_stable,
             epochs=[EpochEntry(entry.epoch, entry.start) for entry in archived_partition.epochs],
+            awaited=archived_partition.awaited,
         )
 
     return make

@@ -17,18 +17,24 @@ async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) 
     ring = load_key_ring(options.remote.encryption.key_files)
     resources = await process.open_resources(options, ring, read_only=True)
     inventory = BucketInventory(resources.bucket, resources.catalog)
-    _, poller = serve_inventory(process, options, inventory, lambda part, start, stop: False)
+    # The catalog shows a new gap before the broker knows that consumers must wait there.
+    _, poller = serve_inventory(process, options, inventory, inventory.is_skippable, skip_gaps=False)
     process.cleanup.callback(resources.store.close)
     call_after_outages(resources, poller.retry_failed_scan)
     register_archive_handlers(process, poller)
 
 
 def serve_inventory(
-    process: TiererProcess, options: TiererOptions, inventory: BucketInventory, is_skippable_gap: GapPredicate
+    process: TiererProcess,
+    options: TiererOptions,
+    inventory: BucketInventory,
+    is_skippable_gap: GapPredicate,
+    *,
+    skip_gaps: bool = True,
 ) -> tuple[RemoteReader, BucketPoller]:
     """Serve reads of all partitions in the bucket, and create the poller that keeps *inventory* up to date."""
     process.cleanup.callback(inventory.catalog.close)
-    reader = open_reader(process, options, inventory.bucket, inventory.catalog, is_skippable_gap, skip_gaps=True)
+    reader = open_reader(process, options, inventory.bucket, inventory.catalog, is_skippable_gap, skip_gaps=skip_gaps)
     poller = BucketPoller(
         inventory,
         options.remote.refresh_interval_ms,

@@ -4,6 +4,7 @@ used names of `batch_header` are re-exported."""
 import struct
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
+from typing import NamedTuple
 
 from typing_extensions import Buffer
 
@@ -27,12 +28,13 @@ from tierd.storage.format.batch_header import (
 )
 from tierd.storage.format.compression import Codec, compress
 from tierd.storage.format.legacy_messages import resolve_wrapper
-from tierd.storage.format.records import Record, encode_records
+from tierd.storage.format.records import Record, encode_records, iter_records
 
 __all__ = [
     "HEADER_BYTES",
     "BatchHeader",
     "ControlType",
+    "TransactionMarker",
     "assign_offset_and_epoch",
     "batch_size_at",
     "check_crc",
@@ -40,9 +42,11 @@ __all__ = [
     "encode_batch",
     "encode_control_batch",
     "encode_header",
+    "is_commit_marker",
     "iter_batches",
     "parse_control",
     "parse_header",
+    "parse_marker",
     "set_log_append_time",
 ]
 
@@ -58,6 +62,11 @@ class ControlType(IntEnum):
 
     ABORT = 0
     COMMIT = 1
+
+
+class TransactionMarker(NamedTuple):
+    kind: ControlType
+    coordinator_epoch: int
 
 
 def batch_size_at(buf: Buffer, position: int = 0) -> int:
@@ -180,3 +189,25 @@ def parse_control(record: Record) -> tuple[int, int]:
     if record.value is None or len(record.value) < _CONTROL_VALUE.size:
         return kind, -1
     return kind, _CONTROL_VALUE.unpack_from(record.value)[1]
+
+
+def parse_marker(header: BatchHeader, batch: Buffer, where: str = "") -> TransactionMarker | None:
+    """Return None if *batch* is not a transaction marker, or if compaction has emptied it. Raises CorruptFile.
+
+    Redpanda writes control batches that are not transactional. Their keys can look like any type.
+    """
+    if not (header.control and header.transactional):
+        return None
+    record = next(iter_records(batch, header, where), None)
+    if record is None:
+        return None
+    kind, coordinator_epoch = parse_control(record)
+    if kind not in (ControlType.ABORT, ControlType.COMMIT):
+        return None
+    return TransactionMarker(ControlType(kind), coordinator_epoch)
+
+
+def is_commit_marker(header: BatchHeader, batch: Buffer) -> bool:
+    """Raises CorruptFile."""
+    marker = parse_marker(header, batch)
+    return marker is not None and marker.kind is ControlType.COMMIT

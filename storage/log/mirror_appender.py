@@ -10,7 +10,7 @@ from operator import attrgetter
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_names import is_repartition_topic
 from tierd.storage.errors import CorruptBatch, MarkerInDoubt, OffsetsSkipped, UnsupportedBatch
-from tierd.storage.format.batch import ControlType, batch_size_at, encode_control_batch, parse_control
+from tierd.storage.format.batch import ControlType, batch_size_at, encode_control_batch, parse_marker
 from tierd.storage.format.batch_header import (
     HEADER_BYTES,
     MAGIC,
@@ -22,7 +22,6 @@ from tierd.storage.format.batch_header import (
 )
 from tierd.storage.format.batch_walk import walk_headers
 from tierd.storage.format.offset_index import MAX_RELATIVE
-from tierd.storage.format.records import iter_records
 from tierd.storage.log.log import Log
 from tierd.storage.log.missing_markers import FetchedBatch, MarkerPlan, SubstituteMarker, settle_outcomes
 from tierd.storage.segment.plain_run import prepare_plain_run
@@ -360,8 +359,10 @@ def _classify(
 
 def _read_marker(header: BatchHeader, batch: memoryview) -> FetchedOutcome | None:
     """Return None for a control batch of another type."""
-    try:
-        kind, _ = parse_control(next(iter_records(batch, header)))
-    except (CorruptFile, StopIteration):
+    if not header.count:
         return FetchedOutcome.UNKNOWN
-    return FetchedOutcome(kind) if kind in (ControlType.ABORT, ControlType.COMMIT) else None
+    try:
+        marker = parse_marker(header, batch)
+    except CorruptFile:
+        return FetchedOutcome.UNKNOWN
+    return None if marker is None else FetchedOutcome(marker.kind)

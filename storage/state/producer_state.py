@@ -11,8 +11,7 @@ from operator import attrgetter
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import CoordinatorFenced, DuplicateSequence, InTransaction, OutOfOrderSequence, ProducerFenced
-from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
-from tierd.storage.format.records import iter_records
+from tierd.storage.format.batch import BatchHeader, ControlType, parse_marker
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.format.txn_index import AbortedEntry
 
@@ -344,12 +343,12 @@ def apply_batch(
         producers.update(header, seen_ms)
         return None
     try:
-        kind, coordinator_epoch = parse_control(next(iter_records(batch, header)))
-    except (CorruptFile, StopIteration):
+        marker = parse_marker(header, batch)
+    except CorruptFile:
         return None
-    if kind not in (0, 1) or not header.transactional:
-        return None  # not a transaction marker
-    return producers.end_txn(header, kind, coordinator_epoch, seen_ms)
+    if marker is None:
+        return None
+    return producers.end_txn(header, marker.kind, marker.coordinator_epoch, seen_ms)
 
 
 def aborted_entry(txn: CompletedTxn | None) -> AbortedEntry | None:

@@ -16,7 +16,7 @@ from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
 from tierd.remote.segment.manifest import EpochStart, Manifest, encode_manifest
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
-from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import encode_snapshot
@@ -25,6 +25,9 @@ from tierd.storage.state.producer_state import ProducerStateManager, aborted_ent
 
 EPOCH = 3
 """The leader epoch of all batches."""
+
+FENCE_LIKE_COMMIT = 1 << 16
+"""A producer id for which the key of Redpanda's fence batch reads as the type COMMIT."""
 
 
 @dataclass
@@ -78,6 +81,13 @@ class PartitionBuilder:
             )
         )
         return base
+
+    def redpanda_fence(self, timestamp_ms: int, producer_id: int) -> None:
+        """Append the control batch with which Redpanda begins a transaction. Its key contains the producer id."""
+        record = Record(self.end, timestamp_ms, b"\x0a" + producer_id.to_bytes(8, "little"), b"\2" + bytes(20))
+        self.batches.append(
+            encode_batch([record], leader_epoch=EPOCH, producer_id=producer_id, producer_epoch=0, attributes=CONTROL)
+        )
 
     def upload(self, store: MemoryStore, *ranges: tuple[int, int]) -> None:
         """Upload these offset ranges as segments. They may overlap."""

@@ -18,9 +18,8 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch import ControlType, parse_marker
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.state.producer_state import ProducerStateManager
@@ -96,17 +95,14 @@ class ArchivedMarker(NamedTuple):
 
 
 def read_marker(header: BatchHeader, batch: bytes | memoryview) -> ArchivedMarker:
-    if not header.transactional:  # the key of such a batch of Redpanda can look like any type
-        return ArchivedMarker(header.base_offset, TransactionOutcome.UNKNOWN)
     try:
-        kind, _ = parse_control(next(iter_records(batch, header)))
-    except (CorruptFile, StopIteration):
+        marker = parse_marker(header, batch)
+    except CorruptFile:
+        marker = None
+    if marker is None:
         return ArchivedMarker(header.base_offset, TransactionOutcome.UNKNOWN)
-    outcomes: dict[int, TransactionOutcome] = {
-        ControlType.ABORT: TransactionOutcome.ABORTED,
-        ControlType.COMMIT: TransactionOutcome.COMMITTED,
-    }
-    return ArchivedMarker(header.base_offset, outcomes.get(kind, TransactionOutcome.UNKNOWN))
+    outcome = TransactionOutcome.COMMITTED if marker.kind is ControlType.COMMIT else TransactionOutcome.ABORTED
+    return ArchivedMarker(header.base_offset, outcome)
 
 
 @dataclass(slots=True)

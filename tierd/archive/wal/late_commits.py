@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.segments.producer_state import read_seed
+from tierd.archive.segments.open_transactions import read_producers
 from tierd.archive.segments.remote_batches import remote_batches
 from tierd.archive.wal.tail import WalTail, read_wal_tail
 from tierd.base.errors import Archived, CorruptFile
@@ -20,9 +20,7 @@ from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format.batch import ControlType, parse_control
-from tierd.storage.format.records import iter_records
-from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.format.batch import is_commit_marker
 
 
 class _LastCut(NamedTuple):
@@ -77,15 +75,14 @@ def find_cut_end(tail: WalTail, part: PartitionId) -> int:
 def _has_commit_since(bucket: Bucket, segment: RemoteSegment, offset: int, time_ms: int) -> bool:
     """An unreadable segment proves nothing, and is reported by the code that needs its records."""
     try:
-        producers = parse_snapshot(read_seed(bucket, segment).snapshot)
+        producers = read_producers(bucket, segment)
         if all(producer.coordinator_epoch is None for producer in producers):
             return False
         with remote_batches(bucket, segment) as batches:
             for _, header, batch in batches:
-                is_late_marker = header.control and header.base_offset >= offset and header.max_timestamp_ms >= time_ms
-                for record in iter_records(batch, header) if is_late_marker else ():
-                    if parse_control(record)[0] == ControlType.COMMIT:
-                        return True
+                is_late = header.base_offset >= offset and header.max_timestamp_ms >= time_ms
+                if is_late and is_commit_marker(header, batch):
+                    return True
     except (NotFound, CorruptFile, KeyMissing, Archived, RequestRefused):
         return False
     return False

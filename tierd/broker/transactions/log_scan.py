@@ -6,8 +6,7 @@ from collections.abc import AsyncIterator
 from tierd.base.errors import TierdError
 from tierd.base.offset_ranges import Span
 from tierd.broker.common.tasks import iter_yielding
-from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
-from tierd.storage.format.records import iter_records
+from tierd.storage.format.batch import BatchHeader, is_commit_marker
 from tierd.storage.log.log import Log
 from tierd.storage.state.producer_state import CompletedTxn, apply_batch
 
@@ -58,10 +57,9 @@ async def list_committers(local_log: Log, start: int, time_ms: int) -> set[int]:
     """Return the producers with a COMMIT marker from offset *start* and *time_ms* on. Raise TierdError or OSError."""
     found = set()
     async for header, batch in read_batches(local_log, start):
-        if header.control and header.base_offset >= start and header.max_timestamp_ms >= time_ms:
-            kinds = (kind for kind, _ in map(parse_control, iter_records(batch, header)))
-            if ControlType.COMMIT in kinds:
-                found.add(header.producer_id)
+        is_late = header.base_offset >= start and header.max_timestamp_ms >= time_ms
+        if is_late and is_commit_marker(header, batch):
+            found.add(header.producer_id)
     return found
 
 

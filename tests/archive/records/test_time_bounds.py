@@ -13,6 +13,7 @@ from kit.harnesses.own_tierer import KEYS, REMOTE
 from kit.harnesses.records import T0_MS, open_reader, read_all, upload_with_tierer
 from tierd.archive.records.selection import Selection
 from tierd.base.ids import Uuid
+from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import update_head
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
@@ -146,3 +147,17 @@ def test_transaction_in_progress_at_the_end_time_is_noted(tmp_path, bases, until
     with open_reader(upload_with_tierer(tmp_path, TOPIC_ID, segments), tmp_path) as archive:
         reader = archive.read("t", Selection(until_ms=until_ms and T0_MS + until_ms, **filters))
         assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
+
+
+def test_damaged_leader_epochs_do_not_hide_a_transaction_in_progress(tmp_path):
+    log = PartitionBuilder("t")
+    log.data(T0_MS, producer=(7, 0))
+    log.marker(T0_MS + 20, (7, 0))
+    log.data(T0_MS + 30)
+    bucket = upload_with_tierer(tmp_path, TOPIC_ID, {0: log.log(0, 2), 2: log.log(2), 3: b""})
+    key = min(info.key for info in bucket.store.list(KEYS.prefix) if info.key.endswith(".indexes"))
+    damaged = bucket.store.get(key)[:-2] + b"??"
+    bucket.store.put(key, damaged, crc32c=crc32c(damaged))
+    with open_reader(bucket, tmp_path) as archive:
+        reader = archive.read("t", Selection(until_ms=T0_MS + 10))
+        assert "partial_transaction" in [note.kind for note in reader.not_covered()]

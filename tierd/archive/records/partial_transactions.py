@@ -15,9 +15,9 @@ from tierd.archive.inventory.segment_list import TimeBounds
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions
 from tierd.archive.records.plan import ReadPlan, may_match
-from tierd.archive.segments.producer_state import read_seed
+from tierd.archive.segments.open_transactions import read_producers
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format.snapshot_file import HEAD_BYTES, ProducerEntry, parse_snapshot
+from tierd.storage.format.snapshot_file import ProducerEntry
 
 
 def may_split_transaction(bucket: Bucket, plan: ReadPlan) -> bool:
@@ -38,11 +38,17 @@ def may_split_transaction(bucket: Bucket, plan: ReadPlan) -> bool:
             return producer.txn_first_offset < plan.stop
         return producer.coordinator_epoch is not None and producer.timestamp_ms >= until_ms
 
+    def has_transaction_in_progress(segment: RemoteSegment) -> bool:
+        try:
+            return any(map(is_in_progress, read_producers(bucket, segment)))
+        except UNREADABLE:  # the read reports the transactional records as missing
+            return False
+
     start = max(log.log_start, selection.from_offset or 0)
     for late in filter(reaches_end_time, (row.remote for row in log.segments.rows(start, plan.stop, reaches_end_time))):
         previous = (row.remote for row in log.segments.rows(max(start, late.base - 1), late.base))
         last_selected = next((segment for segment in chain([late], previous) if may_match(segment, selection)), None)
-        if last_selected is not None and any(map(is_in_progress, _read_producers(bucket, last_selected))):
+        if last_selected is not None and has_transaction_in_progress(last_selected):
             return True
         if late.append_ms >= until_ms:  # otherwise, it has only a timestamp in the future
             break
@@ -56,13 +62,3 @@ def describe_partial_transactions(topic: str, partitions: Sequence[int]) -> NotC
     )
     kind = NotCoveredKind.PARTIAL_TRANSACTION
     return NotCovered(kind=kind, topic=topic, partitions=tuple(partitions), message=message)
-
-
-def _read_producers(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntry]:
-    """Return nothing if the indexes are unreadable. The read then reports the transactional records as missing."""
-    if not segment.size_bytes or segment.layout.producer_snapshot.length <= HEAD_BYTES:
-        return []
-    try:
-        return parse_snapshot(read_seed(bucket, segment).snapshot, segment.indexes_key)
-    except UNREADABLE:
-        return []

@@ -12,7 +12,7 @@ from tierd.config.watch import is_archived_by_name
 from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.json_document import DocumentCodec, Id
-from tierd.remote.metadata.stored_time import find_stored_ms, is_future_time
+from tierd.remote.metadata.stored_time import StoredDocument, is_future_time, read_stored_document
 from tierd.remote.metadata.wal_coverage import WalCoverage, drop_future_wal_points
 from tierd.remote.object_keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
@@ -169,17 +169,16 @@ def drop_future_points(points: Iterable[RecoveryPoint], now_ms: int | None) -> t
 
 def get_report(store: ObjectStore, key: str) -> NodeReport:
     """Return the report without the points of a fast clock. Raise NotFound, CorruptFile or RemoteUnavailable."""
-    return _get_report_and_etag(store, key)[0]
+    return _drop_future_times(read_stored_document(store, key, NODE.parse))
 
 
-def _get_report_and_etag(store: ObjectStore, key: str) -> tuple[NodeReport, str]:
-    info, raw = store.get_with_info(key)
-    report, stored_ms = NODE.parse(raw, key), find_stored_ms(store, info)
+def _drop_future_times(stored: StoredDocument[NodeReport]) -> NodeReport:
+    report, stored_ms = stored.content, stored.stored_ms
     if report.recovery_points is not None:
         report = replace(report, recovery_points=drop_future_points(report.recovery_points, stored_ms))
     if report.wal is not None:
         report = replace(report, wal=drop_future_wal_points(report.wal, stored_ms))
-    return report, info.etag
+    return report
 
 
 def find_latest_times(points: Iterable[RecoveryPoint]) -> dict[PartitionId, int]:
@@ -203,12 +202,13 @@ def amend_node(store: ObjectStore, keys: Keys, node: int, change: Callable[[Node
     key = keys.node(node)
     for _ in range(_AMEND_ATTEMPTS):
         try:
-            stored, etag = _get_report_and_etag(store, key)
+            stored = read_stored_document(store, key, NODE.parse)
         except (NotFound, CorruptFile):
             return
+        current = _drop_future_times(stored)
         with suppress(PreconditionFailed):
-            if (report := change(stored)) != stored:
-                NODE.put(store, key, report, if_match=etag)
+            if (report := change(current)) != current:
+                NODE.put(store, key, report, if_match=stored.etag)
             return
     raise RemoteUnavailable(f"cannot update {key}: another instance keeps rewriting it")
 

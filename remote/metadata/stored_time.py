@@ -1,13 +1,35 @@
-"""Detects the times that a writer recorded while its clock was ahead. No I/O.
+"""Detects the times that a writer recorded while its clock was ahead.
 
 Such a time would be a recovery point for records that were never uploaded. It is compared with the time at which the
 bucket stored its object. The current time would not do, because it eventually passes the wrong one.
 """
 
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.remote.backends import backend_of
 from tierd.remote.file.store import FileStore
 from tierd.remote.store import ObjectInfo, ObjectStore
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredDocument(Generic[T_co]):
+    """A document as its writer stored it. The times in `content` have not been checked."""
+
+    content: T_co
+    etag: str
+    stored_ms: int | None
+
+
+def read_stored_document(store: ObjectStore, key: str, parse: Callable[[bytes, str], T]) -> StoredDocument[T]:
+    """Raise NotFound, RemoteUnavailable or the errors of *parse*."""
+    info, raw = store.get_with_info(key)
+    return StoredDocument(parse(raw, key), info.etag, find_stored_ms(store, info))
 
 
 def find_stored_ms(store: ObjectStore, info: ObjectInfo) -> int | None:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from kit.harnesses.commit_history import OffsetsTopic
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.listing.commit_history import StoredHistory
-from tierd.archive.wal.mirror_section_reader import build_mirror_documents
+from tierd.archive.wal.mirror_section_reader import build_node_reports, find_coverage, find_sections
 from tierd.archive.wal.tail import WalTail
 from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
 from tierd.remote.metadata.node_reports import NODE, find_latest_times
@@ -48,9 +48,12 @@ class Wal:
             self.provider.on_confirmed(self.tail.last if is_change else None)
         return is_change
 
+    def build_reports(self):
+        coverage = find_coverage(find_sections(self.tail), self.tail.stored_ms)
+        return build_node_reports(self.mirror.bucket, coverage, lambda _: True)
+
     def read_point(self):
-        documents = build_mirror_documents(self.mirror.bucket, self.tail, lambda _: True)
-        raw = documents.get(KEYS.node(1)) or self.mirror.store.get(KEYS.node(1))
+        raw = self.build_reports().get(KEYS.node(1)) or self.mirror.store.get(KEYS.node(1))
         return find_latest_times(NODE.parse(raw, "").recovery_points).get(self.mirror.part)
 
     def read_last_commit(self):
@@ -138,7 +141,7 @@ def test_object_before_the_first_query_of_a_new_tierer_keeps_the_commit_history(
         mirror.clock.advance(1000)
         wal = Wal(mirror)
         await wal.cut(has_records=True)
-        raw = build_mirror_documents(mirror.bucket, wal.tail, lambda _: True)[KEYS.node(1)]
+        raw = wal.build_reports()[KEYS.node(1)]
         assert NODE.parse(raw, "").commit_history == stored
 
     run(work)
@@ -192,7 +195,7 @@ def test_wait_of_the_last_report_ends_when_the_point_has_passed_it(run):
         assert (await mirror.report()).waits
         await wal.fetched()
         await wal.cut()
-        documents = build_mirror_documents(mirror.bucket, wal.tail, lambda _: True)
+        documents = wal.build_reports()
         assert NODE.parse(documents[KEYS.node(1)], "").waits == ()
 
     run(work)

@@ -22,7 +22,7 @@ from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan, scan_end
-from tierd.archive.listing.reported_coverage import ReportedCoverage
+from tierd.archive.listing.reported_coverage import ReportedCoverage, count_partitions
 from tierd.archive.listing.vanished_partitions import VanishedPartition, find_vanished
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
@@ -609,7 +609,7 @@ def _add_reported(
         topic.reported_ms = max(topic.reported_ms, coverage.recovery_points.get(part, 0))
         if item.end is not None:
             topic.lost_ends[part.partition] = item.end
-    for topic_id, count in coverage.count_partitions().items():
+    for topic_id, count in count_partitions(coverage.kafka_topics, coverage.recovery_points).items():
         if topic_id in topics:
             topics[topic_id].partitions = max(topics[topic_id].partitions, count)
 

@@ -9,8 +9,8 @@ from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.recovery_status import assess_recovery
 from tierd.archive.inventory.recovery_time import RecoveredTopic, is_mirrored, is_promoted
-from tierd.archive.listing.reported_coverage import ReportedCoverage
-from tierd.archive.wal.mirror_section_reader import add_coverage, apply_wal_points, find_coverage
+from tierd.archive.listing.reported_coverage import count_partitions
+from tierd.archive.wal.mirror_section_reader import add_coverage, apply_wal_points, find_coverage, find_sections
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.clock import Clock
 from tierd.config.topic_settings import MAX_PARTITIONS
@@ -18,7 +18,7 @@ from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.claims import read_newest_claim
 from tierd.remote.metadata.kafka_snapshots import list_snapshots
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import NodeReport, read_nodes
+from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, read_nodes
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
 from tierd.remote.object_keys import KafkaSeries, TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
@@ -57,7 +57,8 @@ class RecoveryReader:
             return RecoveryStatus(state=RecoveryState.PER_PARTITION)
         reports = include_wal(self._bucket, reports)
         settings = read_kafka_topic_settings(store, keys)
-        counts = ReportedCoverage.of(reports, settings).count_partitions()
+        reported = find_latest_times(point for report in reports for point in report.recovery_points or ())
+        counts = count_partitions({} if settings is None else settings.by_id(), reported)
         topics = [replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0))) for topic in topics]
         status = assess_recovery(topics, reports, settings, self._clock.now_ms())
         snapshots = list_snapshots(store, keys, KafkaSeries.GROUPS)
@@ -117,7 +118,8 @@ def include_wal(bucket: Bucket, reports: list[NodeReport]) -> list[NodeReport]:
     if all(report.wal is None for report in reports):
         return reports
     claim = read_newest_claim(bucket.store, bucket.keys)
-    coverage = find_coverage(read_wal_tail(bucket, [] if claim is None else [claim]))
+    tail = read_wal_tail(bucket, [] if claim is None else [claim])
+    coverage = find_coverage(find_sections(tail), tail.stored_ms)
     return [apply_wal_points(add_coverage(report, coverage)) for report in reports]
 
 

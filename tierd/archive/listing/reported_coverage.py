@@ -1,7 +1,7 @@
 """Reads what the writers of a bucket have reported about its partitions and the end of the archive. Blocking."""
 
 import logging
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Self
@@ -13,19 +13,23 @@ from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
 from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport, ungroup_archived_ends
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, read_kafka_topic_settings
 from tierd.remote.metadata.node_reports import (
+    NODE,
     NodeReport,
     RecoveryPoint,
     StoppedTopic,
     drop_future_points,
     find_latest_times,
-    get_report,
 )
-from tierd.remote.metadata.stored_time import find_stored_ms
+from tierd.remote.metadata.stored_time import StoredDocument, read_stored_document
 from tierd.remote.object_keys import NodeKey
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 
 log = logging.getLogger(__name__)
+
+StoredReport = StoredDocument[CoverageReport | NodeReport]
+
+_NO_REPORT = StoredDocument(CoverageReport(), etag="", stored_ms=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +50,10 @@ class ReportedCoverage:
         """Raises RemoteUnavailable. Without a readable report, the archive only seems to end earlier."""
         store, keys = bucket.store, bucket.keys
 
-        def read_node(key: str) -> CoverageReport | NodeReport:
+        def read_node(key: str) -> StoredReport:
             with ignoring_unreadable():
-                return get_report(store, key)
-            return CoverageReport()
+                return read_stored_document(store, key, NODE.parse)
+            return _NO_REPORT
 
         def read_settings() -> KafkaTopicFile | None:
             with ignoring_unreadable():
@@ -64,15 +68,17 @@ class ReportedCoverage:
         return cls.of(reports, None if settings is None else settings.result())
 
     @classmethod
-    def of(cls, reports: Sequence[CoverageReport | NodeReport], settings: KafkaTopicFile | None) -> Self:
+    def of(cls, stored: Sequence[StoredReport], settings: KafkaTopicFile | None) -> Self:
+        """Add up the reports, without the points of a fast clock."""
+        reports = [item.content for item in stored]
         stopped = sorted((item for report in reports for item in report.stopped_topics), key=lambda item: item.seen_ms)
-        points = (point for report in reports for point in report.recovery_points or ())
-        without_ends = (report for report in reports if report.archived_ends is None)
+        points = (point for item in stored for point in list_credible_points(item))
+        without_ends = (item for item in stored if item.content.archived_ends is None)
         return cls(
             recovery_points=find_latest_times(points),
             stopped_topics={item.topic_id: item for item in stopped},
             archived_ends=ungroup_archived_ends(item for report in reports for item in report.archived_ends or ()),
-            points_without_ends=[point for report in without_ends for point in report.recovery_points or ()],
+            points_without_ends=[point for item in without_ends for point in list_credible_points(item)],
             kafka_topics={} if settings is None else settings.by_id(),
         )
 
@@ -84,22 +90,27 @@ class ReportedCoverage:
             points_without_ends=[point for point in self.points_without_ends if point.topic in names],
         )
 
-    def count_partitions(self) -> dict[Uuid, int]:
-        """Return how many partitions each topic has at least. A new one has no head until its first upload."""
-        counts = {topic_id: topic.partitions for topic_id, topic in self.kafka_topics.items()}
-        for part in self.recovery_points:
-            counts[part.topic_id] = max(counts.get(part.topic_id, 0), part.partition + 1)
-        return {topic_id: count for topic_id, count in counts.items() if count <= MAX_PARTITIONS}
+
+def count_partitions(
+    kafka_topics: Mapping[Uuid, KafkaTopicSettings], reported: Iterable[PartitionId]
+) -> dict[Uuid, int]:
+    """Return how many partitions each topic has at least. A new one has no head until its first upload."""
+    counts = {topic_id: topic.partitions for topic_id, topic in kafka_topics.items()}
+    for part in reported:
+        counts[part.topic_id] = max(counts.get(part.topic_id, 0), part.partition + 1)
+    return {topic_id: count for topic_id, count in counts.items() if count <= MAX_PARTITIONS}
 
 
-def read_coverage_report(bucket: Bucket) -> CoverageReport:
-    """Return the report without the points of a fast clock, or an empty one. Raises RemoteUnavailable."""
+def read_coverage_report(bucket: Bucket) -> StoredDocument[CoverageReport]:
+    """Return an empty report if the bucket has no readable one. Raises RemoteUnavailable."""
     with ignoring_unreadable():
-        info, raw = bucket.store.get_with_info(bucket.keys.coverage)
-        report = COVERAGE.parse(raw, bucket.keys.coverage)
-        points = drop_future_points(report.recovery_points, find_stored_ms(bucket.store, info))
-        return replace(report, recovery_points=points)
-    return CoverageReport()
+        return read_stored_document(bucket.store, bucket.keys.coverage, COVERAGE.parse)
+    return _NO_REPORT
+
+
+def list_credible_points(report: StoredReport) -> tuple[RecoveryPoint, ...]:
+    """Return the report's recovery points, without those of a fast clock."""
+    return drop_future_points(report.content.recovery_points or (), report.stored_ms)
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Reads the metadata that verification needs: heads, claims, topic files, listings and manifests. Blocking."""
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
@@ -36,6 +36,7 @@ from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.metadata.node_reports import NodeReport
 from tierd.remote.metadata.notices import Notice
+from tierd.remote.metadata.stored_time import StoredDocument
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName
 from tierd.remote.status.unverified import UnverifiedRange
@@ -81,6 +82,47 @@ class BucketListing:
     has_wal: bool = False
 
 
+class _MetadataReads:
+    """Reads the metadata objects in the background. The result for one that fails to parse is its error."""
+
+    def __init__(self, bucket: Bucket, group: TaskGroup) -> None:
+        """Wait for the listings of the metadata folders, and submit the reads."""
+        store, keys = bucket.store, bucket.keys
+        self.archive = group.submit(_parsed, partial(read_archive, store, keys))
+        self.wal_keys = group.submit(_may_have_wal_keys, bucket)
+        self._own_report = group.submit(read_coverage_report, bucket)
+        epochs = group.submit(list_claimed_epochs, store, keys)
+        topic_keys = group.submit(list_topic_keys, store, keys)
+        folders = [group.submit(list_checks, bucket, folder) for folder in metadata_folders(keys)]
+        self._claims = [group.submit(_parsed, partial(read_claim, store, keys, epoch)) for epoch in epochs.result()]
+        self._files = {
+            key: group.submit(_parsed, partial(read_topic, store, keys, key.topic, key.topic_id))
+            for key in topic_keys.result()
+        }
+        self._others = [group.submit(_parsed, check) for checks in folders for check in checks.result()]
+
+    @property
+    def topics_with_file(self) -> set[Uuid]:
+        return {key.topic_id for key in self._files}
+
+    def select(self, kind: type[T]) -> list[T]:
+        """Return the results of one type. Raises RemoteUnavailable if any read has failed."""
+        reads = (self.archive, *self._others, *self._claims, *self._files.values())
+        return [result for read in reads if isinstance(result := read.result(), kind)]
+
+    def select_documents(self, kind: type[T]) -> list[StoredDocument[T]]:
+        """Return the documents of one type in the `metadata_folders`."""
+        return [stored for stored in self.select(StoredDocument) if isinstance(stored.content, kind)]
+
+    def select_files(self, kind: type[T]) -> dict[Uuid, T]:
+        """Return the results of one type among those of the topic files."""
+        return {key.topic_id: file for key, read in self._files.items() if isinstance(file := read.result(), kind)}
+
+    def sum_coverage(self) -> ReportedCoverage:
+        settings = next((stored.content for stored in self.select_documents(KafkaTopicFile)), None)
+        return ReportedCoverage.of([self._own_report.result(), *self.select_documents(NodeReport)], settings)
+
+
 def list_bucket(
     bucket: Bucket,
     *,
@@ -93,54 +135,33 @@ def list_bucket(
     Topics of small partitions from *first_topic* on are listed as a whole, up to about *max_prelisted* segments in all.
     Raises RemoteUnavailable.
     """
-    store, keys = bucket.store, bucket.keys
     with stoppable_group(bucket, max_running) as (_, group):
-        archive_read = group.submit(_parsed, partial(read_archive, store, keys))
-        own_report = group.submit(read_coverage_report, bucket)
-        wal_keys = group.submit(_may_have_wal_keys, bucket)
-        epochs = group.submit(list_claimed_epochs, store, keys)
-        topic_keys = group.submit(list_topic_keys, store, keys)
         heads = group.submit(_estimate_segments, bucket)
         topics = group.submit(lambda: list(list_topics(bucket)))
-        others = [group.submit(list_checks, bucket, folder) for folder in metadata_folders(keys)]
-        claim_reads = [group.submit(_parsed, partial(read_claim, store, keys, epoch)) for epoch in epochs.result()]
-        file_reads = {
-            key: group.submit(_parsed, partial(read_topic, store, keys, key.topic, key.topic_id))
-            for key in topic_keys.result()
-        }
-        other_reads = [group.submit(_parsed, read) for selected in others for read in selected.result()]
-        whole = _choose_whole_topics(heads.result(), first_topic, max_prelisted)
+        metadata = _MetadataReads(bucket, group)
+        estimates = heads.result()
+        whole = _choose_whole_topics(estimates, first_topic, max_prelisted)
         listed: dict[PartitionKey, Sequence[ObjectInfo] | None] = {}
         for found in group.imap(lambda topic: _list_topic(bucket, *topic, whole.get(topic)), topics.result()):
             listed |= found
-        headless = [key for key, objects in listed.items() if objects is None and key not in heads.result()]
-        emptied = _find_emptied(bucket, group, headless, has_metadata=bool(heads.result() or archive_read.result()))
-    reads = [
-        archive_read.result(),
-        *(read.result() for read in other_reads),
-        *(read.result() for read in claim_reads),
-        *(read.result() for read in file_reads.values()),
-    ]
-    files = {key.topic_id: file for key, read in file_reads.items() if isinstance(file := read.result(), TopicFile)}
+        headless = [key for key, objects in listed.items() if objects is None and key not in estimates]
+        emptied = _find_emptied(bucket, group, headless, has_metadata=bool(estimates or metadata.archive.result()))
+    listing = _describe_bucket(bucket, metadata, present={*estimates, *listed} - emptied)
+    prelisted = {key: objects for key, objects in listed.items() if objects is not None}
+    return replace(listing, estimated_segments=estimates, prelisted=prelisted)
+
+
+def _describe_bucket(bucket: Bucket, metadata: _MetadataReads, present: Collection[PartitionKey]) -> BucketListing:
+    """*present* has the partitions with a head or another object."""
+    files = metadata.select_files(TopicFile)
     deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
-    node_reports = [read for read in reads if isinstance(read, NodeReport)]
-    coverage = ReportedCoverage.of(
-        [own_report.result(), *node_reports],
-        next((read for read in reads if isinstance(read, KafkaTopicFile)), None),
-    )
-    unverified = find_unverified_ranges(read for read in reads if isinstance(read, Notice))
-    present = {*heads.result(), *listed} - emptied
-    absent = find_vanished(
-        bucket,
-        coverage,
-        {key.part for key in present},
-        {key.topic_id for key in file_reads},
-        has_archive_id=archive_read.result() is not None,
-    )
-    vanished = {PartitionKey(item.topic, part.topic_id, part.partition): item.end for part, item in absent.items()}
-    claims = tuple(read for read in reads if isinstance(read, OwnerClaim))
+    coverage = metadata.sum_coverage()
+    vanished = _find_vanished_ends(bucket, metadata, coverage, present)
+    unverified = find_unverified_ranges(stored.content for stored in metadata.select_documents(Notice))
+    node_reports = [stored.content for stored in metadata.select_documents(NodeReport)]
+    claims = tuple(metadata.select(OwnerClaim))
     return BucketListing(
-        archive=next((read for read in reads if isinstance(read, Archive)), None),
+        archive=next(iter(metadata.select(Archive)), None),
         partitions=tuple(sorted(key for key in {*present, *vanished} if key.topic_id not in deleted)),
         vanished=vanished,
         reported_ends={part: end for part, (_, end) in coverage.archived_ends.items()},
@@ -148,16 +169,21 @@ def list_bucket(
         unverified=tuple(item for item in unverified if item.part.topic_id not in deleted),
         kafka_topics=coverage.kafka_topics,
         claims=claims,
-        has_wal=wal_keys.result() or expects_wal(claims),
-        problems=tuple(str(read) for read in reads if isinstance(read, CorruptFile)),
-        unchecked={read.prefix: read.reason for read in reads if isinstance(read, Unchecked)},
+        has_wal=metadata.wal_keys.result() or expects_wal(claims),
+        problems=tuple(map(str, metadata.select(CorruptFile))),
+        unchecked={folder.prefix: folder.reason for folder in metadata.select(Unchecked)},
         files=files,
-        unreadable_topics=frozenset(
-            key.topic_id for key, read in file_reads.items() if isinstance(read.result(), CorruptFile)
-        ),
-        estimated_segments=heads.result(),
-        prelisted={key: objects for key, objects in listed.items() if objects is not None},
+        unreadable_topics=frozenset(metadata.select_files(CorruptFile)),
     )
+
+
+def _find_vanished_ends(
+    bucket: Bucket, metadata: _MetadataReads, coverage: ReportedCoverage, present: Collection[PartitionKey]
+) -> dict[PartitionKey, int | None]:
+    parts = {key.part for key in present}
+    has_archive_id = metadata.archive.result() is not None
+    absent = find_vanished(bucket, coverage, parts, metadata.topics_with_file, has_archive_id=has_archive_id)
+    return {PartitionKey(item.topic, part.topic_id, part.partition): item.end for part, item in absent.items()}
 
 
 def _may_have_wal_keys(bucket: Bucket) -> bool:

@@ -17,6 +17,7 @@ from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
 from tierd.remote.metadata.node_reports import NODE, NodeReport
 from tierd.remote.metadata.notices import NOTICE
+from tierd.remote.metadata.stored_time import read_stored_document
 from tierd.remote.metadata.topic_ids import TOPIC_IDS
 from tierd.remote.object_keys import KafkaSeries, Keys, Series
 from tierd.remote.store_factory import Bucket
@@ -59,15 +60,15 @@ def _unchecked(folder: MetadataFolder, error: Exception) -> Unchecked:
 
 
 def list_checks(bucket: Bucket, folder: MetadataFolder) -> list[Callable[[], object]]:
-    """Return a function for each current object of *folder*, which returns its content, `Unchecked` or None.
+    """Return a function for each current object of *folder*, which returns a `StoredDocument`.
 
-    It raises CorruptFile if the object is invalid.
+    It returns `Unchecked` or None if the object cannot be read, and raises CorruptFile if it is invalid.
     """
 
     def check(key: str) -> object:
         try:
             with suppress(NotFound):  # deleted since the listing
-                return retry_if_corrupt(lambda: folder.parse(bucket.store.get(key), key))
+                return retry_if_corrupt(lambda: read_stored_document(bucket.store, key, folder.parse))
         except folder.tolerated as error:
             return _unchecked(folder, error)
         return None

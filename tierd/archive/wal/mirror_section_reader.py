@@ -24,16 +24,14 @@ _MAX_LATER_SNAPSHOTS = 20
 """A snapshot in the WAL is obsolete once the bucket's series has this many later ones."""
 
 
-def build_mirror_documents(
-    bucket: Bucket, tail: WalTail, is_converted: Callable[[PartitionId], bool]
+def build_node_reports(
+    bucket: Bucket, coverage: WalCoverage | None, is_converted: Callable[[PartitionId], bool]
 ) -> dict[str, bytes]:
-    """Return the documents, by key, for a view of *bucket* in which the WAL has become segments.
+    """Return the reports, by key, for a view of *bucket* in which the WAL has become segments.
 
-    The node reports in *bucket* must not be newer than *tail*.
+    The node reports in *bucket* must not be newer than the WAL object that has *coverage*.
     """
-    sections = find_sections(tail)
-    documents = {} if sections is None else build_source_files(bucket, sections)
-    coverage = find_coverage(tail)
+    documents = {}
     for stored in read_nodes(bucket.store, bucket.keys, on_unreadable=lambda *_: None):
         report = add_coverage(stored, coverage)
         if report.wal is not None:
@@ -46,10 +44,9 @@ def find_sections(tail: WalTail) -> MirrorSections | None:
     return None if tail.preamble is None else parse_mirror_sections(tail.preamble.sections, tail.preamble.key)
 
 
-def find_coverage(tail: WalTail) -> WalCoverage | None:
-    """Return the recovery points of the newest object, without those of a fast clock."""
-    sections = find_sections(tail)
-    return None if sections is None else drop_future_wal_points(sections.coverage, tail.stored_ms)
+def find_coverage(sections: MirrorSections | None, stored_ms: int | None) -> WalCoverage | None:
+    """Return the recovery points of an object that was stored at *stored_ms*, without those of a fast clock."""
+    return None if sections is None else drop_future_wal_points(sections.coverage, stored_ms)
 
 
 def add_coverage(report: NodeReport, coverage: WalCoverage | None) -> NodeReport:

@@ -23,7 +23,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.json_document import NewerFormat
-from tierd.remote.metadata.stored_time import find_stored_ms
+from tierd.remote.metadata.stored_time import find_stored_ms, read_stored_document
 from tierd.remote.object_keys import WAL_START, WalKey, WalPosition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -139,8 +139,8 @@ def _read_record(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
     key = bucket.keys.wal_record
 
     def read() -> WalTail:
-        info, raw = bucket.store.get_with_info(key)
-        record = WAL_RECORD.parse(raw, key)
+        stored = read_stored_document(bucket.store, key, WAL_RECORD.parse)
+        record = stored.content
         if is_void(record.last, claims):
             return WalTail(record=record)
         return WalTail(
@@ -149,7 +149,7 @@ def _read_record(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
             state=record.parse_state(key),
             state_position=record.last,
             cut_ms=record.cut_ms,
-            stored_ms=find_stored_ms(bucket.store, info),
+            stored_ms=stored.stored_ms,
         )
 
     try:

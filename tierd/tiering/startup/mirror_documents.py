@@ -16,7 +16,7 @@ def store_mirror_documents(bucket: Bucket, tail: WalTail) -> None:
     if (sections := find_sections(tail)) is None:
         return
     store_source_files(bucket, sections)
-    coverage = find_coverage(tail)
+    coverage = find_coverage(sections, tail.stored_ms)
     amend_node(bucket.store, bucket.keys, sections.coverage.node, lambda report: add_coverage(report, coverage))
 
 

@@ -19,7 +19,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.base.text import counted, printable
 from tierd.config.topic_settings import MIB
-from tierd.remote.object_keys import HeadKey, NodeKey, SegmentObject, TopicFileKey
+from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.overlay import LocalObject, OverlayStore
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
@@ -85,7 +85,9 @@ def _build_overlay(
     fixed = {part: item for part, item in conversion.partitions.items() if has_current_cut or _is_changed(item)}
     fixed |= {part: ConvertedPartition(plan=item) for part, item in snapshot.outside_state.items()}
     stored_ms = min(plan.cut_ms or 0, plan.tail.stored_ms or 0)  # a fast clock has dated the cut later
-    objects = [_build_document(bucket, key, raw, stored_ms) for key, raw in documents.by_key.items()]
+    now_ms = bucket.store.now_ms() or stored_ms
+    objects = [LocalObject.of_bytes(key, raw, stored_ms) for key, raw in documents.logged.items()]
+    objects += [LocalObject.of_bytes(key, raw, now_ms) for key, raw in documents.reports.items()]
     for part, partition in fixed.items():
         objects.append(build_head_object(bucket, plan, partition, has_head=part in snapshot.with_head))
         for segment in partition.segments:
@@ -107,13 +109,6 @@ def _build_overlay(
 
     lost = {part: merge_spans([*item.lost, *item.plan.stored.unexplained]) for part, item in fixed.items()}
     return replace(bucket, store=OverlayStore(bucket.store, objects, is_later), lost_in_wal=lost)
-
-
-def _build_document(bucket: Bucket, key: str, raw: bytes, stored_ms: int) -> LocalObject:
-    """A report also has the points of the stored one, which can be later than the cut. Both are already checked."""
-    is_report = key == bucket.keys.coverage or isinstance(bucket.keys.parse(key), NodeKey)
-    modified_ms = bucket.store.now_ms() if is_report else stored_ms
-    return LocalObject.of_bytes(key, raw, modified_ms or stored_ms)
 
 
 def _is_changed(partition: ConvertedPartition) -> bool:

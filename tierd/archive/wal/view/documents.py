@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass, field, replace
 
-from tierd.archive.listing.reported_coverage import read_coverage_report
+from tierd.archive.listing.reported_coverage import list_credible_points, read_coverage_report
 from tierd.archive.wal.group_offsets import read_wal_groups
-from tierd.archive.wal.mirror_section_reader import build_mirror_documents
+from tierd.archive.wal.mirror_section_reader import build_node_reports, build_source_files, find_coverage, find_sections
 from tierd.archive.wal.plan import WalPlan
 from tierd.archive.wal.view.snapshot import TopicFilter, is_mirrored
 from tierd.base.errors import CorruptFile
@@ -19,7 +19,10 @@ _LAST_SEQUENCE = 10**SEQUENCE_DIGITS - 1
 
 @dataclass(slots=True)
 class WalDocuments:
-    by_key: dict[str, bytes] = field(default_factory=dict)
+    logged: dict[str, bytes] = field(default_factory=dict)
+    """The files that the WAL contains, by key. Readers check their times against the time of the cut."""
+    reports: dict[str, bytes] = field(default_factory=dict)
+    """The stored reports with the WAL's points added, by key. Their points are checked, and can be after the cut."""
     failures: list[str] = field(default_factory=list)
 
 
@@ -28,23 +31,27 @@ def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter) -> WalDoc
     found = WalDocuments()
     unselected = {part.topic_id for part, state in plan.tail.state.items() if not wants(state.topic, part.topic_id)}
     try:
-        found.by_key |= build_mirror_documents(bucket, plan.tail, lambda part: part.topic_id not in unselected)
+        sections = find_sections(plan.tail)
+        if sections is not None:
+            found.logged |= build_source_files(bucket, sections)
+        coverage = find_coverage(sections, plan.tail.stored_ms)
+        found.reports |= build_node_reports(bucket, coverage, lambda part: part.topic_id not in unselected)
     except NewerFormat:
         raise
     except CorruptFile as error:
         found.failures.append(f"the group offsets and recovery points in the write-ahead log are unreadable: {error}")
     if (groups := read_wal_groups(bucket, plan.tail, plan.claims)) is not None:
-        found.by_key[bucket.keys.numbered(Series.GROUPS, groups.epoch, _LAST_SEQUENCE)] = groups.encode()
+        found.logged[bucket.keys.numbered(Series.GROUPS, groups.epoch, _LAST_SEQUENCE)] = groups.encode()
         if not groups.is_complete:
             found.failures.append("offset commits were in a missing or corrupt WAL object; groups may resume too early")
     if plan.cut_ms is not None and not is_mirrored(plan) and not is_future_time(plan.cut_ms, plan.tail.stored_ms):
-        found.by_key[bucket.keys.coverage] = _encode_coverage(bucket, plan, plan.cut_ms)
+        found.reports[bucket.keys.coverage] = _encode_coverage(bucket, plan, plan.cut_ms)
     return found
 
 
 def _encode_coverage(bucket: Bucket, plan: WalPlan, cut_ms: int) -> bytes:
     """The cut is a recovery point of each partition that reaches it. Readers use a partition's latest point."""
-    report = read_coverage_report(bucket)
+    stored = read_coverage_report(bucket)
     complete = (item for item in plan.partitions.values() if not (item.unlogged or item.reused))
     points = group_recovery_points({item.part: (item.topic, cut_ms) for item in complete})
-    return COVERAGE.encode(replace(report, recovery_points=(*report.recovery_points, *points)))
+    return COVERAGE.encode(replace(stored.content, recovery_points=(*list_credible_points(stored), *points)))

@@ -5,7 +5,8 @@ It also reads the claims (the writers' fencing records) and the heads (the parti
 
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
+from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -85,6 +86,20 @@ class _Scanned:
     """A hash of the listing and the head. None if only the tail was listed."""
     claims: Sequence[OwnerClaim]
     runs: Sequence[RunStart]
+
+
+@dataclass(frozen=True, slots=True)
+class _Metadata:
+    files: Sequence[TopicFile]
+    heads: Mapping[PartitionId, HeadSummary]
+
+    @property
+    def tombstones(self) -> tuple[TopicFile, ...]:
+        return tuple(file for file in self.files if file.deleted_ms is not None)
+
+    @property
+    def deleted_ids(self) -> set[Uuid]:
+        return {file.topic_id for file in self.tombstones}
 
 
 @dataclass(slots=True)
@@ -215,84 +230,120 @@ class BucketInventory:
         *,
         incremental: bool,
     ) -> dict[Uuid, ArchivedTopic]:
-        keys = bucket.keys
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
         coverage = group.submit(ReportedCoverage.load, bucket, group) if self._options.reads_coverage else None
         probe = group.submit(has_wal, bucket) if self._options.reads_wal else None
-        files, heads = self._read_metadata(group, names)
+        metadata = self._read_metadata(group, names)
         wal_ends = group.submit(read_logged_ends, bucket, self._claims.known) if probe and probe.result() else None
         self.coverage = ReportedCoverage() if coverage is None else coverage.result()
-        by_head = {
-            PartitionId(head.topic_id, head.partition): head
-            for key, head in heads.items()
-            if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
-        }
-        own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
-        tombstones = tuple(file for file in own if file.deleted_ms is not None)
-        deleted_ids = {file.topic_id for file in tombstones}
-        damaged = self._take_damaged()
-        intact = {part: h for part, h in by_head.items() if part.topic_id not in deleted_ids and part not in damaged}
-        long = {} if depth is None else depth.find_long(intact)
+
         # Objects are listed after the heads, which must not be newer.
-        incremental = incremental and not self._partitions.keys() - by_head.keys()
-        if self._is_lazy:
-            unchanged, tails = self._scan_ends(bucket, group, long), {}
-        else:
-            unchanged = self._unchanged(by_head) if incremental else {}
-            tails = self._plan_tail_scans(by_head if incremental else long, unchanged)
+        incremental = incremental and not self._partitions.keys() - metadata.heads.keys()
+        unchanged, tails = self._find_shortcuts(bucket, group, metadata, depth, incremental=incremental)
         skipped = unchanged.keys() | tails.keys()
-        changed = [_folder_of(keys, head) for part, head in by_head.items() if part not in skipped]
-        if incremental and skipped:
-            by_part = self._lister.list_folders(group, changed)
-        elif folders is not None:  # a head may be newer than the search for folders
-            others = set(folders.result()) - {_folder_of(keys, by_head[part]) for part in skipped}
-            segments = {_folder_of(keys, head): head.entry_count for head in by_head.values()}
-            by_part = self._lister.list_folders(group, join_small_topics({*others, *changed}, segments))
-        else:
-            by_part = self._lister.list_bucket(group, skipped)
-        self.deleted = tombstones
-        self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
-        topics = _topics(own, by_head.values(), by_part)
-        self.vanished = self._find_vanished(by_part.keys() | by_head.keys(), names, deleted_ids)
-        _add_reported(topics, self.coverage, self.vanished)
-        self.created_topics = frozenset(key for key, item in topics.items() if item.file and item.file.adopted is False)
-        self.adopted_topics = frozenset(file.topic_id for file in own if file.adopted)
-        deleted = {topic_id: topics.pop(topic_id) for topic_id in deleted_ids}
+        listings = self._list_objects(group, metadata.heads, skipped, folders, incremental=incremental)
+
+        topics, deleted = self._find_topics(metadata, listings, names)
         # Without its head, the leftovers of a deleted partition may be superseded or erased.
-        recoverable = {part for part in by_head if part.topic_id in deleted} if self._options.scans_deleted else set()
+        recoverable = {part for part in metadata.heads if part.topic_id in deleted and self._options.scans_deleted}
         if not topics and not recoverable and names is None and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
+
+        listed = (listings.keys() | metadata.heads.keys()) - skipped
+        wanted = (part for part in listed if part.topic_id in topics or part in recoverable)
+        inputs = [(part, listings.get(part), metadata.heads.get(part)) for part in wanted]
+        live_tails = [item for item in tails.items() if item[0].topic_id in topics]
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
+        scanned |= self._scan_listed(bucket, group, inputs)
+        scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_tail(bucket, *item)), live_tails))
+        self._add_holders(bucket, scanned, metadata.heads)
+        self._add_reported_ends(scanned, with_head=metadata.heads.keys())
+
+        self.wal_ends = None if wal_ends is None else wal_ends.result()
+        self.heads = metadata.heads
+        self.erased_heads = {part: head for part, head in self.heads.items() if head.erased_to or head.erased_all}
+        self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
+        self.deleted_topics = _build_topics(deleted, scanned) if self._options.scans_deleted else {}
+        self.topics = _build_topics(topics, scanned)
+        return dict(self.topics)
+
+    def _find_shortcuts(
+        self, bucket: Bucket, group: TaskGroup, metadata: _Metadata, depth: ScanDepth | None, *, incremental: bool
+    ) -> tuple[dict[PartitionId, PartitionInventory], dict[PartitionId, TailScan]]:
+        """Return the partitions that need no complete listing: those with a result, and those with a tail to scan."""
+        heads, deleted_ids, damaged = metadata.heads, metadata.deleted_ids, self._take_damaged()
+        intact = {part: h for part, h in heads.items() if part.topic_id not in deleted_ids and part not in damaged}
+        long = {} if depth is None else depth.find_long(intact)
+        if self._is_lazy:
+            return self._scan_ends(bucket, group, long), {}
+        unchanged = self._unchanged(heads) if incremental else {}
+        return unchanged, self._plan_tail_scans(heads if incremental else long, unchanged)
+
+    def _list_objects(
+        self,
+        group: TaskGroup,
+        heads: Mapping[PartitionId, HeadSummary],
+        skipped: set[PartitionId],
+        folders: Future[list[str]] | None,
+        *,
+        incremental: bool,
+    ) -> dict[PartitionId, SpilledListing]:
+        """List all but the *skipped* partitions. *folders* is the search for those of the named topics, if any."""
+        keys = self.bucket.keys
+        changed = [_folder_of(keys, head) for part, head in heads.items() if part not in skipped]
+        if incremental and skipped:
+            return self._lister.list_folders(group, changed)
+        if folders is None:
+            return self._lister.list_bucket(group, skipped)
+        # A head may be newer than the search for folders.
+        others = set(folders.result()) - {_folder_of(keys, heads[part]) for part in skipped}
+        segments = {_folder_of(keys, head): head.entry_count for head in heads.values()}
+        return self._lister.list_folders(group, join_small_topics({*others, *changed}, segments))
+
+    def _find_topics(
+        self, metadata: _Metadata, listings: Mapping[PartitionId, SpilledListing], names: Collection[str] | None
+    ) -> tuple[dict[Uuid, _Topic], dict[Uuid, _Topic]]:
+        """Return the live and the deleted topics, and record which are deleted, vanished, created or adopted."""
+        deleted_ids = metadata.deleted_ids
+        self.deleted = metadata.tombstones
+        self.deleted_with_objects = frozenset(part for part in listings if part.topic_id in deleted_ids)
+        topics = _topics(metadata.files, metadata.heads.values(), listings)
+        self.vanished = self._find_vanished(listings.keys() | metadata.heads.keys(), names, deleted_ids)
+        _add_reported(topics, self.coverage, self.vanished)
+        self.created_topics = frozenset(key for key, item in topics.items() if item.file and item.file.adopted is False)
+        self.adopted_topics = frozenset(file.topic_id for file in metadata.files if file.adopted)
+        deleted = {topic_id: topics.pop(topic_id) for topic_id in deleted_ids}
+        return topics, deleted
+
+    def _scan_listed(
+        self, bucket: Bucket, group: TaskGroup, partitions: Iterable[_ScanInputs]
+    ) -> dict[PartitionId, PartitionInventory]:
+        """Return the results of completely listed partitions. Only those whose inputs have changed are scanned."""
+        scanned: dict[PartitionId, PartitionInventory] = {}
         outdated: list[_ScanInputs] = []
-        for part in (by_part.keys() | by_head.keys()) - skipped:
-            if part.topic_id not in topics and part not in recoverable:
-                continue
-            inputs = part, by_part.get(part), by_head.get(part)
-            if (current := self._current(*inputs)) is None:
-                outdated.append(inputs)
+        for part, listed, head in partitions:
+            if (current := self._current(part, listed, head)) is None:
+                outdated.append((part, listed, head))
             else:
                 scanned[part] = current
         for items, window in _group_by_size(outdated):
             scanned.update(
                 group.imap_unordered(lambda item: (item[0], self._scan_partition(bucket, *item)), items, window)
             )
-        live_tails = [item for item in tails.items() if item[0].topic_id in topics]
-        scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_tail(bucket, *item)), live_tails))
-        awaiting = {
-            part: item for part, item in scanned.items() if item.view.awaited and by_head[part].node is not None
-        }
+        return scanned
+
+    def _add_holders(
+        self, bucket: Bucket, scanned: dict[PartitionId, PartitionInventory], heads: Mapping[PartitionId, HeadSummary]
+    ) -> None:
+        """Name the nodes of watch mode that may still have the missing offsets of the *scanned* partitions."""
+        awaiting = {part: item for part, item in scanned.items() if item.view.awaited and heads[part].node is not None}
         self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
-        for part in (scanned.keys() - by_head.keys()) & self.coverage.archived_ends.keys():
+
+    def _add_reported_ends(self, scanned: dict[PartitionId, PartitionInventory], with_head: Set[PartitionId]) -> None:
+        for part in (scanned.keys() - with_head) & self.coverage.archived_ends.keys():
             _, reported_end = self.coverage.archived_ends[part]
             scanned[part] = _with_reported_end(scanned[part], reported_end)
-        self.wal_ends = None if wal_ends is None else wal_ends.result()
-        self.heads = by_head
-        self.erased_heads = {part: head for part, head in by_head.items() if head.erased_to or head.erased_all}
-        self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
-        self.deleted_topics = _build_topics(deleted, scanned) if self._options.scans_deleted else {}
-        self.topics = _build_topics(topics, scanned)
-        return dict(self.topics)
 
     def _find_vanished(
         self, present: Iterable[PartitionId], names: Collection[str] | None, deleted_ids: Container[Uuid]
@@ -377,10 +428,8 @@ class BucketInventory:
             return f"cannot parse {objects} (first: {keys[0]}); deleted records may be served"
         return None
 
-    def _read_metadata(
-        self, group: TaskGroup, names: Collection[str] | None
-    ) -> tuple[dict[str, TopicFile], dict[str, HeadSummary]]:
-        """Check the archive id and refresh the claims. Return the topic files and the heads, by key."""
+    def _read_metadata(self, group: TaskGroup, names: Collection[str] | None) -> _Metadata:
+        """Check the archive id and refresh the claims. Return the topic files and the heads."""
         keys = self.bucket.keys
         archive = group.submit(read_archive, self.bucket.store, keys)
         claims = group.submit(self._listed, keys.owner_folder, OwnerKey, self._claims.documents)
@@ -391,7 +440,7 @@ class BucketInventory:
         read_files = group.submit(self._files.refresh, files.result(), group)
         read_heads = self._heads.refresh(heads.result(), group)
         read_claims.result()
-        return read_files.result(), read_heads
+        return _select_valid(keys, read_files.result(), read_heads)
 
     def _check_archive(self, found: Archive | None) -> None:
         known = self.catalog.get(ARCHIVE_ID)
@@ -539,6 +588,18 @@ class BucketInventory:
             self._partitions.pop(part, None)
             self._changes.removed += [row.remote.segment_id for row in rows]
             self._changes.rearranged.add(part)
+
+
+def _select_valid(keys: Keys, files: Mapping[str, TopicFile], heads: Mapping[str, HeadSummary]) -> _Metadata:
+    """Omit the documents whose content does not match their key, and the heads of impossible partitions."""
+    return _Metadata(
+        files=[file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)],
+        heads={
+            PartitionId(head.topic_id, head.partition): head
+            for key, head in heads.items()
+            if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
+        },
+    )
 
 
 def _folder_of(keys: Keys, head: HeadSummary) -> str:

@@ -2,10 +2,11 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from tierd.archive.catalog.overlap_resolution import find_history_segment, limit_to_own_run, list_run_starts
 from tierd.archive.catalog.segment_loader import (
@@ -107,7 +108,7 @@ class _MetadataReads:
 
     def select(self, kind: type[T]) -> list[T]:
         """Return the results of one type. Raises RemoteUnavailable if any read has failed."""
-        reads = (self.archive, *self._others, *self._claims, *self._files.values())
+        reads: list[Future[Any]] = [self.archive, *self._others, *self._claims, *self._files.values()]
         return [result for read in reads if isinstance(result := read.result(), kind)]
 
     def select_documents(self, kind: type[T]) -> list[StoredDocument[T]]:

@@ -2,8 +2,9 @@
 
 import os
 import shutil
+import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -71,6 +72,14 @@ def kafka(place: Path, overrides: Mapping[str, str] | None = None) -> Iterator[S
     settings = {"log.segment.bytes": str(64 << 20), "log.segment.delete.delay.ms": "1000", **(overrides or {})}
     with kafka_kit.running(place, settings, KAFKA_JVM) as broker:
         yield Server(KAFKA, broker.address, {"kafka": broker.pid}, data=broker.data)
+
+
+def prepare_kafka(stack: ExitStack, settings: Mapping[str, str], place: Path | None = None) -> kafka_kit.Kafka:
+    """Return a Kafka that is not started yet, in a temporary directory in *place*. *stack* kills and deletes it."""
+    home = stack.enter_context(tempfile.TemporaryDirectory(prefix="tierd-bench-", dir=place))
+    broker = kafka_kit.Kafka(Path(home), settings, KAFKA_JVM)
+    stack.callback(broker.kill)  # a clean shutdown would flush thousands of partitions
+    return broker
 
 
 def has_kafka() -> bool:

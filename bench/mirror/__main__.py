@@ -1,6 +1,5 @@
 """`python -m bench.mirror [ROW...]`: measures mirror mode against its targets."""
 
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -20,7 +19,6 @@ from bench.mirror import rows as mirror_rows
 from bench.mirror import verify_rows
 from bench.mirror.source import RecentTopic
 from bench.reading.topic import Topic
-from kit.servers.kafka import Kafka
 from tierd.storage.format.compression import Codec
 
 _Measure = Callable[[Testbed, str, Topic], Iterator[Result]]
@@ -79,10 +77,7 @@ def main(
 def _start_kafka(stack: ExitStack, place: Path | None) -> str:
     if not servers.has_kafka():
         raise click.ClickException("a real Kafka needs Java 17 and Maven; or use --bootstrap")
-    home = stack.enter_context(tempfile.TemporaryDirectory(prefix="tierd-bench-", dir=place))
-    kafka = Kafka(Path(home), {"log.segment.delete.delay.ms": "1000"}, servers.KAFKA_JVM)
-    stack.callback(kafka.kill)  # a clean shutdown would flush thousands of partitions
-    return kafka.start().address
+    return servers.prepare_kafka(stack, {"log.segment.delete.delay.ms": "1000"}, place).start().address
 
 
 def _run(measure: _Measure, scenario: Scenario, options: RunOptions, address: str, topic: Topic) -> Iterator[Result]:

@@ -1,8 +1,7 @@
 """`python -m bench.traffic [ROW...]`: compares throughput, CPU time and startup time with those of a release."""
 
 import compileall
-import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -22,7 +21,7 @@ from bench.traffic.distance_row import measure_distance
 from bench.traffic.follow_row import measure_follow
 from bench.traffic.link import FAR_HOST, open_link
 from bench.traffic.versions import Versions
-from kit.servers.kafka import Kafka, jars
+from kit.servers.kafka import jars
 
 _LOOPBACK_ROWS = {
     "launch": backlog_rows.measure_launch,
@@ -71,14 +70,14 @@ def main(
 
     def run_on_loopback(measure: Callable[[Versions, float], Iterator[Figure]]) -> Iterator[Figure]:
         with ExitStack() as stack:
-            address = bootstrap or _prepare_kafka(stack, {}).start().address
+            address = bootstrap or servers.prepare_kafka(stack, {}).start().address
             testbed = stack.enter_context(open_testbed(scenario, options))
             yield from measure(Versions(testbed, address, sources, runs), scale)
 
     def run_at_distance() -> Iterator[Figure]:
         jars()  # a namespace cannot download them
         with open_link(round_trip_ms) as (near, far), ExitStack() as stack:
-            kafka = _prepare_kafka(stack, _FAR_LISTENERS)
+            kafka = servers.prepare_kafka(stack, _FAR_LISTENERS)
             kafka.port, kafka.controller_port = 9092, 9093
             far.run(kafka.start)
             testbed = near.run(stack.enter_context, open_testbed(scenario, options))
@@ -93,13 +92,6 @@ def main(
             for package in ("tierd", "storage", "remote", "config"):
                 compileall.compile_dir(directory / package, quiet=1)
         run_jobs([(f"{row} failed", jobs[row]) for row in rows or _ROWS], scenario.network, 1, json_file)
-
-
-def _prepare_kafka(stack: ExitStack, settings: Mapping[str, str]) -> Kafka:
-    home = stack.enter_context(tempfile.TemporaryDirectory(prefix="tierd-bench-"))
-    kafka = Kafka(Path(home), settings, servers.KAFKA_JVM)
-    stack.callback(kafka.kill)
-    return kafka
 
 
 if __name__ == "__main__":

@@ -9,12 +9,11 @@ from contextlib import suppress
 from tierd.base.errors import DiskFull
 from tierd.base.offset_ranges import intersect
 from tierd.storage.format.file_names import Suffix
-from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.log import Log
+from tierd.storage.log.remote_seed import parse_remote_snapshot
 from tierd.storage.recovery.changed_files import reopen_segment
 from tierd.storage.recovery.txn_index_rebuild import abort_undecided
 from tierd.storage.segment.segment import Segment
-from tierd.storage.state.producer_state import ProducerStateManager
 
 
 def needs_remote_snapshot(target: Log, copied_to: int | None) -> bool:
@@ -30,10 +29,10 @@ def restore_lost_aborts(target: Log, copied_to: int, snapshot: bytes) -> None:
     Raises CorruptFile before any change, DiskFull, OSError. After a crash, the startup finishes the work.
     """
     context = target._context
-    entries = parse_snapshot(snapshot, "snapshot in the bucket")
+    producers = parse_remote_snapshot(snapshot, context.clock.now_ms())
     unindexed = _list_unindexed(target, copied_to)
     try:
-        target._snapshots.write_durably(copied_to, ProducerStateManager.from_entries(entries, context.clock.now_ms()))
+        target._snapshots.write_durably(copied_to, producers)
         for segment, stop in unindexed:
             target._txn_inventory.note_rewrite(segment.base)
             abort_undecided(context.disk, target.directory, segment.base, stop, target._gaps.add_undecided)

@@ -5,9 +5,8 @@ import logging
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.file_names import Suffix
-from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.log import Log
-from tierd.storage.log.remote_seed import SeedFiles
+from tierd.storage.log.remote_seed import SeedFiles, parse_remote_snapshot
 from tierd.storage.log.roll import new_segment
 from tierd.storage.recovery.txn_index_rebuild import load_producers_at
 from tierd.storage.state.producer_state import ProducerStateManager
@@ -23,8 +22,7 @@ def rewind_log(target: Log, offset: int, seed: SeedFiles | None) -> None:
     After CorruptFile or OSError nothing has changed. After StorageFailed, a restart finishes the work.
     """
     if seed is not None:
-        entries = parse_snapshot(seed.snapshot, "snapshot in the bucket")
-        producers = ProducerStateManager.from_entries(entries, target._context.clock.now_ms())
+        producers = parse_remote_snapshot(seed.snapshot, target._context.clock.now_ms())
     elif offset <= target.log_start:
         producers = ProducerStateManager()
     else:

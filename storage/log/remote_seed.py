@@ -37,13 +37,18 @@ class SeedFiles(Protocol):
     def leader_epochs(self) -> bytes: ...
 
 
+def parse_remote_snapshot(snapshot: bytes, now_ms: int) -> ProducerStateManager:
+    """Return the producer state in a snapshot from the bucket. Raises CorruptFile."""
+    return ProducerStateManager.from_entries(parse_snapshot(snapshot, "snapshot in the bucket"), now_ms)
+
+
 def load_seed(seed: SeedFiles, lineage: LeaderEpochCache, now_ms: int) -> ProducerStateManager:
     """Return the producer state in *seed*, and save its epochs in *lineage*. Raises CorruptFile, OSError.
 
     Call it before resetting the log. After a crash in between, startup drops the epochs beyond the old log end offset
     and repeats this step.
     """
-    producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
+    producers = parse_remote_snapshot(seed.snapshot, now_ms)
     if isinstance(seed, LogSeed):
         producers.recall(map(parse_header, seed.recent_headers))
     lineage.replace(parse_epochs(seed.leader_epochs, "leader epochs in the bucket"))
@@ -63,7 +68,7 @@ def replay_from_seed(
     """Return the producer state at the log end: *seed* covers the batches below *at*, and local ones are replayed.
     Snapshots and leader epochs are corrected too. Safe in any thread. Raises CorruptFile, DiskFull, OSError."""
     now_ms = context.clock.now_ms()
-    producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
+    producers = parse_remote_snapshot(seed.snapshot, now_ms)
     older = parse_epochs(seed.leader_epochs, "leader epochs in the bucket")
     if lineage.precede(older):
         lineage.save()

@@ -196,8 +196,22 @@ def summarize_access(archived: ArchivedAccess, remedy: str = "--acls applies the
     return [*(summary if contents else ()), *_describe_unread(file)]
 
 
-def to_access_json(archived: ArchivedAccess) -> dict[str, Any] | None:
-    """Return the archive's rows, with their state and time, for `--json`."""
+def to_access_json(
+    archived: ArchivedAccess, plan: AccessPlan, *, is_applied: bool, acls: int, quotas: int
+) -> dict[str, Any]:
+    """Return the `access` object of `--json`. *acls* and *quotas* count what the command adds, or would add."""
+    return {
+        "archived": _to_tables_json(archived),
+        "applied": is_applied,
+        "acls": acls,
+        "quotas": quotas,
+        "users_without_password": plan.users,
+        "other_principals": plan.other_principals,
+    }
+
+
+def _to_tables_json(archived: ArchivedAccess) -> dict[str, Any] | None:
+    """Return the archive's rows, with their state and time."""
     if archived.file is None:
         return None
     return {

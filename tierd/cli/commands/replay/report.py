@@ -186,23 +186,22 @@ class Report:
 
     def _describe_run(self) -> dict[str, Any]:
         """Return the JSON keys that belong to no topic."""
-        access = self.access or AccessResult()
         return {
             "complete": self._is_complete,
             "wal": self.wal and asdict(self.wal),
             "consistent": self.cut and self.cut.document(),
             "unarchived_groups": dict(sorted(self.inventory.unarchived.items())),
-            "access": {
-                "archived": to_access_json(self.archived_access),
-                "applied": self.access is not None and not (access.errors or self.request.dry_run),
-                "acls": access.acls,
-                "quotas": access.quotas,
-                "users_without_password": access.plan.users,
-                "other_principals": access.plan.other_principals,
-                "errors": access.errors,
-            },
+            "access": self._describe_access(),
             "notes": self.notes,
         }
+
+    def _describe_access(self) -> dict[str, Any]:
+        access = self.access or AccessResult()
+        is_applied = self.access is not None and not (access.errors or self.request.dry_run)
+        document = to_access_json(
+            self.archived_access, access.plan, is_applied=is_applied, acls=access.acls, quotas=access.quotas
+        )
+        return document | {"errors": access.errors}
 
     def _build_document(self) -> dict[str, Any]:
         request, results = self.request, self.results

@@ -19,14 +19,9 @@ _ENFORCEMENT = (
 
 def access_document(access: RestoredAccess, *, dry_run: bool) -> dict[str, Any]:
     plan = access.plan or AccessPlan()
-    return {
-        "archived": to_access_json(access.archived),
-        "applied": access.plan is not None and not dry_run,
-        "acls": len(plan.deny) + len(plan.allow),
-        "quotas": len(plan.quotas),
-        "users_without_password": plan.users,
-        "other_principals": plan.other_principals,
-    }
+    is_applied = access.plan is not None and not dry_run
+    acls = len(plan.deny) + len(plan.allow)
+    return to_access_json(access.archived, plan, is_applied=is_applied, acls=acls, quotas=len(plan.quotas))
 
 
 def describe_access(access: RestoredAccess, *, dry_run: bool) -> Iterator[str]:

@@ -28,7 +28,13 @@ from tierd.status.problems import ProblemKind
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.mirror_reporter import MirrorReporter
-from tierd.tiering.model.command_results import CommandOutcome, CommandResult, UnfinishedPartition, with_failures
+from tierd.tiering.model.command_results import (
+    CommandOutcome,
+    CommandResult,
+    UnfinishedPartition,
+    final_outcome,
+    with_failures,
+)
 from tierd.tiering.startup.owner_check import require_source_cluster
 from tierd.web.control_socket import Progress
 
@@ -194,7 +200,8 @@ class Mirroring:
                 lost.append(UnfinishedPartition(PartitionId(NO_ID, loss.partition), loss.topic, None, waiting))
         result = replace(result, left=(*result.left, *lost))
         if lost and result.outcome is CommandOutcome.DONE:
-            return replace(result, outcome=CommandOutcome.PINNED, detail=lost[0].waiting.detail)
+            outcome, detail = final_outcome(lost)
+            return replace(result, outcome=outcome, detail=detail)
         return result
 
     def _describe_gaps(self) -> str:

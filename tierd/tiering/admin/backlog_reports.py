@@ -13,6 +13,7 @@ from tierd.tiering.model.command_results import (
     CommandResult,
     PlannedRow,
     UnfinishedPartition,
+    final_outcome,
 )
 from tierd.tiering.upload.scheduler import UploadScheduler
 
@@ -90,15 +91,6 @@ class BacklogReports:
     def unfinished_row(self, view: PartitionView, waiting: Waiting) -> UnfinishedPartition:
         row = self._context.catalog.partition(view.id)
         return UnfinishedPartition(view.id, view.name.topic, row.copied_to if row else None, waiting)
-
-
-def final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[CommandOutcome, str]:
-    """Return the outcome of a finished command, given the partitions with work *left*.
-
-    It is not DONE if offsets are lost. A lost remote segment also prevents the eviction of local ones.
-    """
-    lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
-    return (CommandOutcome.DONE, "") if lost is None else (CommandOutcome.PINNED, lost)
 
 
 def planned_row(view: PartitionView, segments: Sequence[SegmentView]) -> PlannedRow:

@@ -11,7 +11,7 @@ from tierd.remote.status.failures import is_permanent
 from tierd.remote.status.views import WaitReason
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.status.text import age
-from tierd.tiering.admin.backlog_reports import BUCKET_TIMEOUT_S, BacklogReports, final_outcome, planned_row
+from tierd.tiering.admin.backlog_reports import BUCKET_TIMEOUT_S, BacklogReports, planned_row
 from tierd.tiering.admin.copy_backlog import CopyBacklog
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
@@ -21,6 +21,7 @@ from tierd.tiering.model.command_results import (
     CommandResult,
     ProgressCallback,
     UnfinishedPartition,
+    final_outcome,
     outcome_of,
     result_if_unclaimed,
     with_failures,

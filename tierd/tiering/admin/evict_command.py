@@ -8,7 +8,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.text import printable
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.status.views import Waiting, WaitReason
-from tierd.tiering.admin.backlog_reports import BacklogReports, final_outcome, planned_row
+from tierd.tiering.admin.backlog_reports import BacklogReports, planned_row
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.fan_out import FanOut
 from tierd.tiering.model.command_results import (
@@ -18,6 +18,7 @@ from tierd.tiering.model.command_results import (
     PlannedRow,
     ProgressCallback,
     UnfinishedPartition,
+    final_outcome,
     outcome_of,
     result_if_unclaimed,
 )

@@ -7,7 +7,7 @@ from enum import StrEnum
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.status.views import Claim, ClaimState, Waiting
+from tierd.remote.status.views import Claim, ClaimState, Waiting, WaitReason
 
 
 class CommandOutcome(StrEnum):
@@ -95,6 +95,15 @@ ProgressCallback = Callable[[CommandProgress], None]
 
 def outcome_of(error: BaseException | None) -> CommandOutcome:
     return CommandOutcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else CommandOutcome.FAILED
+
+
+def final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[CommandOutcome, str]:
+    """Return the outcome of a finished command, given the partitions with work *left*.
+
+    It is not DONE if offsets are lost. A lost remote segment also prevents the eviction of local ones.
+    """
+    lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
+    return (CommandOutcome.DONE, "") if lost is None else (CommandOutcome.PINNED, lost)
 
 
 def with_failures(result: CommandResult, failures: Sequence[Failure]) -> CommandResult:

@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.base.text import counted
+from tierd.base.text import counted, parse_unsigned
 from tierd.remote.metadata.json_document import VERSION, DocumentCodec, Id, check_version
 from tierd.remote.metadata.json_lines import describe_parse_error, read_lines, write_lines
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
@@ -65,8 +65,7 @@ class KafkaTopicSettings:
     def delete_retention_ms(self) -> int | None:
         """None if it is unknown."""
         text = self.effective.get("delete.retention.ms", str(_DEFAULT_DELETE_RETENTION_MS))
-        is_known = self.overrides is not None and text.isdecimal() and len(text) < 20
-        return int(text) if is_known else None
+        return None if self.overrides is None else parse_unsigned(text)
 
     def find_lowest_delete_retention_ms(self, since_ms: int) -> int | None:
         """Return the lowest known value that the cleaner may have applied since *since_ms*."""

@@ -1,6 +1,8 @@
-"""Text helpers for messages."""
+"""Text helpers for messages and settings."""
 
 from collections.abc import Sequence
+
+_MAX_INT64_DIGITS = 19
 
 
 def counted(count: int, singular: str, plural: str | None = None) -> str:
@@ -20,3 +22,10 @@ def printable(text: str, max_chars: int = 1_000) -> str:
     """Escape the control characters of *text* and limit its length."""
     escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:max_chars])
     return escaped if len(text) <= max_chars else f"{escaped}..."
+
+
+def parse_unsigned(text: str | None) -> int | None:
+    """Return the value of a Kafka setting of type long. Return None if it is missing, negative or not a number."""
+    if text is None or not text.isdecimal() or len(text) > _MAX_INT64_DIGITS:
+        return None
+    return int(text)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from tierd.base.text import counted, printable
+from tierd.base.text import list_some, printable
 
 _MAX_TEXT_CHARS = 2000
 _MIN_SECRET_CHARS = 8
@@ -68,6 +68,4 @@ def blocked_by(check: str) -> Result:
 
 def list_names(names: Iterable[object]) -> str:
     """Name the first few, and count the others."""
-    texts = sorted(map(str, names))
-    more = f" and {counted(len(texts) - _LISTED_NAMES, 'other')}" if len(texts) > _LISTED_NAMES else ""
-    return ", ".join(texts[:_LISTED_NAMES]) + more
+    return list_some(sorted(map(str, names)), _LISTED_NAMES)

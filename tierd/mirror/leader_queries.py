@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
 from tierd.base.errors import TierdError
+from tierd.base.text import parse_unsigned
 from tierd.kafka_client.source_cluster import (
     EpochOffset,
     FetchedPartition,
@@ -31,7 +32,6 @@ _Query = TypeVar("_Query")
 _Result = TypeVar("_Result")
 _MAX_PARTITIONS = 500
 _MAX_COMPARISONS = 8
-_MAX_INT64_DIGITS = 19
 _POLICY = "cleanup.policy"
 _DELETE_RETENTION = "delete.retention.ms"
 
@@ -45,9 +45,8 @@ class Compaction(NamedTuple):
     @classmethod
     def parse(cls, config: Mapping[str, str | None]) -> "Compaction":
         policy = config.get(_POLICY) or "compact"
-        retention = config.get(_DELETE_RETENTION) or ""
-        is_valid_retention = retention.isdecimal() and len(retention) <= _MAX_INT64_DIGITS
-        return cls(is_possible="compact" in policy, delete_retention_ms=int(retention) if is_valid_retention else 0)
+        retention_ms = parse_unsigned(config.get(_DELETE_RETENTION)) or 0
+        return cls(is_possible="compact" in policy, delete_retention_ms=retention_ms)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self
 
+from tierd.base.text import parse_unsigned
 from tierd.config.units import show_bytes, show_ms
 from tierd.status.text import age, size
 
@@ -26,9 +27,10 @@ class SourceRetention:
         """*config* has the effective settings of a topic, as DescribeConfigs returns them."""
         if "delete" not in (config.get("cleanup.policy") or "delete"):
             return cls()
-        values = (config.get(name) or "" for name in ("retention.ms", "retention.bytes"))
-        limit_ms, limit_bytes = (int(value) if value.isdecimal() and len(value) < 20 else None for value in values)
-        return cls(retention_ms=limit_ms, retention_bytes=limit_bytes)
+        return cls(
+            retention_ms=parse_unsigned(config.get("retention.ms")),
+            retention_bytes=parse_unsigned(config.get("retention.bytes")),
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,7 +21,7 @@ _MIN_CLOCK_STEP_MS = 100
 
 def find_archived_end(catalog: Catalog, part: PartitionId) -> int:
     row = catalog.partition(part)
-    return 0 if row is None else max(row.copied_to or 0, row.log_start or 0)
+    return 0 if row is None else row.end_offset
 
 
 @dataclass(slots=True)

@@ -1,6 +1,7 @@
 """A host whose directories were removed or rolled back is repaired at startup, and assigns no known offset again."""
 
 import shutil
+import uuid
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -36,6 +37,15 @@ SETS = (
 @pytest.fixture
 def tierd(tmp_path: Path) -> Iterator[Daemon]:
     with running(tmp_path / DATA, f"file:{tmp_path / 'bucket'}", *SETS) as daemon:
+        yield daemon
+
+
+@pytest.fixture
+def s3_tierd(tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy) -> Iterator[Daemon]:
+    """A daemon that reaches its own S3 bucket through `s3_link`."""
+    remote = bucket.in_s3(weed_server, f"outdated-{uuid.uuid4().hex}")
+    sets = (*SETS, "--set", "remote.s3.region=us-east-1", "--set", f"remote.s3.endpoint={s3_link.endpoint}")
+    with running(tmp_path / DATA, remote.url, *sets, env=remote.env) as daemon:
         yield daemon
 
 
@@ -287,33 +297,31 @@ def test_erasure_is_repeated_after_a_rollback(tierd: Daemon, tmp_path: Path, end
 @pytest.mark.s3
 @pytest.mark.parametrize("names", [pytest.param((DATA,), marks=pytest.mark.full), (DATA, STATE)], ids=["data", "host"])
 def test_erased_records_do_not_outlast_a_start_without_the_bucket(
-    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy, names: tuple[str, ...]
+    tmp_path: Path, s3_tierd: Daemon, s3_link: TcpProxy, names: tuple[str, ...]
 ) -> None:
-    remote = bucket.in_s3(weed_server, f"outdated-erasure-{len(names)}")
-    sets = ("--set", "remote.s3.region=us-east-1", "--set", f"remote.s3.endpoint={s3_link.endpoint}")
-    with running(tmp_path / DATA, remote.url, *sets, env=remote.env) as tierd:
-        erased = write(tierd, "t", 0, 3)
-        assert tierd.stop() == 0
-        take_snapshot(tmp_path)
-        tierd.start()
-        tierd.run_command("erase", "t", "--yes")
-        write(tierd, "t", 3, 6)
-        daemon_ops.copy(tierd, roll=True)
-        assert tierd.stop() == 0
+    tierd = s3_tierd
+    erased = write(tierd, "t", 0, 3)
+    assert tierd.stop() == 0
+    take_snapshot(tmp_path)
+    tierd.start()
+    tierd.run_command("erase", "t", "--yes")
+    write(tierd, "t", 3, 6)
+    daemon_ops.copy(tierd, roll=True)
+    assert tierd.stop() == 0
 
-        roll_back(tmp_path, *names)
-        tierd.forget_runtime_files()
-        s3_link.cut()
-        tierd.start()
-        if STATE in names:
-            write(tierd, "t", 3, 5)  # into the segment of the erased records
-        else:
-            assert tierd.partition("t")["log_start"] == 3
-        s3_link.restore()
-        daemon_ops.until("the repair", lambda: "repeated the erasure" in tierd.log.read_text())
-        daemon_ops.until("the reset", lambda: "resetting the local log" in tierd.log.read_text())
-        daemon_ops.until("the erasure", lambda: not (tmp_path / STATE / "erasures.json").exists())
-        assert tierd.stop() == 0
+    roll_back(tmp_path, *names)
+    tierd.forget_runtime_files()
+    s3_link.cut()
+    tierd.start()
+    if STATE in names:
+        write(tierd, "t", 3, 5)  # into the segment of the erased records
+    else:
+        assert tierd.partition("t")["log_start"] == 3
+    s3_link.restore()
+    daemon_ops.until("the repair", lambda: "repeated the erasure" in tierd.log.read_text())
+    daemon_ops.until("the reset", lambda: "resetting the local log" in tierd.log.read_text())
+    daemon_ops.until("the erasure", lambda: not (tmp_path / STATE / "erasures.json").exists())
+    assert tierd.stop() == 0
     contents = [path.read_bytes() for name in (DATA, STATE) for path in (tmp_path / name).rglob("*") if path.is_file()]
     assert not any(message.value in content for message in erased for content in contents)
     assert len(list((tmp_path / STATE).glob("set-aside/t-0/*.log*"))) == len(names) - 1
@@ -321,90 +329,84 @@ def test_erased_records_do_not_outlast_a_start_without_the_bucket(
 
 @pytest.mark.s3
 def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
-    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
+    tmp_path: Path, s3_tierd: Daemon, s3_link: TcpProxy
 ) -> None:
-    remote = bucket.in_s3(weed_server, "outdated-host")
-    sets = (*SETS, "--set", "remote.s3.region=us-east-1", "--set", f"remote.s3.endpoint={s3_link.endpoint}")
-    with running(tmp_path / DATA, remote.url, *sets, env=remote.env) as tierd:
-        sent = write(tierd, "t", 0, 10)
-        for group in ("moved", "rewound", "deleted"):
-            commit(tierd, group, 3)
-        change_acls(tierd, "revoked")
-        write(tierd, "gone", 0, 4)
-        daemon_ops.copy(tierd, roll=True)
-        assert tierd.stop() == 0
-        take_snapshot(tmp_path)
-        tierd.start()
-        daemon_ops.delete(tierd, "gone")
-        sent += write(tierd, "t", 10, 20)
-        new = write(tierd, "new", 0, 5)
-        write(tierd, "hidden", 0, 6)
-        for group in ("moved", "rewound", "deleted"):
-            commit(tierd, group, 10)
-        change_acls(tierd, "granted", "revoked")
-        daemon_ops.copy(tierd, roll=True)
-        assert tierd.stop() == 0
+    tierd = s3_tierd
+    sent = write(tierd, "t", 0, 10)
+    for group in ("moved", "rewound", "deleted"):
+        commit(tierd, group, 3)
+    change_acls(tierd, "revoked")
+    write(tierd, "gone", 0, 4)
+    daemon_ops.copy(tierd, roll=True)
+    assert tierd.stop() == 0
+    take_snapshot(tmp_path)
+    tierd.start()
+    daemon_ops.delete(tierd, "gone")
+    sent += write(tierd, "t", 10, 20)
+    new = write(tierd, "new", 0, 5)
+    write(tierd, "hidden", 0, 6)
+    for group in ("moved", "rewound", "deleted"):
+        commit(tierd, group, 10)
+    change_acls(tierd, "granted", "revoked")
+    daemon_ops.copy(tierd, roll=True)
+    assert tierd.stop() == 0
 
-        roll_back(tmp_path, DATA, STATE)
-        tierd.forget_runtime_files()
-        s3_link.cut()
-        tierd.start()
-        traffic.produce_confluent(tierd.address, "t", traffic.stream("other", 10, 25, 100))
-        write(tierd, "hidden", 0, 2)
-        orphaned = write(tierd, "gone", 4, 7)
-        commit(tierd, "rewound", 1)
-        delete_group(tierd, "deleted")
-        change_acls(tierd, "offline")
-        starts = tierd.log.read_text().count(": ready ")
-        s3_link.restore()
-        daemon_ops.until("the repeated startup", lambda: tierd.log.read_text().count(": ready ") > starts)
+    roll_back(tmp_path, DATA, STATE)
+    tierd.forget_runtime_files()
+    s3_link.cut()
+    tierd.start()
+    traffic.produce_confluent(tierd.address, "t", traffic.stream("other", 10, 25, 100))
+    write(tierd, "hidden", 0, 2)
+    orphaned = write(tierd, "gone", 4, 7)
+    commit(tierd, "rewound", 1)
+    delete_group(tierd, "deleted")
+    change_acls(tierd, "offline")
+    starts = tierd.log.read_text().count(": ready ")
+    s3_link.restore()
+    daemon_ops.until("the repeated startup", lambda: tierd.log.read_text().count(": ready ") > starts)
 
-        assert list_groups(tierd) == {"moved": 10, "rewound": 1}
-        assert list_acls(tierd) == {"granted", "offline"}
-        daemon_ops.read_back(tierd, "new", new)
-        daemon_ops.read_back(tierd, "t", sent)
-        assert list((tmp_path / STATE / "set-aside" / "t-0").glob("*.log"))
-        write(tierd, "t", 25, 30)
-        reused = [("hidden-0", [0, 6]), ("t-0", [10, 20]), ("t-0", [20, 25])]
-        assert sorted(list_losses(tierd)) == [("gone-0", [4, 7]), *reused]
-        assert "gone" not in daemon_ops.topics(tierd)
-        (kept,) = (tmp_path / STATE / "set-aside" / "gone-0").glob("*.log*")
-        assert all(message.value in kept.read_bytes() for message in orphaned)
-        (hidden,) = (problem["detail"] for problem in tierd.status()["problems"] if problem["topic"] == "hidden")
-        assert len(tierd.run_command(*hidden.split("`")[1].split()[1:]).stdout.splitlines()) >= 6
-        for topic in ("t", "hidden", "gone"):
-            tierd.run_command("gaps", "accept", f"{topic}-0", "--why", "rolled back")
-        restart(tierd)
-        assert list_losses(tierd) == []
+    assert list_groups(tierd) == {"moved": 10, "rewound": 1}
+    assert list_acls(tierd) == {"granted", "offline"}
+    daemon_ops.read_back(tierd, "new", new)
+    daemon_ops.read_back(tierd, "t", sent)
+    assert list((tmp_path / STATE / "set-aside" / "t-0").glob("*.log"))
+    write(tierd, "t", 25, 30)
+    reused = [("hidden-0", [0, 6]), ("t-0", [10, 20]), ("t-0", [20, 25])]
+    assert sorted(list_losses(tierd)) == [("gone-0", [4, 7]), *reused]
+    assert "gone" not in daemon_ops.topics(tierd)
+    (kept,) = (tmp_path / STATE / "set-aside" / "gone-0").glob("*.log*")
+    assert all(message.value in kept.read_bytes() for message in orphaned)
+    (hidden,) = (problem["detail"] for problem in tierd.status()["problems"] if problem["topic"] == "hidden")
+    assert len(tierd.run_command(*hidden.split("`")[1].split()[1:]).stdout.splitlines()) >= 6
+    for topic in ("t", "hidden", "gone"):
+        tierd.run_command("gaps", "accept", f"{topic}-0", "--why", "rolled back")
+    restart(tierd)
+    assert list_losses(tierd) == []
 
 
 @pytest.mark.s3
-def test_clients_of_a_known_rollback_wait_for_the_bucket(
-    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
-) -> None:
-    remote = bucket.in_s3(weed_server, "known-rollback")
-    sets = (*SETS, "--set", "remote.s3.region=us-east-1", "--set", f"remote.s3.endpoint={s3_link.endpoint}")
-    with running(tmp_path / DATA, remote.url, *sets, env=remote.env) as tierd:
-        write(tierd, "t", 0, 10)
-        commit(tierd, "g", 3)
-        daemon_ops.copy(tierd, roll=True)
-        assert tierd.stop() == 0
-        take_snapshot(tmp_path)
-        tierd.start()
-        write(tierd, "t", 10, 20)
-        commit(tierd, "g", 15)
-        daemon_ops.copy(tierd, roll=True)
-        assert tierd.stop() == 0
+def test_clients_of_a_known_rollback_wait_for_the_bucket(tmp_path: Path, s3_tierd: Daemon, s3_link: TcpProxy) -> None:
+    tierd = s3_tierd
+    write(tierd, "t", 0, 10)
+    commit(tierd, "g", 3)
+    daemon_ops.copy(tierd, roll=True)
+    assert tierd.stop() == 0
+    take_snapshot(tmp_path)
+    tierd.start()
+    write(tierd, "t", 10, 20)
+    commit(tierd, "g", 15)
+    daemon_ops.copy(tierd, roll=True)
+    assert tierd.stop() == 0
 
-        roll_back(tmp_path, DATA, STATE)
-        s3_link.cut()
-        tierd.start()
-        config = {"bootstrap.servers": tierd.address, "reconnect.backoff.max.ms": 200}
-        producer, delivered = Producer(config | {"enable.idempotence": True}), []
-        producer.produce("t", b"new", on_delivery=lambda error, message: delivered.append(error or message.offset()))
-        with closing(Consumer(config | {"group.id": "g", "auto.offset.reset": "earliest"})) as consumer:
-            consumer.subscribe(["t"])
-            assert (consumer.poll(2), producer.flush(0)) == (None, 1)
-            s3_link.restore()
-            assert (consumer.poll(120).offset(), producer.flush(120), delivered) == (15, 0, [20])
-        assert list_losses(tierd) == []
+    roll_back(tmp_path, DATA, STATE)
+    s3_link.cut()
+    tierd.start()
+    config = {"bootstrap.servers": tierd.address, "reconnect.backoff.max.ms": 200}
+    producer, delivered = Producer(config | {"enable.idempotence": True}), []
+    producer.produce("t", b"new", on_delivery=lambda error, message: delivered.append(error or message.offset()))
+    with closing(Consumer(config | {"group.id": "g", "auto.offset.reset": "earliest"})) as consumer:
+        consumer.subscribe(["t"])
+        assert (consumer.poll(2), producer.flush(0)) == (None, 1)
+        s3_link.restore()
+        assert (consumer.poll(120).offset(), producer.flush(120), delivered) == (15, 0, [20])
+    assert list_losses(tierd) == []

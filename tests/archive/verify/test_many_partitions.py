@@ -60,8 +60,8 @@ def test_small_partitions_share_a_listing_and_each_object_is_read_once() -> None
     ("operation", "error"),
     [
         ("list", DeniedByPolicy("denied")),
-        ("get", DeniedByPolicy("denied")),
-        ("get", ObjectArchived("key", "InvalidObjectState", "archived")),
+        ("get_with_info", DeniedByPolicy("denied")),
+        ("get_with_info", ObjectArchived("key", "InvalidObjectState", "archived")),
     ],
 )
 def test_backup_that_is_denied_or_in_glacier_is_a_warning(operation: str, error: Exception) -> None:
@@ -78,7 +78,7 @@ def test_backup_that_is_denied_or_in_glacier_is_a_warning(operation: str, error:
     assert report.warnings == (f"{KEYS.numbered_folder(Series.ACCESS)} was not checked: {error}",)
 
 
-@pytest.mark.parametrize("operation", ["list", "get"])
+@pytest.mark.parametrize("operation", ["list", "get_with_info"])
 def test_missing_credentials_end_the_check_of_a_backup(operation: str) -> None:
     store = small_partitions(1)
     store.keep(KEYS.numbered(Series.ACCESS, 1, 1), b"", None)

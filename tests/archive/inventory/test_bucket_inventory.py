@@ -105,6 +105,14 @@ def test_bucket_with_only_recoverable_topics_can_be_scanned_again(tmp_path: Path
     assert [list(contents.recoverable) for contents in scans] == [["t"], ["t"]]
 
 
+def test_deletion_of_the_last_topic_is_not_a_missing_bucket(harness: InventoryHarness) -> None:
+    harness.scan()
+    tombstone = TopicFile(topic="plain", topic_id=PLAIN, partitions=1, created_ms=1, config={}, epoch=1, deleted_ms=2)
+    put_topic(harness.store, KEYS, tombstone)
+    found = harness.scan()
+    assert (found.topics, found.removed) == ({}, (PLAIN,))
+
+
 def test_added_and_deleted_segments_are_detected(harness: InventoryHarness) -> None:
     kept = harness.remove_objects(*harness.keys(180))
     assert harness.partition().log_end == 180

@@ -246,7 +246,7 @@ class BucketInventory:
         topics, deleted = self._find_topics(metadata, listings, names)
         # Without its head, the leftovers of a deleted partition may be superseded or erased.
         recoverable = {part for part in metadata.heads if part.topic_id in deleted and self._options.scans_deleted}
-        if not topics and not recoverable and names is None and self.catalog.partitions():
+        if not topics and not recoverable and names is None and self._had_other_topics(deleted):
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
 
         listed = (listings.keys() | metadata.heads.keys()) - skipped
@@ -266,6 +266,9 @@ class BucketInventory:
         self.deleted_topics = _build_topics(deleted, scanned) if self._options.scans_deleted else {}
         self.topics = _build_topics(topics, scanned)
         return dict(self.topics)
+
+    def _had_other_topics(self, topic_ids: Container[Uuid]) -> bool:
+        return any(row.part.topic_id not in topic_ids for row in self.catalog.partitions())
 
     def _find_shortcuts(
         self, bucket: Bucket, group: TaskGroup, metadata: _Metadata, depth: ScanDepth | None, *, incremental: bool

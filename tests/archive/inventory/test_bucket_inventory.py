@@ -109,8 +109,8 @@ def test_deletion_of_the_last_topic_is_not_a_missing_bucket(harness: InventoryHa
     harness.scan()
     tombstone = TopicFile(topic="plain", topic_id=PLAIN, partitions=1, created_ms=1, config={}, epoch=1, deleted_ms=2)
     put_topic(harness.store, KEYS, tombstone)
-    found = harness.scan()
-    assert (found.topics, found.removed) == ({}, (PLAIN,))
+    assert harness.scan().topics == {}
+    assert not harness.catalog.partitions()
 
 
 def test_added_and_deleted_segments_are_detected(harness: InventoryHarness) -> None:

@@ -10,12 +10,12 @@ import zstandard
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
 from kit.seeds import seeds
+from tierd.archive.segments.open_transactions import read_producers
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.status.views import Claim, ClaimState, WaitReason
 from tierd.storage.format.snapshot_file import open_transactions
-from tierd.tiering.download.segment_prefix import snapshot_at_end
 
 
 @with_watched_replica()
@@ -144,7 +144,7 @@ async def test_overlapping_transactions_do_not_hold_back_stable_records(watched)
     replica.end_transaction(1)
     await watched.commit(MAX_AGE_MS)
     assert watched.spans == [(0, 3)]
-    assert open_transactions(snapshot_at_end(watched.harness.bucket, watched.segments[0])) == [(0, 1)]
+    assert open_transactions(read_producers(watched.harness.bucket, watched.segments[0])) == [(0, 1)]
 
 
 @with_watched_replica()
@@ -267,7 +267,7 @@ async def test_random_history_is_archived_within_the_age_limit(watched, seed):
     assert replica.log.startswith(watched.archived_log)
     for segment in watched.segments:
         producers, aborted = replica.replay(segment.next_base)
-        assert snapshot_at_end(watched.harness.bucket, segment) == producers.entries()
+        assert read_producers(watched.harness.bucket, segment) == producers.entries()
         assert (segment.layout.transaction is not None) == any(e.marker_offset >= segment.base for e in aborted)
 
 

@@ -18,15 +18,14 @@ from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.inventory.segment_list import SegmentWindow
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.partition_log import PartitionLog
-from tierd.archive.segments.open_transactions import read_aborted
-from tierd.archive.segments.producer_state import read_seed
+from tierd.archive.segments.open_transactions import read_aborted, read_producers
 from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of, select_aborts
 from tierd.base.errors import TierdError
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
-from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
+from tierd.storage.format.snapshot_file import open_transactions
 from tierd.storage.format.txn_index import AbortedEntry
 
 _INDEXES_AHEAD = 8
@@ -173,9 +172,7 @@ class TransactionOutcomes:
 
     def _open_after(self, segment: RemoteSegment) -> dict[int, int]:
         """Return the first offset of each transaction that is open at the end of *segment*, by producer id."""
-        if not segment.layout.producer_snapshot.length:
-            return {}
         if self._open is None or self._open[0] is not segment:
-            producers = parse_snapshot(read_seed(self._bucket, segment).snapshot, segment.indexes_key)
+            producers = read_producers(self._bucket, segment)
             self._open = segment, {producer_id: first for first, producer_id in open_transactions(producers)}
         return self._open[1]

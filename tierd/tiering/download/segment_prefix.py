@@ -5,11 +5,11 @@ from dataclasses import dataclass
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.batch_replay import find_snapshot
-from tierd.archive.segments.producer_state import read_seed
+from tierd.archive.segments.open_transactions import read_producers
 from tierd.archive.segments.remote_batches import remote_batches, replay_producers
 from tierd.base.errors import CorruptFile
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format.snapshot_file import ProducerEntry, parse_snapshot
+from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.state.producer_state import ProducerStateManager
 
 
@@ -46,13 +46,6 @@ def prefix_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> SegmentPr
     return SegmentPrefix(segment, stop, segment.size_bytes)
 
 
-def snapshot_at_end(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntry]:
-    """Return the producer state at the end of the segment, if one was stored. Raises as `remote_batches` does."""
-    if not segment.layout.producer_snapshot.length:
-        return []
-    return parse_snapshot(read_seed(bucket, segment).snapshot, segment.indexes_key)
-
-
 def back_to_gap(prefixes: Sequence[SegmentPrefix], at: int) -> Iterator[SegmentPrefix]:
     """Yield `prefixes[at]` and the earlier ones, newest first, as far as their offsets are contiguous."""
     for number in range(at, -1, -1):
@@ -72,7 +65,7 @@ def producers_after(bucket: Bucket, prefixes: Sequence[SegmentPrefix], at: int) 
     """Return the producer state at the end of `prefixes[at]`. Raises as `remote_batches` does."""
 
     def read(prefix: SegmentPrefix) -> list[ProducerEntry] | None:
-        return snapshot_at_end(bucket, prefix.segment) if prefix.is_whole and prefix.size_bytes else None
+        return read_producers(bucket, prefix.segment) if prefix.is_whole and prefix.size_bytes else None
 
     entries, later = find_snapshot(back_to_gap(prefixes, at), read)
     producers = ProducerStateManager.from_entries(entries or (), 0)

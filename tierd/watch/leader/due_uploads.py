@@ -167,7 +167,7 @@ class UploadViewBuilder:
             if (row := context.catalog.partition(replica.id)) is None:
                 return None
             log_start = row.log_start or 0
-            end = max(row.copied_to or 0, log_start)
+            end = row.end_offset
             tail = self.pins.tail(replica.id) or PinnedTail(replica.directory, (), None)
             pinned = self.pins.segments(replica.id) or PinnedSegments(tail.directory, ())
             if self._checked_boundary < end < ends.high_watermark:

@@ -13,6 +13,7 @@ from itertools import compress, islice
 
 from tierd.archive.records.not_covered import NotCovered, describe_early_cut
 from tierd.archive.segments.append_time import latest_plausible_ms
+from tierd.archive.segments.open_transactions import read_producers
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import CorruptFile
@@ -22,7 +23,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.snapshot_file import ProducerEntry
-from tierd.tiering.download.segment_prefix import SegmentPrefix, snapshot_at_end
+from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tiering.remote_reads.timestamp_lookup import remote_checks
 from tierd.tools.restore.cut.transaction_scan import (
     SPREAD_MS,
@@ -211,7 +212,7 @@ class UntilCutFinder:
         """Return the producer state at the end of a segment, or an empty list if it is unreadable."""
         if at not in state.snapshots:
             try:
-                state.snapshots[at] = snapshot_at_end(self.bucket, state.prefixes[at].segment)
+                state.snapshots[at] = read_producers(self.bucket, state.prefixes[at].segment)
             except (NotFound, CorruptFile) as error:
                 log.warning("cannot read a segment's producer snapshot: %s", error)
                 state.snapshots[at] = []

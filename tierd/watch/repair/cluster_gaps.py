@@ -88,19 +88,16 @@ class ClusterGaps(GapManager):
 
     async def _list_by_partition(self, topic: str | None = None) -> list[tuple[PartitionId, GapRow]]:
         rows = await super()._list_by_partition(topic)
-        for part, head in self._unled_heads():
-            if topic in (None, head.topic):
-                rows += [(part, accepted_row(head.topic, head.partition, gap)) for gap in head.gaps]
-                rows += [(part, unaccepted_row(head.topic, head.partition, span)) for span in _open_gaps(head)]
+        for part, head in self._unled_heads(topic):
+            rows += [(part, accepted_row(head.topic, head.partition, gap)) for gap in head.gaps]
+            rows += [(part, unaccepted_row(head.topic, head.partition, span)) for span in _open_gaps(head)]
         return rows
 
     async def accept(
         self, topic: str, partition: int, start: int | None, stop: int | None, *, who: str, why: str, dry: bool
     ) -> tuple[GapRow, ...]:
         found = [
-            (part, head)
-            for part, head in self._unled_heads()
-            if (head.topic, head.partition) == (topic, partition) and _open_gaps(head)
+            (part, head) for part, head in self._unled_heads(topic) if head.partition == partition and _open_gaps(head)
         ]
         if not found:
             part = self._find_partition(topic, partition).part
@@ -146,8 +143,12 @@ class ClusterGaps(GapManager):
             index = self._inventory.holders
         return tuple(replace(row, held_by=index.find(part, row.start, row.stop)) for part, row in rows)
 
-    def _unled_heads(self) -> Iterator[tuple[PartitionId, HeadSummary]]:
-        return ((part, head) for part, head in self._inventory.heads.items() if not self._context.ownership.owns(part))
+    def _unled_heads(self, topic: str | None = None) -> Iterator[tuple[PartitionId, HeadSummary]]:
+        """*topic* may be `NAME.TOPIC_ID`, which is how `tierd status` names an earlier topic."""
+        for part, head in self._inventory.heads.items():
+            is_selected = topic in (None, head.topic, f"{head.topic}.{part.topic_id}")
+            if is_selected and not self._context.ownership.owns(part):
+                yield part, head
 
 
 def _open_gaps(head: HeadSummary) -> list[MissingRange]:

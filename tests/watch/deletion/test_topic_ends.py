@@ -1,6 +1,7 @@
 """The last records of a deleted topic are archived, a gap, or an unverified range."""
 
 import asyncio
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -227,6 +228,31 @@ async def test_last_records_that_no_node_uploads_are_a_gap(watched, is_by_links)
     watched.options["vouched"] = ("orders",)
     await watched.restart()
     assert await report(watched) == ([] if is_by_links else [("orders", 0, 2, 5)], [])
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_advice_for_stranded_descriptors_archives_their_records(watched):
+    """A restart alone would lose them."""
+    watched.options["pin_by_links"] = False
+    await watched.restart()
+    await archive(watched, 2)
+    await confirm_in_sync(watched)
+    watched.replica.append(3)
+    watched.delete_topic()
+    await watched.harness.pin()
+    watched.replica.delete()
+    await settle(watched)
+    (failure,) = (failure for failure in watched.tierer.context.failures.current() if failure.pin_folder)
+    assert "`cp -rLp`" in failure.detail
+    assert "watch.pin.vouched" in failure.detail
+    copy = shutil.copytree(failure.pin_folder, watched.root / "copy")
+    await watched.stop()
+    shutil.rmtree(failure.pin_folder)
+    copy.rename(failure.pin_folder)
+    watched.options["vouched"] = ("orders",)
+    await watched.start()
+    assert await report(watched) == ([], [])
+    assert watched.segments[-1].next_base == 5
 
 
 @pytest.mark.parametrize("pending", [0, 3])

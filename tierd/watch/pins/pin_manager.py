@@ -39,6 +39,10 @@ _FULL_CHECK_INTERVAL_MS = 300_000
 _PIN_THREADS = 8
 """Pinning a segment waits for four fsyncs, which the file system combines if they overlap."""
 _CANNOT_PIN = "cannot pin segments"
+_RESTART_WITH_COPY = (
+    "first copy that folder with `cp -rLp`, because watch.pin=descriptors loses them when tierd stops. Then stop "
+    "tierd, replace the folder with the copy, and start tierd"
+)
 _Failures = dict[tuple[str, TopicPartition | None], str]
 """The error by failed action and partition."""
 
@@ -472,11 +476,12 @@ class PinManager:
         if not current_ids and listed is not None and listed.kafka_id is not None:
             current_ids = {self.broker.assigned_ids.get(listed.id, listed.id)}
         is_name_reused = bool(current_ids) and topic_id not in current_ids
+        restart = "restart tierd" if self.log_dirs.by_links else _RESTART_WITH_COPY
         return Failure(
             operation=Operation.ARCHIVE,
             error=(
                 f"offsets {records.start} to {records.stop - 1} are kept in {records.folder}: {cause}. To archive them "
-                f"anyway, restart tierd once with {topic} in watch.pin.vouched"
+                f"anyway, {restart} once with {topic} in watch.pin.vouched"
             ),
             topic=f"{topic}.{topic_id}" if is_name_reused else topic,
             partition=records.part.partition,

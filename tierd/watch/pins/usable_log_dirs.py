@@ -28,7 +28,7 @@ class WatchedLogDirs:
         Raises StartRefused if no directory is readable, or if one belongs to another broker, does not allow hard links
         or is watched by another tierd. Also raises DiskFull.
         """
-        self._pin_dirs, self._node_id, self._by_links = pin_dirs, node_id, by_links
+        self._pin_dirs, self._node_id, self.by_links = pin_dirs, node_id, by_links
         self._locks: dict[Path, DirectoryLock] = {}
         self.pins = PinStore(disk, HardLinkHolder(disk) if by_links else DescriptorHolder(disk))
         self.cluster_id = ""
@@ -64,7 +64,7 @@ class WatchedLogDirs:
     def _open(self, log_dir: Path) -> None:
         self.cluster_id = read_cluster_id(log_dir, self._node_id, self.cluster_id)
         pin_dir, disk = self._pin_dirs[log_dir], self.pins.disk
-        if self._by_links and (problem := check_hard_links(disk, log_dir, pin_dir)) is not None:
+        if self.by_links and (problem := check_hard_links(disk, log_dir, pin_dir)) is not None:
             raise StartRefused(problem)
         make_directory(disk, pin_dir)
         lock = DirectoryLock(pin_dir)
@@ -75,7 +75,7 @@ class WatchedLogDirs:
             self.pins.abandon(log_dir)
             raise
         self._locks[log_dir] = lock
-        method = "using hard links" if self._by_links else "using open descriptors"
+        method = "using hard links" if self.by_links else "using open descriptors"
         log.info("pins: %s", method, extra={"log_dir": str(log_dir), "pin_dir": str(pin_dir)})
 
 

@@ -15,7 +15,7 @@ from functools import partial
 from simulation import kafka_client
 from simulation.group_commits import GroupCommits
 from simulation.kernel import Violation, kernel
-from simulation.promotion_output import GroupOutput
+from simulation.promotion_output import GroupOutput, list_rewound
 from simulation.reads.cat import check_cat
 from simulation.reads.export import check_export
 from simulation.reads.frozen_archive import FrozenArchive
@@ -142,12 +142,13 @@ class Operations:
         yield
         status, after = node.observe(), self.freeze()
         served = {row["topic_id"] for row in status["partitions"]}
-        is_rewound = any("output is missing" in warning for warning in status.get("warnings") or ())
+        rewound = list_rewound(node) if status["warnings"] else ()
         starts = {(row["topic_id"], row["partition"]): row["log_start"] for row in status["partitions"]}
         for (group, topic_id, partition), archived in before.group_offsets.items():
             if topic_id in served and partition in (offsets := getattr(before.find(topic_id), "offsets", ())):
                 topic = after.find(topic_id)
                 offset = kafka_client.committed_offset(node, group, topic.name, partition)
+                is_rewound = (group, f"{topic.name}-{partition}") in rewound
                 where = f"the promoted mirror gives {group} offset {offset} in {topic}-{partition}"
                 if offset is None or (offset < min(archived, offsets[partition].stop) and not is_rewound):
                     raise Violation(f"10: {where}, but the archive had {archived}")

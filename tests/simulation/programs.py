@@ -20,6 +20,7 @@ from confluent_kafka import KafkaException
 
 import tierd
 from kit.document_schemas import build_document_schemas
+from simulation import printed_notes
 from simulation.bucket import REQUEST_TIMEOUT_MS, Client
 from simulation.kernel import Process, Violation, kernel
 from tierd.archive.records import batch_decoder
@@ -54,6 +55,7 @@ def install():
         if not any(part in module.name for part in _NOT_PRELOADED):
             importlib.import_module(module.name)
     build_document_schemas()
+    printed_notes.install()
     for api in _KAFKA_APIS:
         for module in pkgutil.walk_packages([f"{kio.schema.__path__[0]}/{api}"], f"kio.schema.{api}."):
             importlib.import_module(module.name)
@@ -287,6 +289,12 @@ class Node:
         self.last_output = process.out
         document = json.loads(process.out) if process.exit_code >= 0 and process.out else None
         return process.exit_code, None if isinstance(document, dict) and "error" in document else document
+
+    def list_log_records(self, *fields):
+        """Return what the processes of this host have logged with all of these fields."""
+        logged = ((actor, record) for _, actor, record, kind in kernel.trace if kind == "log")
+        own = (record for actor, record in logged if actor.partition("/")[0] == self.name)
+        return [record for record in own if all(hasattr(record, field) for field in fields)]
 
     def connect(self):
         """Return a socket that is connected to the daemon's Kafka listener."""

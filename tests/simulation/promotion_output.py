@@ -45,3 +45,8 @@ def _find_missing(records, topic, number):
     mirrored_end = min(own, default=topic.offsets[number].stop)
     aborted = stored.keys() - visible
     return [record for record in records if record.offset >= mirrored_end or record.offset in aborted]
+
+
+def list_rewound(node):
+    """Return the groups and partitions that a promotion has reported as continuing before their archived offsets."""
+    return {(record.group, record.partition) for record in node.list_log_records("group", "partition", "newest")}

@@ -38,7 +38,7 @@ def filters_skip_a_marker_in_place_of_a_lost_record(rng, root):
     archive = _freeze(case)
     filters = ("--since", lost_ms + 60_000), ("--until", lost_ms - 60_000), ("--key", "b")
     for selection, shape in product(filters, [(), ("--order", "time"), ("--last", 5)]):
-        report = Report.from_text(archive.run("cat", "t", *selection, *shape).err)
+        report = Report.from_cat(archive.run("cat", "t", *selection, *shape))
         assert report.missing == [Missing(0, 1, 2)], (selection, shape, report)
 
 

@@ -452,7 +452,7 @@ def follower_pins_the_start_of_a_hidden_election(rng, root):
         broker.files.delete_renamed()
     case.produce(1)
     case.finish()
-    assert "offsets 0 to 2 are kept in" in json.dumps(case.new.command("status")[1])
+    assert [(kept.start, kept.stop) for kept in case.new.list_stranded()[0]] == [(0, 3)]
 
 
 def pinned_batch_of_a_lost_log_spans_the_new_start(rng, root):

@@ -26,7 +26,7 @@ def check_cat(topic, rng, selection=None):
 
     process = topic.archive.run(*words)
     reader = " ".join(map(str, words))
-    report = Report.from_text(process.err)
+    report = Report.from_cat(process)
     if process.exit_code != (EXIT_FAILED if report.missing else 0):
         raise Violation(f"3: {reader} exited with {process.exit_code}: {process.err}")
     rows = [[(partition, record) for record in records] for partition, records in selection.apply(topic).items()]

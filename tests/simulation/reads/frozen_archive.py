@@ -2,9 +2,7 @@
 
 import json
 import math
-import re
-from dataclasses import dataclass, field
-from datetime import datetime
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from itertools import count
 from typing import NamedTuple
@@ -12,13 +10,13 @@ from typing import NamedTuple
 from simulation.bucket import Faults
 from simulation.kafka.formats import Record
 from simulation.kernel import Violation, kernel
+from simulation.printed_notes import list_printed
 from simulation.programs import start
+from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.not_covered import NotCovered
 from tierd.base.errors import RemoteUnavailable
 
 EXIT_FAILED, EXIT_USAGE, EXIT_REFUSED = 1, 2, 4
-_MISSING = re.compile(r"^tierd: \S+-(\d+): cannot read offsets? (from )?(\d+)(?: to (\d+))?", re.MULTILINE)
-_OPEN = re.compile(r"^note: \S+-(\d+): offsets (\d+) to \d+ are left out, because the transaction", re.MULTILINE)
-_END = re.compile(r"^note: .*the archive of .* ends (?:at|between) (?:(.*?) UTC|an unknown time).*", re.MULTILINE)
 _WAITS = 4
 """A day may pass during a command, which ends one wait."""
 
@@ -37,7 +35,7 @@ class Report:
 
     missing: list = field(default_factory=list)
     end_ms: dict = field(default_factory=dict)
-    """By partition, or None for any, the time from which the archive may lack records."""
+    """By partition, the time from which the archive may lack records."""
     open_from: dict = field(default_factory=dict)
     """By partition, the offset from which records are left out because of an open transaction."""
     replaced: set = field(default_factory=set)
@@ -49,17 +47,12 @@ class Report:
     """Whether it leaves out records that were archived after the first run."""
 
     @classmethod
-    def from_text(cls, text):
-        """Parse the standard error of `cat`, which has no JSON document."""
-        report = cls(has_all_partitions="no topic file" not in text)
-        for partition, is_endless, first, last in _MISSING.findall(text):
-            stop = math.inf if is_endless else int(last or first) + 1
-            report.missing.append(Missing(int(partition), int(first), stop))
-        report.open_from = {int(partition): int(offset) for partition, offset in _OPEN.findall(text)}
-        if end := _END.search(text):
-            is_known = end[1] and "unknown time" not in end[0]
-            report.end_ms[None] = 1000 * datetime.fromisoformat(f"{end[1]}Z").timestamp() if is_known else 0
-        return report
+    def from_cat(cls, process):
+        document = {
+            "missing": list(map(asdict, list_printed(process, MissingRecords))),
+            "not_covered": list(map(asdict, list_printed(process, NotCovered))),
+        }
+        return cls.from_document(document, stops_at_missing=False)
 
     @classmethod
     def from_document(cls, document, *, stops_at_missing):
@@ -79,7 +72,7 @@ class Report:
                 if note["kind"] in ("archive_end", "archiving_stopped"):
                     self.end_ms[partition] = note["time_ms"]
                 elif note["kind"] == "open_transaction":
-                    self.open_from[partition] = 0
+                    self.open_from[partition] = note["offset"]
                 elif note["kind"] == "replaced":
                     self.replaced.add(partition)
 
@@ -134,7 +127,7 @@ class Topic:
             for partition, record in parse_lines(process.out):
                 self._require_written(partition, record)
                 records[partition].append(record)
-            self._references[is_committed] = Reference(records, Report.from_text(process.err))
+            self._references[is_committed] = Reference(records, Report.from_cat(process))
         return self._references[is_committed]
 
     def _require_written(self, partition, record):

@@ -41,7 +41,7 @@ def require_unreadable_reported(reader, topics, selection, report, end_offsets):
 def require_end_noted(reader, topic, entry, until_ms, report):
     """*entry* is after the archive's end. One that was written after *until_ms* needs no note, whatever its date."""
     ends_ms = report.end_ms
-    end_ms = ends_ms.get(entry.partition, ends_ms.get(None, math.inf))
+    end_ms = ends_ms.get(entry.partition, math.inf)
     if entry.partition not in topic.offsets:
         end_ms = min(ends_ms.values(), default=math.inf) if report.has_all_partitions else 0
     if entry.acknowledged_ms < min(end_ms, until_ms or math.inf) and not entry.is_deleted_in_kafka:

@@ -29,12 +29,12 @@ class Result:
         """What a restore has reported as lost with WAL objects, other than ranges of offsets."""
         process = command(f"reader/{words[0]}", *words, usage_errors=True)
         self.exit_code = process.exit_code
-        self._messages = process.err
+        self._process = process
         {"cat": self._parse_cat, "restore": self._parse_restore, "groups": self._parse_groups}[words[0]](process.out)
         kernel.record("reader", f"{self} {process.out}", "detail")
 
     def __str__(self):
-        return f"`{' '.join(self.words)}` (exit {self.exit_code}: {self._messages.strip()})"
+        return f"`{' '.join(self.words)}` (exit {self.exit_code}: {self._process.err.strip()})"
 
     @property
     def is_refused(self):
@@ -46,13 +46,13 @@ class Result:
 
     def find_suggestion(self):
         """Return the words and the time of the command that it has printed, or None."""
-        found = _SUGGESTION.search(self._messages)
+        found = _SUGGESTION.search(self._process.err)
         return found and (shlex.split(found[1]), round(1000 * datetime.fromisoformat(found[2]).timestamp()))
 
     def _parse_cat(self, output):
         topic = self.words[1]
         self.records = {(topic, partition, record.offset): record.value for partition, record in parse_lines(output)}
-        for missing in Report.from_text(self._messages).missing:
+        for missing in Report.from_cat(self._process).missing:
             self.missing.add(topic, *missing, "missing")
 
     def _parse_restore(self, output):

@@ -87,8 +87,10 @@ def require_cleanup(node):
 
 
 def reports_lost_commits(node):
-    warnings = node.command("status")[1]["warnings"] or ()
-    return any("write-ahead log may have had changes of __consumer_offsets" in warning for warning in warnings)
+    """The log has the kind of each repair, and `status` must repeat its note."""
+    records = (record for record in node.list_log_records("repair") if record.repair == "report_group_changes_lost")
+    notes = tuple(record.getMessage() for record in records)
+    return any(warning.startswith(notes) for warning in node.command("status")[1]["warnings"] or ())
 
 
 def accept_gaps(node):

@@ -72,6 +72,8 @@ class NotCovered:
     partitions: tuple[int, ...]
     time_ms: int | None = None
     """When the archive of the first of these partitions ends, or the timestamp that caused an early cut."""
+    offset: int | None = None
+    """The first offset that an open transaction hides."""
     message: str
 
     def __str__(self) -> str:

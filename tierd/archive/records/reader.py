@@ -481,9 +481,9 @@ def _may_continue_at(missing: MissingRecords, offset: int) -> bool:
 def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> Iterator[NotCovered]:
     log = plan.log
 
-    def note(kind: NotCoveredKind, text: str) -> NotCovered:
+    def note(kind: NotCoveredKind, text: str, offset: int | None = None) -> NotCovered:
         message = f"{log.topic}-{log.partition}: {text}"
-        return NotCovered(kind=kind, topic=log.topic, partitions=(log.partition,), message=message)
+        return NotCovered(kind=kind, topic=log.topic, partitions=(log.partition,), offset=offset, message=message)
 
     if resume_at > max(log.log_end, selection.from_offset or 0):  # after an unclean election in the source cluster
         yield note(
@@ -501,6 +501,7 @@ def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> It
             NotCoveredKind.OPEN_TRANSACTION,
             f"offsets {log.last_stable} to {log.log_end - 1} are left out, because the transaction at offset "
             f"{log.last_stable} has no end marker in the archive yet; --isolation read_uncommitted returns them",
+            log.last_stable,
         )
 
 

@@ -55,20 +55,22 @@ def report_repairs(repair_log: RepairLog, repairs: Sequence[Repair], now_ms: int
     notes = []
     for kind, text in _NOTES.items():
         if selected := select_repairs(repairs, kind):
-            notes.append(text.format(_list_names(selected)))
+            note = text.format(_list_names(selected))
+            log.warning("%s", note, extra={"repair": kind.name.lower()})
+            notes.append(RepairNote(now_ms, note))
     for repair in select_repairs(repairs, RepairKind.DISCARD_LOG):
         fields = {"partition": f"{repair.topic}-{repair.partition}", "offset": repair.start}
         log.warning("the bucket's records replace the local ones from the first divergent offset", extra=fields)
     losses = [_to_loss(repair, why) for repair in repairs if (why := _describe_loss(repair)) is not None]
     for loss in losses:
         log.error("%s", loss.why, extra={"partition": f"{loss.topic}-{loss.partition}"})
-    report_notes(repair_log, notes, now_ms, losses)
+    repair_log.add(notes, losses)
 
 
-def report_notes(repair_log: RepairLog, notes: Sequence[str], now_ms: int, losses: Iterable[ReportedLoss] = ()) -> None:
+def report_notes(repair_log: RepairLog, notes: Sequence[str], now_ms: int) -> None:
     for note in notes:
         log.warning("%s", note)
-    repair_log.add([RepairNote(now_ms, note) for note in notes], losses)
+    repair_log.add([RepairNote(now_ms, note) for note in notes])
 
 
 def report_missing_cut(partitions: PartitionManager, recovered: Iterable[Partition]) -> None:

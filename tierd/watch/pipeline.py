@@ -142,6 +142,7 @@ class WatchPipeline:
                 await self.poll_cluster()
 
     async def update_pins(self, scope: Round = FULL_ROUND, due: Collection[PartitionId] = ()) -> None:
+        self.pin_manager.refresh_damage()
         run = partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition), scope, due)
         changed = await self.poller.run_in_thread(run)
         self._rolled_ms.update(dict.fromkeys((replica.id for replica in changed), self._now_ms()))

@@ -51,6 +51,26 @@ async def test_leader_uploads_a_damaged_segment_again_before_it_unpins(watched, 
     assert watched.failures == []
 
 
+@pytest.mark.parametrize("suffix", DAMAGE)
+@with_watched_replica()
+async def test_leader_repairs_an_unpinned_segment_that_kafka_still_has(watched, suffix):
+    """The sizes are unchanged, so only `verify --deep --heal` finds the damage."""
+    watched.replica.append(3)
+    data = watched.replica.log
+    watched.replica.roll()
+    await watched.commit()
+    await watched.cycle(60_000)
+    assert watched.pinned_logs == []
+    (damaged,) = watched.segments
+    replaced(watched.store, damaged.stem + suffix, DAMAGE[suffix])
+    watched.tierer.recheck_range(damaged.part, 0, 3)
+    async with asyncio.timeout(20):
+        while watched.segments[0].stem == damaged.stem:
+            await watched.cycle()
+    await watched.cycle(60_000)
+    assert (watched.archived_log, watched.pinned_logs, watched.failures) == (data, [], [])
+
+
 @pytest.mark.parametrize("suffix", [*DAMAGE, None])
 def test_follower_keeps_and_reports_the_last_good_copy(tmp_path, suffix):
     async def main():

@@ -71,6 +71,11 @@ class LostSegments:
                 kind = FaultKind(kinds[segment_id]) if segment_id in kinds else _infer_old_kind(row, why)
                 self._add(row, Fault(kind, why))
 
+    @property
+    def parts(self) -> list[PartitionId]:
+        """The partitions that have a lost segment."""
+        return [part for part, lost in self._lost.items() if lost]
+
     def of(self, part: PartitionId) -> list[LostSegment]:
         """Return the partition's lost segments in offset order."""
         return sorted(self._lost.get(part, {}).values(), key=lambda loss: loss.base)

@@ -11,7 +11,7 @@ from itertools import chain
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, subtract, uncovered
 from tierd.base.text import counted
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.loss_map import LossMap
@@ -69,6 +69,8 @@ class PinManager:
     truncated: TruncatedTails = field(init=False)
     scanned_ms: int = 0
     """The monotonic time at which the last scan of all directories began."""
+    _damaged: Mapping[PartitionId, Sequence[Span]] = field(default_factory=dict)
+    """The lost segments of the led partitions. The bucket scan counts a corrupt one as durable if its sizes match."""
     _sole_copies: list[SoleCopy] = field(default_factory=list)
     _stranded: list[StrandedRecords] = field(default_factory=list)
     _changes: Subscription = field(init=False)
@@ -99,6 +101,11 @@ class PinManager:
     @property
     def pins(self) -> PinStore:
         return self.log_dirs.pins
+
+    def refresh_damage(self) -> None:
+        """Have the lost segments pinned again, so that the uploader can replace them. Event loop only."""
+        losses = self.context.losses
+        self._damaged = {part: losses.ranges(part) for part in losses.parts if part in self.context.views}
 
     def run_once(
         self, ends: Mapping[PartitionId, EndOffsets], scope: Round = FULL_ROUND, due: Collection[PartitionId] = ()
@@ -184,6 +191,7 @@ class PinManager:
         for replica in broker.last_scan.replicas.gone:
             self.truncated.forget(replica.id)
         self._due |= self.needing_update(ends)
+        self._due.update(self._damaged)
         if clock.monotonic_ms() >= self._full_check_at_ms:
             self._due.update(
                 part for part, replica in broker.replicas.items() if not self._is_archived(replica, ends.get(part))
@@ -433,6 +441,8 @@ class PinManager:
         end = None if head is None or replica is None else self._find_divergence(head, replica)
         if head is not None and (first_start := self.pins.first_starts.of(part)):
             spans = merge_spans([find_skipped(head, first_start), *spans])
+        if head is not None and (damaged := self._damaged.get(part)):
+            spans = subtract(spans, intersect(damaged, max(head.log_start, head.erased_to), ALL_OFFSETS))
         spans = spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
         return self.erased.correct_durable(part, replica, spans)
 

@@ -132,7 +132,7 @@ class Scenario(ClusterHosts):
         self._resume_source()
         self.workload.settle()
         kernel.sleep(15)  # the age of a record counts from its fetch
-        require_progress(self.mirror)
+        require_progress(self, self.mirror)
 
     def _promote_with(self, operations):
         with operations.checking_promotion(self.mirror):

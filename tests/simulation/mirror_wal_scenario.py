@@ -2,6 +2,7 @@
 
 from simulation import mirror_scenario
 from simulation.kernel import Violation, kernel
+from simulation.progress import accept_gaps
 from simulation.wal import checks, objects, recoveries
 from simulation.wal.setup import INTERVAL
 
@@ -76,7 +77,7 @@ class Scenario(mirror_scenario.Scenario):
 
     def run(self):
         super().run()
-        checks.accept_gaps(self.mirror)
+        accept_gaps(self.mirror, self.mirror.command("gaps", "list")[1])
         checks.require_cleanup(self.mirror)
 
 

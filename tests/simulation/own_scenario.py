@@ -405,7 +405,7 @@ class Scenario(Hosts):
 
     def check_progress(self, owner):
         self._write_everywhere(owner)
-        require_progress(owner)
+        require_progress(self, owner)
 
     def converge(self, is_expected=lambda error: False):
         """Check that the final owner archives everything, and that the archive outlasts the cleanup of leftovers."""

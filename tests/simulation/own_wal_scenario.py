@@ -10,7 +10,7 @@ from simulation.data_disk import DataDisk
 from simulation.hosts import Hosts
 from simulation.kernel import Violation, kernel
 from simulation.programs import Node
-from simulation.progress import require_progress
+from simulation.progress import accept_gaps, require_progress
 from simulation.promise_monitor import PromiseMonitor
 from simulation.target import clients as target_clients
 from simulation.wal import checks, objects, recoveries
@@ -77,7 +77,7 @@ class Scenario(Hosts):
         for _ in range(2):
             self._check_damaged_copy()
         self.finish()
-        require_progress(self.owner)
+        require_progress(self, self.owner)
 
     def begin(self):
         self.owner.start()
@@ -394,7 +394,9 @@ class Scenario(Hosts):
         if damaged and is_lost:
             self.note_lost_commits(commits, damaged)
         kernel.sleep(TRANSACTION_TIMEOUT_S + 2)
-        ledger.gaps.add_gaps(gaps := checks.accept_gaps(node))
+        gaps = node.command("gaps", "list")[1]
+        accept_gaps(node, gaps)
+        ledger.gaps.add_gaps(gaps)
         for place in sorted({(row["topic"], row["partition"]) for row in gaps}):
             self.clients.produce(node, place)  # a consumer in a gap at the end of a log waits for the next record
         check = partial(ledger.check, is_damaged=bool(damaged) and is_lost)

@@ -5,6 +5,7 @@ import shutil
 from simulation.applications import scenario
 from simulation.kafka.cluster import Permission
 from simulation.kernel import kernel
+from simulation.watch_progress import require_watch_progress
 from simulation.watch_scenario import Watcher
 
 
@@ -15,6 +16,11 @@ class Scenario(scenario.Scenario):
         super().__init__(rng, root)
         settings = {**self.settings, "watch.rescan.interval.ms": 3_000, "remote.refresh.interval.ms": 4_000}
         self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
+
+    def run(self):
+        super().run()
+        self.cluster.denied.clear()
+        require_watch_progress(self, self.cluster)
 
     def start_node(self, node):
         node.start()

@@ -13,7 +13,6 @@ from crc32c import crc32c
 
 from simulation import readers
 from simulation.hosts import SKIPPED_S
-from simulation.kafka.cluster import Removal
 from simulation.kafka.episodes import Episodes
 from simulation.kernel import Violation, kernel
 from simulation.watch_ledger import qualify
@@ -89,6 +88,7 @@ class OutageScenario(Scenario):
                 interlude(self, rng.choice(self.nodes))
         self._end_outages()
         self._check_end()
+        self.check_progress()
 
     def _run_round(self):
         """The outage begins before the episodes, or after their first step."""
@@ -300,22 +300,6 @@ class OutageScenario(Scenario):
                 if is_visible and min(offsets) < entry.offset < max(offsets) and entry.offset not in offsets:
                     raise Violation(f"5: a consumer of {node.name} skips {entry}")
 
-    def _check_vouching(self):
-        """Stranded pins reach the archive if the operator vouches for them."""
-        values = set()
-        for node in self.nodes:
-            if node.settings["watch.pin"] == "links" and (stranded := node.list_stranded()[1]):
-                kernel.count("watch.pin.vouched")
-                values |= stranded
-                node.settings = {**node.settings, "watch.pin.vouched": "*"}
-                node.start()
-                self.require_ready(node)
-        if values:
-            self._upload_everything()
-            items = self.ledger.items
-            compacted = {entry.value for entry, item in items.items() if Removal.COMPACTION in item.removed_by}
-            self.displaced.check_kept(values - compacted, "was in a pin that the operator vouched for")
-
     def _check_end(self):
         contents, stranded_values = self.audit_archive()
         self._pins.check(contents.uncommitted, stranded_values)
@@ -328,8 +312,6 @@ class OutageScenario(Scenario):
         self._check_consumer(node, contents.missing)
         if any(partition.is_rewound for topic in self.cluster.topics for partition in topic.partitions):
             self.check_displaced()
-        if stranded_values and self.rng.random() < 0.5:
-            self._check_vouching()
 
 
 def _alter_magic_byte(store, key):

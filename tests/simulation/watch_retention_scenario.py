@@ -5,6 +5,7 @@ import shutil
 from simulation.programs import Node
 from simulation.retention.cluster_scenario import ClusterRetentionScenario
 from simulation.retention.scenario import SETTINGS
+from simulation.watch_progress import require_watch_progress
 
 _WATCH_SETTINGS = {"watch.rescan.interval.ms": 3_000, "remote.refresh.interval.ms": 3_000}
 
@@ -21,6 +22,10 @@ class Scenario(ClusterRetentionScenario):
             node.data = broker.files.path
             self.nodes.append(node)
             self._broker_ids[node] = broker.id
+
+    def run(self):
+        super().run()
+        require_watch_progress(self, self.cluster)
 
     def list_flags(self, node):
         return "--mode", "watch", "--bootstrap", f"127.0.0.1:{self._broker_ids[node]}"

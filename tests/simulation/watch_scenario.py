@@ -19,6 +19,7 @@ from simulation.reports import Reports
 from simulation.source_audit import SourceAudit, has_cause
 from simulation.watch_displaced import DisplacedChecker
 from simulation.watch_ledger import WatchLedger, qualify, read_values
+from simulation.watch_progress import require_watch_progress
 
 _ERASE_ATTEMPTS = 3
 _EXIT_USAGE = 2
@@ -127,6 +128,7 @@ class Scenario(ClusterHosts):
         self._settle(actors)
         self._converge()
         operations.finish()
+        self.check_progress()
 
     def _start_nodes(self):
         for node in self.nodes:
@@ -354,6 +356,13 @@ class Scenario(ClusterHosts):
         contents = self.checker.check_agreement(self.fetch_from_archive, is_expected=partial(has_cause, self.ledger))
         self._check_consumer(self.rng.choice(self.nodes), contents.missing)
         self.check_displaced()
+
+    def check_progress(self):
+        """Stranded pins reach the archive when the operator vouches for them."""
+        stranded = {value for node in self.nodes for value in node.list_stranded()[1]}
+        require_watch_progress(self, self.cluster)
+        compacted = {entry.value for entry, item in self.ledger.items.items() if Removal.COMPACTION in item.removed_by}
+        self.displaced.check_kept(stranded - compacted, "was in a pin that the operator vouched for")
 
     def check_displaced(self):
         self.displaced.check({qualify(topic.name, topic.id) for topic in self.cluster.topics if not topic.is_deleted})

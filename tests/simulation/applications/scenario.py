@@ -15,6 +15,7 @@ from simulation.applications.members import PRODUCER_IDS
 from simulation.applications.topology import Topology
 from simulation.bucket import MAX_DELAY_S
 from simulation.cluster_hosts import ClusterHosts
+from simulation.hosts import SKIPPED_S
 from simulation.kafka.cluster import OFFSETS_TOPIC, Permission, Transaction
 from simulation.kernel import Violation, kernel
 from simulation.ledger import Ledger
@@ -72,10 +73,12 @@ class Scenario(ClusterHosts):
         self.stop_faults(actors)
         self._await_final_uploads()
         for node in self.nodes:
-            node.crash()
+            node.freeze(SKIPPED_S)  # the checks need no daemon, and run faster without
         self._check_archives()
         for _ in range(_LIVE_COPIES):
             self._check_live_copy()
+        for node in self.nodes:
+            node.thaw()
 
     def _run_events(self):
         rng = self.rng

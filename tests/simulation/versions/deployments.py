@@ -63,10 +63,10 @@ class _KafkaDeployment:
 
     def __init__(self, rng, root, ledger, brokers):
         self._ledger = ledger
-        self._cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=1_000)
-        self._topics = {name: self._cluster.create_topic(name, count) for name, count in ledger.topics.items()}
-        self._coordinator = GroupCoordinator(self._cluster)
-        kafka_hosts.connect(self._cluster, lambda: kernel.sleep(0.002), has_inotify=True)
+        self.cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=1_000)
+        self._topics = {name: self.cluster.create_topic(name, count) for name, count in ledger.topics.items()}
+        self._coordinator = GroupCoordinator(self.cluster)
+        kafka_hosts.connect(self.cluster, lambda: kernel.sleep(0.002), has_inotify=True)
 
     def set_up(self):
         self._replicate()
@@ -75,7 +75,7 @@ class _KafkaDeployment:
             node.wait_until_ready()
 
     def produce(self, topic, partition):
-        (item,) = self._cluster.produce(self._topics[topic].partitions[partition], [_KEY], roll_bytes=_SEGMENT_BYTES)
+        (item,) = self.cluster.produce(self._topics[topic].partitions[partition], [_KEY], roll_bytes=_SEGMENT_BYTES)
         self._replicate()
         offset, timestamp_ms, key, value = item.record
         entry = Entry(topic, partition, key, value, timestamp_ms, offset, acknowledged_ms=kernel.now_ms)
@@ -86,17 +86,17 @@ class _KafkaDeployment:
         self._replicate()
 
     def _replicate(self):
-        for partition in self._cluster.all_partitions:
-            for follower in [*self._cluster.brokers] * 2:
-                self._cluster.fetch(partition, follower)
-        for broker in self._cluster.brokers.values():
-            self._cluster.checkpoint(broker)
+        for partition in self.cluster.all_partitions:
+            for follower in [*self.cluster.brokers] * 2:
+                self.cluster.fetch(partition, follower)
+        for broker in self.cluster.brokers.values():
+            self.cluster.checkpoint(broker)
 
 
 class MirrorDeployment(_KafkaDeployment):
     def __init__(self, rng, bucket, ledger, settings):
         super().__init__(rng, bucket.root, ledger, brokers=1)
-        connect_source(self._cluster, Network(), rng)
+        connect_source(self.cluster, Network(), rng)
         self.nodes = [Node("m", bucket.root, bucket, settings | _choose_log_settings(rng))]
 
     def start(self, node):
@@ -107,7 +107,7 @@ class WatchDeployment(_KafkaDeployment):
     def __init__(self, rng, bucket, ledger, settings):
         super().__init__(rng, bucket.root, ledger, brokers=rng.choice([1, 2]))
         settings = settings | {"watch.rescan.interval.ms": 5_000, "remote.refresh.interval.ms": 10_000}
-        self.nodes = [Watcher(broker, bucket.root, bucket, settings) for broker in self._cluster.brokers.values()]
+        self.nodes = [Watcher(broker, bucket.root, bucket, settings) for broker in self.cluster.brokers.values()]
 
     def start(self, node):
         node.start()

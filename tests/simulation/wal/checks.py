@@ -91,11 +91,3 @@ def reports_lost_commits(node):
     records = (record for record in node.list_log_records("repair") if record.repair == "report_group_changes_lost")
     notes = tuple(record.getMessage() for record in records)
     return any(warning.startswith(notes) for warning in node.command("status")[1]["warnings"] or ())
-
-
-def accept_gaps(node):
-    """Return the rows of `gaps list`."""
-    rows = node.command("gaps", "list")[1]
-    for topic in sorted({row["topic"] for row in rows}):
-        node.command("gaps", "accept", topic, "--why", "simulated")
-    return rows

@@ -19,6 +19,7 @@ from kit.harnesses.truncation import (
     values,
     verify_deep,
 )
+from kit.harnesses.watch_findings import expire, lead, write
 from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, fail_uploads, with_watched_replica
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.open_notices import OpenNotices, load_open_notices
@@ -421,3 +422,20 @@ async def test_notice_names_the_id_once_a_replay_has_taken_the_name(watched):
     replayed = replace(head, topic_id=hash_id(b""), entries=(), copied_to=None)
     HEAD.put(watched.store, keys.head(notice.kept_as, replayed.topic_id, 0), replayed)
     assert [item.kept_as for item in list_open_notices(watched)] == [f"{notice.kept_as}.{kept.topic_id}"]
+
+
+@with_watched_replica()
+async def test_gap_of_a_displaced_topic_is_accepted_for_status_as_for_verify(watched):
+    """No command could end the report of an open gap there."""
+    await archive(watched, 2)
+    await watched.stop()
+    write(watched.replica, 3, 2)
+    expire(watched.replica, 5)
+    lead(watched)
+    await watched.start()
+    await restart_with_empty_log(watched)
+    inventory = watched.harness.inventory
+    await asyncio.to_thread(inventory.scan)
+    (displaced,) = (part for part, head in inventory.heads.items() if is_displaced(head.topic, head.topic_id))
+    remote = inventory._partitions[displaced].inventory.view.remote
+    assert remote.lost == remote.accepted == ((2, 5),)

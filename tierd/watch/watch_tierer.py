@@ -200,6 +200,7 @@ class WatchTierer(BaseTierer):
             ids.is_confirmed,
             ArchiveScope(context, poller, pin_manager.pins),
             self._spawn,
+            self.integrity.schedule_repairs,
         )
         unarchived = UnarchivedPartitions(context.clock, broker, pin_manager, poller, ids, leadership)
         gap_filler = GapFillScheduler(

@@ -68,6 +68,19 @@ async def test_leader_deletes_what_it_uploaded_before_it_saw_the_head(watched):
 
 
 @with_watched_replica()
+async def test_erased_segment_that_the_leader_took_for_lost_is_not_repaired(watched):
+    """Each attempt would be cancelled and repeated at once, which blocks the event loop."""
+    await populate(watched)
+    context = watched.tierer.context
+    (row,) = context.catalog.committed(watched.part, 0, 4)
+    context.losses.record_content_check(watched.part, "orders-0", row, "another node has deleted it")
+    await erase(watched)
+    await watched.tierer.pipeline.run_once()
+    assert context.ownership.owns(watched.part)
+    assert context.losses.of(watched.part) == []
+
+
+@with_watched_replica()
 async def test_upload_in_flight_leaves_no_object(watched):
     await populate(watched)
     started, proceed = threading.Event(), threading.Event()

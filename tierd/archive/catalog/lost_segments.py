@@ -71,11 +71,6 @@ class LostSegments:
                 kind = FaultKind(kinds[segment_id]) if segment_id in kinds else _infer_old_kind(row, why)
                 self._add(row, Fault(kind, why))
 
-    @property
-    def parts(self) -> list[PartitionId]:
-        """The partitions that have a lost segment."""
-        return [part for part, lost in self._lost.items() if lost]
-
     def of(self, part: PartitionId) -> list[LostSegment]:
         """Return the partition's lost segments in offset order."""
         return sorted(self._lost.get(part, {}).values(), key=lambda loss: loss.base)
@@ -115,6 +110,14 @@ class LostSegments:
 
     def is_corrupt(self, segment_id: Uuid) -> bool:
         return segment_id in self._corrupt
+
+    def list_corrupt(self) -> dict[PartitionId, list[tuple[int, int]]]:
+        """Return the offset ranges of the segments whose content failed a check."""
+        ranges = {
+            part: [(loss.base, loss.next_base) for loss in lost.values() if self.is_corrupt(loss.segment_id)]
+            for part, lost in self._lost.items()
+        }
+        return {part: spans for part, spans in ranges.items() if spans}
 
     def clear(self, part: PartitionId, rows: Iterable[CatalogSegment]) -> bool:
         """Stop tracking *rows*, which were replaced or are no longer needed. Return whether any of them was lost."""

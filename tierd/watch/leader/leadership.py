@@ -93,6 +93,8 @@ class LeadershipManager:
     scope: ArchiveScope
     spawn: Callable[[Coroutine[Any, Any, None]], None]
     """Starts a background task that ends with the tierer."""
+    schedule_repairs: Callable[[PartitionId], None]
+    """See `IntegrityChecker`."""
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
     rearranged: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when a partition gets a gap or is truncated. Status and consumers learn of both from a scan of the bucket."""
@@ -361,6 +363,7 @@ class LeadershipManager:
             erased=ErasedRecords.of(taken.head),
             on_gap=self.rearranged.set,
         )
+        self.schedule_repairs(part)  # another node may have erased segments that were taken for lost
         self._unacquired.discard(part)
         self.ownership.observe_head(part, self.inventory.heads.get(part))
         self.broker.changes.mark(part)

@@ -70,7 +70,7 @@ class PinManager:
     scanned_ms: int = 0
     """The monotonic time at which the last scan of all directories began."""
     _damaged: Mapping[PartitionId, Sequence[Span]] = field(default_factory=dict)
-    """The lost segments of the led partitions. The bucket scan counts a corrupt one as durable if its sizes match."""
+    """The corrupt segments of the led partitions. The bucket scan counts them as durable, because their sizes match."""
     _sole_copies: list[SoleCopy] = field(default_factory=list)
     _stranded: list[StrandedRecords] = field(default_factory=list)
     _changes: Subscription = field(init=False)
@@ -103,9 +103,9 @@ class PinManager:
         return self.log_dirs.pins
 
     def refresh_damage(self) -> None:
-        """Have the lost segments pinned again, so that the uploader can replace them. Event loop only."""
-        losses = self.context.losses
-        self._damaged = {part: losses.ranges(part) for part in losses.parts if part in self.context.views}
+        """Have the corrupt segments pinned again, so that the uploader can replace them. Event loop only."""
+        corrupt = self.context.losses.list_corrupt()
+        self._damaged = {part: spans for part, spans in corrupt.items() if part in self.context.views}
 
     def run_once(
         self, ends: Mapping[PartitionId, EndOffsets], scope: Round = FULL_ROUND, due: Collection[PartitionId] = ()

@@ -410,9 +410,9 @@ def _recover_from_an_incomplete_copy(rng, root, *, has_ends):
     kernel.sleep(70)
     case.copy(node)
     node.wipe()
-    case.ledger.monitor.stop()
     later_keys = {info.key for info in bucket.store.list("")} - earlier_keys
     bucket.store.delete(sorted(key for key in later_keys if key.startswith(("t-", "tierd/partitions/"))))
+    case.ledger.monitor.note_deleted_segments()
     if not has_ends:  # as from release 0.2.0
         (key,) = (info.key for info in bucket.store.list("tierd/nodes/"))
         NODE.put(bucket.store, key, replace(NODE.get(bucket.store, key)[0], archived_ends=None))

@@ -371,10 +371,9 @@ class Scenario(Hosts):
         if objects.damage_some(self.rng, copy):
             self.ledger.check(self._choose_recovery(copy), is_damaged=True)
 
-    def stop_monitoring(self):
-        """Call this when objects of the bucket are damaged."""
-        self.bucket.observers.clear()
-        self.ledger.monitor.stop()
+    def note_wal_damage(self):
+        self.bucket.observers.remove(self._note_object)
+        self.ledger.monitor.note_wal_damage()
 
     def note_lost_commits(self, commits, damaged_keys):
         """The owner has recovered from damaged objects. It reports no gap if segments have all their records."""
@@ -387,7 +386,7 @@ class Scenario(Hosts):
         self.other.crash()
         commits = objects.read_commits(self.bucket)
         if damaged := objects.damage_some(self.rng, self.bucket) if self.rng.random() < 0.3 else []:
-            self.stop_monitoring()
+            self.note_wal_damage()
         if is_lost := self.rng.random() < 0.6:
             self.lose_host(node)
         self._await_claim()

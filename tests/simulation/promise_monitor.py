@@ -21,7 +21,7 @@ _MANIFEST = ".rsm-manifest"
 
 
 class PromiseMonitor:
-    """It observes *ledger*, *bucket* and all evictions for the rest of the seed, or until `stop`."""
+    """It observes *ledger*, *bucket* and all evictions for the rest of the seed."""
 
     def __init__(self, ledger, bucket):
         self._ledger = ledger
@@ -30,15 +30,22 @@ class PromiseMonitor:
         """The entries that a segment must have, each with the reason."""
         self._anywhere = {}
         """Those that the WAL may have instead."""
-        self._is_stopped = False
+        self._is_wal_damaged = False
         ledger.monitor = self
         bucket.observers.append(self._check_request)
         evict = Log.evict
         Log.evict = lambda log, local_start: self._check_eviction(evict, log, local_start)
 
-    def stop(self):
-        """Call this before damaging objects without a note in the ledger."""
-        self._is_stopped = True
+    def note_wal_damage(self):
+        """One damaged object can make the later ones unusable. Segments must still keep their promises."""
+        self._is_wal_damaged = True
+
+    def note_deleted_segments(self):
+        """Call this after deleting segments without a note in the ledger."""
+        stored = self._list_in_segments()
+        self._in_segments = {
+            entry: why for entry, why in self._in_segments.items() if _to_record_value(entry) in stored
+        }
 
     def require(self, entries, reason, *, may_be_in_wal=False):
         promised = {entry: f"{reason} at {kernel.format_time()}" for entry in entries if entry.value is not None}
@@ -67,7 +74,7 @@ class PromiseMonitor:
 
     def _check(self, promised, event, *, may_be_in_wal):
         """Remove the entries from *promised* that no longer need to be there."""
-        if self._is_stopped or not promised:
+        if not promised or (may_be_in_wal and self._is_wal_damaged):
             return
         stored = self._list_in_segments()
         if may_be_in_wal:

@@ -114,7 +114,7 @@ def wal_object_has_erased_and_other_records(case):
 def wal_ends_with_a_corrupt_object(case):
     case.clients.produce(case.a, _DURABLE)
     case.a.crash()
-    case.stop_monitoring()
+    case.note_wal_damage()
     case.bucket.store.keep(objects.list_keys(case.bucket)[-1], b"", None)
     case.check_restore(is_damaged=True)
 
@@ -130,7 +130,7 @@ def wal_loses_the_offset_of_a_transaction_that_is_in_a_segment(case):
     case.a.crash()
     commits = objects.read_commits(case.bucket)
     damaged = [key for key, group, _ in commits if group == "lost"]
-    case.stop_monitoring()
+    case.note_wal_damage()
     case.bucket.store.delete(damaged)
     case.replace(case.b)
     case.note_lost_commits(commits, damaged)

@@ -40,6 +40,8 @@ class Report:
     """By partition, the offset from which records are left out because of an open transaction."""
     replaced: set = field(default_factory=set)
     """The partitions in which records that an earlier run has read were replaced."""
+    split: set = field(default_factory=set)
+    """The partitions in which the end time may be inside a transaction."""
     has_all_partitions: bool = True
     unaccepted: set = field(default_factory=set)
     """The partitions with a missing range whose loss is not accepted."""
@@ -75,6 +77,8 @@ class Report:
                     self.open_from[partition] = note["offset"]
                 elif note["kind"] == "replaced":
                     self.replaced.add(partition)
+                elif note["kind"] == "partial_transaction":
+                    self.split.add(partition)
 
     def is_missing(self, partition, offset):
         return any(partition == number and first <= offset < stop for number, first, stop in self.missing)

@@ -2,9 +2,10 @@
 
 import math
 from collections import defaultdict
+from dataclasses import replace
 from itertools import pairwise
 
-from simulation.kernel import Violation
+from simulation.kernel import Violation, kernel
 
 
 def require_reported(reader, topic, selection, report):
@@ -23,6 +24,23 @@ def require_reported(reader, topic, selection, report):
             require_end_noted(reader, topic, entry, selection.until, report)
         elif offset >= reference.report.open_from.get(partition, math.inf) and partition not in report.open_from:
             raise Violation(f"5: {reader} does not report that an open transaction hides {entry}. It reports {report}")
+    _require_split_reported(reader, topic, selection, report)
+
+
+def _require_split_reported(reader, topic, selection, report):
+    """A read by key or without isolation never promises whole transactions."""
+    if selection.until is None or selection.key is not None or not selection.is_committed:
+        return
+    without_end = replace(selection, until=None).apply(topic)
+    for partition, records in selection.apply(topic).items():
+        if any(missing.partition == partition for missing in report.missing):
+            continue  # the read may have ended there
+        begun = {entry.transaction for entry in map(topic.find_entry, records) if entry} - {None}
+        later = (topic.find_entry(record) for record in without_end[partition] if record.offset > records[-1].offset)
+        if begun and (cut := next((entry for entry in later if entry and entry.transaction in begun), None)):
+            kernel.count("read that ends inside a transaction")
+            if partition not in report.split:
+                raise Violation(f"5: {reader} has a part of the transaction of {cut}. It reports {report}")
 
 
 def require_unreadable_reported(reader, topics, selection, report, end_offsets):

@@ -9,10 +9,12 @@ import pytest
 
 from kit.checkers.marker_search import MARKER, search_files
 from kit.harnesses.watch_erasure import apply_observed, create_eraser, erase, get_head, record, search
+from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, create_fleet, fail_uploads, with_watched_replica
 from kit.servers.archive_daemon import tree
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
+from tierd.remote.metadata.heads import HEAD
 from tierd.tiering.model.erasure import ErasedPartition, EraseTarget, Erasure
 from tierd.watch.leader.unarchived_partitions import GRACE_MS
 
@@ -78,6 +80,21 @@ async def test_erased_segment_that_the_leader_took_for_lost_is_not_repaired(watc
     await watched.tierer.pipeline.run_once()
     assert context.ownership.owns(watched.part)
     assert context.losses.of(watched.part) == []
+
+
+@with_watched_replica()
+async def test_uploads_continue_after_the_erased_offsets_if_the_head_is_rolled_back(watched):
+    watched.replica.append(2, value=MARKER)
+    await watched.commit()
+    earlier = get_head(watched)
+    await erase(watched)
+    await watched.stop()
+    HEAD.put(watched.store, KEYS.head(earlier.topic, earlier.topic_id, earlier.partition), earlier)
+    watched.replica.append(3, value=b"later")
+    watched.replica.roll()
+    watched.report_ends()
+    await watched.start()
+    assert watched.spans == [(2, 5)]
 
 
 @with_watched_replica()

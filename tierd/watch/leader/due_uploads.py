@@ -166,13 +166,14 @@ class UploadViewBuilder:
             context, replica = self.context, self.replica
             if (row := context.catalog.partition(replica.id)) is None:
                 return None
-            log_start = row.log_start or 0
-            end = row.end_offset
+            erased_to = context.catalog.erased.of(replica.id)  # a head that was rolled back lacks the erasure
+            log_start = max(row.log_start or 0, erased_to)
+            end = max(row.copied_to or 0, log_start)
             tail = self.pins.tail(replica.id) or PinnedTail(replica.directory, (), None)
             pinned = self.pins.segments(replica.id) or PinnedSegments(tail.directory, ())
             if self._checked_boundary < end < ends.high_watermark:
                 end = await self._align_to_batch(pinned, tail, end, is_first=row.copied_to is None)
-                log_start = max(min(log_start, end), context.catalog.erased.of(replica.id))
+                log_start = max(min(log_start, end), erased_to)
             downloaded = await self._download_diverged(pinned, end, kafka_log)
             uploadable = downloaded or uploadable_prefix(pinned, end)
             local_start = pinned.contiguous_from if pinned.closed else kafka_start

@@ -7,7 +7,7 @@
 | `bucket`, `programs` | The bucket with its faults; the real commands and daemons as simulated processes |
 | `ledger`, `readers`, `checker`, `kafka_client` | What was written, and the guarantees. They import nothing of tierd |
 | `promise_monitor` | What the bucket has at the instant of each acknowledgment, deletion and eviction |
-| `progress` | Whether a daemon in own or mirror mode uploads everything and becomes healthy once the faults stop |
+| `progress`, `watch_progress` | Whether a daemon uploads everything and becomes healthy once the faults stop |
 | `kafka`, `kafka_hosts`, `watch_ledger` | A model of Kafka that writes log directories, connected to tierd |
 | `source_client`, `data_disk`, `mirror_ledger` | A mirror's connection to that model, its disk and its ledger |
 | `hosts`, `cluster_hosts`, `*_scenario` | The actors. A scenario is a function `run(rng, root)` |

@@ -295,8 +295,10 @@ class WatchTierer(BaseTierer):
             self._with_segments.discard(before.id)
 
     async def status(self) -> list[RemoteStatus]:
+        """An upload that ends after the release of its partition leaves a catalog row, which is never updated."""
         await self.unacquired.refresh()
-        return [*await super().status(), *self.unacquired.list_rows()]
+        owned = [row for row in await super().status() if self.context.ownership.owns(row.remote.id)]
+        return [*owned, *self.unacquired.list_rows()]
 
     def explain_without_view(self, part: PartitionId) -> Explanation | None:
         return self.unacquired.explain(part)

@@ -28,7 +28,6 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import PendingGap, Span, merge_spans
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
-from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.metadata.stored_time import find_stored_ms
@@ -122,7 +121,6 @@ class PartitionScanner:
         losses = LossMap.of(head)
         if head is not None:  # without one, no gap can be accepted
             view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, losses)))
-        if head is not None and (head.node is not None or is_displaced(head.topic, head.topic_id)):
             view = replace(view, remote=replace(view.remote, accepted=losses.gap_spans))
         if losses.purged:
             view = replace(view, remote=replace(view.remote, purged=losses.purged_spans))

@@ -404,6 +404,26 @@ def host_is_lost_while_a_topic_file_is_slow(case):
     assert node.command("topics", "describe", "u")[1]["settings"]["internal.segment.bytes"]["source"] == "topic"
 
 
+def directory_is_lost_again_before_a_head_has_its_gap(case):
+    """The catalog has the gap's empty segment, so the new log starts after it, and forgets the gap."""
+    node = case.node
+    case.produce(node, _PLACE)
+    node.stop()
+    case.lose(case.directory)
+    case.start()
+    kernel.sleep(15)
+    (gap,) = node.command("gaps", "list")[1]
+    node.crash()
+    (directory,) = node.data.parent.glob("data*/t-0")
+    case.lose(directory)
+    case.start()
+    assert node.command("gaps", "list")[1] == [gap]
+    assert node.command("gaps", "accept", "t", "--why", "simulated")[0] == 0
+    case.produce(node, _PLACE)
+    assert node.copy()[0] == 0
+    assert node.command("verify", "--deep")[0] == 0
+
+
 CASES = {
     function.__name__: lambda rng, root, function=function: function(Case(rng, root))
     for function in list(globals().values())

@@ -517,11 +517,12 @@ class UploadScheduler:
     async def _publish_losses(self, upload: _Upload) -> None:
         """Record the lost offsets of a segment in the bucket, and the outcomes that were lost with them.
 
-        tierd writes transaction markers at lost offsets, so the segment alone would look complete.
+        tierd writes transaction markers at lost offsets, so the segment alone would look complete. An empty one
+        looks compacted, and the log that knows better may be lost before the next head.
         """
         context, view, segment = self._context, upload.view, upload.segment
         gaps = [(start, stop) for start, stop in view.lost if start < segment.next_base and segment.base < stop]
-        if not gaps or not segment.size_bytes or view.is_external:
+        if not gaps or view.is_external:
             return
         for start, stop in view.undecided:
             if covers(gaps, stop, stop + 1):

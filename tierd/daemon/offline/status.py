@@ -101,7 +101,7 @@ def offline_status(settings: Settings) -> StatusDocument:
 def _read_stored_offsets(stored: StoredPartition, quarantine: Path, mode: Mode) -> StoredOffsets:
     gaps = RecordedGaps()
     if stored.topic_id is not None:
-        directory = stored.local and stored.local.directory / partition_directory(stored.name)
+        directory = None if stored.local is None else stored.local.directory / partition_directory(stored.name)
         gaps = GapFile(quarantine, PosixDisk(), stored.name, stored.topic_id, directory).load()
     gaps = gaps.within(stored.log_start or 0, ALL_OFFSETS)
     return StoredOffsets(

@@ -178,16 +178,16 @@ def test_cut_ends_a_partition_and_leaves_out_its_open_transactions(tmp_path, sto
 
 @pytest.mark.parametrize("producer", [None, (1, 0)])
 def test_snapshots_are_read_in_parallel_and_only_for_transactions(tmp_path, monkeypatch, producer):
-    logs, on_main_thread, read_seed = partitions("t", 5), [], transactions.read_seed
+    logs, on_main_thread, read_producers = partitions("t", 5), [], transactions.read_producers
     for log in logs:
         log.data(T0_MS, producer=producer)
         log.marker(T0_MS, (1, 0))
 
     def recording_read(*arguments):
         on_main_thread.append(threading.current_thread() is threading.main_thread())
-        return read_seed(*arguments)
+        return read_producers(*arguments)
 
-    monkeypatch.setattr(transactions, "read_seed", recording_read)
+    monkeypatch.setattr(transactions, "read_producers", recording_read)
     with open_reader(bucket_of((log, [(0, 2)]) for log in logs), tmp_path) as archive:
         list(interleave([archive.read("t", Selection())]).events())
     assert on_main_thread == ([True, False, False, False, False] if producer else [])

@@ -54,7 +54,12 @@ def test_end_offsets_carry_the_new_leaders_epoch(kafka: Cluster, client: asking.
         assert (topic.id, topic.compacted, len(topic.partitions)) == (topic_id, False, 2)
         assert topic.partitions[0].leader == node
         assert topic.partitions[0].in_sync == {1, 2, 3}
-        until("both other brokers agree", lambda node=node: all(part in client.confirm_led(node) for _ in range(20)))
+        until(
+            "both other brokers agree",
+            lambda node=node: all(part in client.confirm_led(node) for _ in range(20)),
+            timeout_s=5,
+        )
+        assert all(part in client.confirm_led(node) for _ in range(20))
         assert part not in client.confirm_led(node % 3 + 1)
         assert client.fetch_peer_placements(node, ["moving"])["moving"][0].in_sync == {1, 2, 3}
 

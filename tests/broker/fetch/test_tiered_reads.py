@@ -276,6 +276,22 @@ def test_timestamp_lookup_finds_a_record_evicted_during_the_lookup(tiered: Runni
         assert found.result(60).offset == boundary
 
 
+def test_long_poll_continues_after_an_empty_range_that_an_eviction_has_extended(tiered: RunningBroker) -> None:
+    tier, log = tiered.tier, tiered.log("t")
+    assert isinstance(tier, FileTier)
+    tier.gate = asyncio.Event()
+    boundary = log.local_start
+    with Client(tiered.address) as client, ThreadPoolExecutor(1) as threads:
+        fetched = threads.submit(client.fetch, "t", 0, max_wait=20_000)
+        while not tier.reads:
+            threading.Event().wait(0.01)
+        tiered.copy_and_evict("t", log.closed()[-1].next_base)
+        (batches,) = tier.partitions.values()
+        batches[:] = [row for row in batches if row[0] >= boundary]
+        tiered.call(tier.gate.set)
+        assert offsets_of(fetched.result(60).records or b"")[:1] == [boundary]
+
+
 def test_unexpected_remote_error_fails_only_its_partition(tiered: RunningBroker) -> None:
     """For example, a disk error in the read cache. The connection stays open and no slice is leaked."""
     tier = tiered.tier

@@ -287,10 +287,10 @@ class PartitionReader:
         partition, committed = read.request.partition, read.request.committed
         records = read.records.share(read.records.records)
         if records.length == 0:
-            # Compaction removed all remote records from here on; continue at the first local offset.
+            # Compaction or a gap has left no records in this range. What follows may have been evicted meanwhile.
             records.release()
             beyond = FetchPartition(want.partition, read.request.stop, want.max_bytes)
-            return self._read_after_empty_range(state, slot, partition, beyond, committed)
+            return self._read(state, slot, partition, beyond, committed, follows_empty_range=True)
         if committed:
             try:
                 add_local_aborts(records, partition, want.offset)
@@ -302,13 +302,6 @@ class PartitionReader:
                 records.release()
                 return self._read_error(state, partition, want, error)
         return self._include_remote(state, slot, partition, want, committed, records)
-
-    def _read_after_empty_range(
-        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
-    ) -> PartitionFetched:
-        if want.offset < partition.log.local_start:
-            return _row(partition, want, committed, None)  # Evicted meanwhile; the next fetch reads it from the bucket.
-        return self._read(state, slot, partition, want, committed, follows_empty_range=True)
 
 
 _EMPTY = PartitionFetched(-1)

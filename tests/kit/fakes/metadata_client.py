@@ -1,7 +1,7 @@
 """A scripted cluster for the archiver of Kafka's group offsets and topic settings."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.kafka_client.admin import ClusterUnavailable
@@ -48,14 +48,18 @@ class Cluster:
         groups = self.groups.keys() - self.unlisted
         types = dict.fromkeys(self.share_groups, "share") | self.group_types
         typed = {name: ListedGroup(kind) for name, kind in types.items() if name not in self.unlisted}
-        return ClusterListing(
+        listing = ClusterListing(
             cluster_id=self.cluster_id,
             brokers=(1, 2, 3),
-            topics=dict.fromkeys(self.topics, 1),
-            led=[TopicPartition(topic, 0) for topic in self.topics],
+            topics={},
             groups=groups,
             typed=GroupListing(typed, self.listing_failures),
         )
+        return self.refresh_partitions(listing)
+
+    def refresh_partitions(self, listing):
+        led = [TopicPartition(topic, 0) for topic in self.topics]
+        return replace(listing, topics=dict.fromkeys(self.topics, 1), led=led)
 
     def describe_topics(self, names):
         found = {name: TopicDescription(topic_id, 1, 3) for name, topic_id in self.topics.items()}

@@ -436,6 +436,13 @@ def test_end_offsets_are_read_after_the_groups_and_written_when_they_change(flee
     assert [ends.offsets for ends in read_end_offsets(fleet.bucket)] == [{OLD: [None]}, {OLD: [9]}, {OLD: [8]}]
 
 
+def test_end_offsets_include_a_topic_that_is_created_and_written_during_the_poll(fleet):
+    """Otherwise a promotion would not know that the output behind the group's offset is missing."""
+    fleet.kafka.after_fetch = lambda: (fleet.kafka.topics.update(output=NEW), fleet.kafka.ends.update(t=5, output=3))
+    fleet.step()
+    assert [ends.offsets for ends in read_end_offsets(fleet.bucket)] == [{OLD: [5], NEW: [3]}]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("interval_ms", "lag_ms"), [(1_000, 45_000), (60_000, 3_000_000)])
 def test_snapshots_since_the_earliest_recovery_point_are_kept(fleet, interval_ms, lag_ms):

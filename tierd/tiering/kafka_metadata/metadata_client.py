@@ -6,12 +6,12 @@ not wait for these.
 
 import logging
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException
-from confluent_kafka.admin import AclOperation, ConfigEntry, ConfigSource
+from confluent_kafka.admin import AclOperation, ClusterMetadata, ConfigEntry, ConfigSource
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.kafka_client.admin import DENIED, TIMEOUT_S, DescribedTopic, create_admin, omit_errors
@@ -128,19 +128,22 @@ class MetadataClient:
         return ClusterListing(
             cluster_id=metadata.cluster_id,
             brokers=set(metadata.brokers),
-            topics={name: len(topic.partitions) for name, topic in metadata.topics.items()},
-            led=[
-                TopicPartition(name, number)
-                for name, topic in metadata.topics.items()
-                for number, partition in topic.partitions.items()
-                if partition.leader >= 0
-            ],
+            topics=_count_partitions(metadata),
+            led=_list_led_partitions(metadata),
             # librdkafka cannot query the empty group id, which only obsolete clients use.
             groups=committing - {""},
             typed=typed,
             may_list_all_groups=AclOperation.DESCRIBE in operations,
             group_errors=[e.str() for e in groups.errors if e.code() != KafkaError.CLUSTER_AUTHORIZATION_FAILED],
         )
+
+    def refresh_partitions(self, listing: ClusterListing) -> ClusterListing:
+        """Return *listing* with the current topics and leaders. Raises ClusterUnavailable."""
+        try:
+            metadata = self._admin.fetch_metadata()
+        except KafkaException as error:
+            raise self._admin.explain_unavailable(error.args[0]) from error
+        return replace(listing, topics=_count_partitions(metadata), led=_list_led_partitions(metadata))
 
     def describe_topics(self, names: Collection[str]) -> dict[str, TopicDescription | Unreadable | None]:
         """Return an entry for each name, which is None if Kafka states that the topic does not exist."""
@@ -215,6 +218,19 @@ def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:
         elif source is not ConfigSource.DEFAULT_CONFIG or entry.name in _ALWAYS_RECORDED:
             inherited[entry.name] = entry.value
     return TopicConfig(overrides, inherited)
+
+
+def _count_partitions(metadata: ClusterMetadata) -> dict[str, int]:
+    return {name: len(topic.partitions) for name, topic in metadata.topics.items()}
+
+
+def _list_led_partitions(metadata: ClusterMetadata) -> list[TopicPartition]:
+    return [
+        TopicPartition(name, number)
+        for name, topic in metadata.topics.items()
+        for number, partition in topic.partitions.items()
+        if partition.leader >= 0
+    ]
 
 
 def _to_description(topic: DescribedTopic | KafkaError) -> TopicDescription | Unreadable | None:

@@ -124,16 +124,16 @@ class MetadataReader:
         starts = _readable(shares)
         unread = {name: Unreadable.UNSUPPORTED for name, group in listing.typed.groups.items() if not group.is_known}
         unread |= {name: why for name, why in (*offsets.items(), *shares.items()) if isinstance(why, Unreadable)}
-        # Offsets and settings are queried by name, which may have passed to a new topic in the meantime.
         used = await self.run_in_thread(partial(_find_changed_topics, groups, commits, live))
         used |= _find_changed_topics(inventory.share_groups, starts, live)
+        if used:  # A group may have written to a partition that was created after the listing.
+            listing = await self.run_in_thread(partial(client.refresh_partitions, listing))
+        grown = {name for name in _find_grown_topics(listing, described) if name in names or self._is_selected(name)}
         used |= {name for name, config in _readable(configs).items() if not _is_archived(live.get(name), config)}
-        for name, again in (await self._query(client.describe_topics, used & existing.keys())).items():
-            if not isinstance(again, TopicDescription) or again.kafka_id != existing[name].kafka_id:
-                described[name] = Unreadable.FAILED
+        described |= await self._describe_again(grown | (used & existing.keys()), existing)
         self._configs_denied = ((self._configs_denied - due) & existing.keys()) | _having(configs, Unreadable.DENIED)
         # Queried last, so that they include whatever the groups wrote before they committed their offsets.
-        led = [name for name in listing.led if name.topic in existing]
+        led = [name for name in listing.led if isinstance(described.get(name.topic), TopicDescription)]
         requested_ms = self._clock.now_ms()
         ends = await self.run_in_thread(partial(client.fetch_high_watermarks, led))
         seen = Observation(
@@ -152,6 +152,17 @@ class MetadataReader:
         failed = list(_describe_failed(listing, described, configs, unread))
         self._has_failed = bool(failed)
         return Poll(seen, listing.brokers, listing.topics.keys(), denied, failed)
+
+    async def _describe_again(
+        self, names: Collection[str], earlier: Mapping[str, TopicDescription]
+    ) -> dict[str, TopicDescription | Unreadable | None]:
+        """Offsets and settings are queried by name, which may have passed to a new topic since the *earlier* query."""
+        found = await self._query(self._client.describe_topics, names)
+        for name in found.keys() & earlier.keys():
+            topic = found[name]
+            if not isinstance(topic, TopicDescription) or topic.kafka_id != earlier[name].kafka_id:
+                found[name] = Unreadable.FAILED
+        return found
 
     async def read_access(self) -> tuple[AccessResponses, int]:
         """Return the ACLs, quotas and users of the cluster that `read` has checked, and the time of the requests."""
@@ -222,6 +233,14 @@ def _find_changed_topics(
         for name, commit in found.items()
     }
     return {row[1] for row in now ^ before}
+
+
+def _find_grown_topics(listing: ClusterListing, described: Mapping[str, object]) -> Iterator[str]:
+    """Yield the topics that are listed with partitions that their description lacks. An unreadable one is omitted."""
+    for name, partitions in listing.topics.items():
+        topic = described.get(name)
+        if topic is None or (isinstance(topic, TopicDescription) and topic.partitions < partitions):
+            yield name
 
 
 def _assume_unchanged(

@@ -21,6 +21,8 @@ from tierd.storage.format.records import Record
 
 TOPIC_ID = Uuid(b"t" * 16)
 SEGMENTS, RECORDS = 20, 10
+PAST_MS = T0_MS - 1000
+"""A time before the last append of every segment."""
 
 
 def time_of(offset):
@@ -122,6 +124,11 @@ def test_segment_with_only_a_marker_does_not_end_a_read_with_a_maximum_lateness(
     assert ([record.offset for record in records], missing) == ([0, 2], [])
 
 
+def upload_at_bases(root, log, bases):
+    segments = {base: log.log(base, stop) for base, stop in pairwise([*bases, log.end])}
+    return upload_with_tierer(root, TOPIC_ID, segments)
+
+
 @pytest.mark.parametrize(
     ("bases", "until_ms", "filters", "is_noted"),
     [
@@ -138,14 +145,29 @@ def test_segment_with_only_a_marker_does_not_end_a_read_with_a_maximum_lateness(
 )
 def test_transaction_in_progress_at_the_end_time_is_noted(tmp_path, bases, until_ms, filters, is_noted):
     log = PartitionBuilder("t")
-    log.data(T0_MS)
-    log.data(T0_MS + 10, producer=(7, 0))
-    log.data(T0_MS + 20, producer=(7, 0), sequence=1)
-    log.marker(T0_MS + 30, (7, 0))
-    log.data(T0_MS + 40)
-    segments = {base: log.log(base, stop) for base, stop in pairwise([*bases, log.end])}
-    with open_reader(upload_with_tierer(tmp_path, TOPIC_ID, segments), tmp_path) as archive:
-        reader = archive.read("t", Selection(until_ms=until_ms and T0_MS + until_ms, **filters))
+    log.data(PAST_MS)
+    log.data(PAST_MS + 10, producer=(7, 0))
+    log.data(PAST_MS + 20, producer=(7, 0), sequence=1)
+    log.marker(PAST_MS + 30, (7, 0))
+    log.data(PAST_MS + 40)
+    with open_reader(upload_at_bases(tmp_path, log, bases), tmp_path) as archive:
+        reader = archive.read("t", Selection(until_ms=until_ms and PAST_MS + until_ms, **filters))
+        assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
+
+
+@pytest.mark.parametrize("bases", [[0, 1, 2, 3, 4, 5], [0, 1, 5]])
+@pytest.mark.parametrize("until_ms", [PAST_MS + 50, T0_MS + 1000], ids=["past", "future"])
+@pytest.mark.parametrize(("late_offsets", "is_noted"), [({0, 2}, True), ({1}, True), ({0}, False)])
+def test_transaction_with_unordered_timestamps_is_noted(tmp_path, bases, until_ms, late_offsets, is_noted):
+    times_ms = [until_ms + 1 if offset in late_offsets else PAST_MS + offset for offset in range(3)]
+    log = PartitionBuilder("t")
+    log.data(times_ms[0])
+    log.data(times_ms[1], producer=(7, 0))
+    log.data(times_ms[2], producer=(7, 0), sequence=1)
+    log.marker(PAST_MS + 3 if until_ms > PAST_MS + 50 or not is_noted else until_ms + 2, (7, 0))
+    log.data(PAST_MS + 4)
+    with open_reader(upload_at_bases(tmp_path, log, bases), tmp_path) as archive:
+        reader = archive.read("t", Selection(until_ms=until_ms))
         assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
 
 

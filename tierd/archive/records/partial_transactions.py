@@ -7,14 +7,14 @@ The producer snapshots at the end time decide. They have only each producer's la
 progress if a segment has both selected records and later transactional batches.
 """
 
-from collections.abc import Sequence
-from itertools import chain
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.inventory.segment_list import TimeBounds
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions
-from tierd.archive.records.plan import ReadPlan, may_match
+from tierd.archive.records.plan import ReadPlan, SegmentRead
 from tierd.archive.segments.open_transactions import read_producers
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import ProducerEntry
@@ -25,34 +25,53 @@ def may_split_transaction(bucket: Bucket, plan: ReadPlan) -> bool:
 
     Reads with a key or without isolation never promise whole transactions. Raises RemoteUnavailable.
     """
-    log, selection = plan.log, plan.selection
+    selection = plan.selection
     until_ms = selection.until_ms
     if until_ms is None or selection.key is not None or not selection.read_committed:
         return False
 
-    def reaches_end_time(segment: RemoteSegment | TimeBounds) -> bool:
-        return (segment.largest_timestamp_ms or 0) >= until_ms
-
-    def is_in_progress(producer: ProducerEntry) -> bool:
-        if producer.txn_first_offset is not None:
-            return producer.txn_first_offset < plan.stop
-        return producer.coordinator_epoch is not None and producer.timestamp_ms >= until_ms
-
     def has_transaction_in_progress(segment: RemoteSegment) -> bool:
         try:
-            return any(map(is_in_progress, read_producers(bucket, segment)))
+            producers = read_producers(bucket, segment)
         except UNREADABLE:  # the read reports the transactional records as missing
             return False
+        return any(_is_in_progress(producer, segment, until_ms, plan.stop) for producer in producers)
 
-    start = max(log.log_start, selection.from_offset or 0)
-    for late in filter(reaches_end_time, (row.remote for row in log.segments.rows(start, plan.stop, reaches_end_time))):
-        previous = (row.remote for row in log.segments.rows(max(start, late.base - 1), late.base))
-        last_selected = next((segment for segment in chain([late], previous) if may_match(segment, selection)), None)
-        if last_selected is not None and has_transaction_in_progress(last_selected):
-            return True
-        if late.append_ms >= until_ms:  # otherwise, it has only a timestamp in the future
-            break
-    return False
+    return any(map(has_transaction_in_progress, _iter_boundary_segments(plan, until_ms)))
+
+
+def _iter_boundary_segments(plan: ReadPlan, until_ms: int) -> Iterator[RemoteSegment]:
+    """Yield the segments in which, or at whose end, selected records meet records of *until_ms* or later.
+
+    Producers choose the timestamps, so there may be many such places.
+    """
+
+    def is_late(segment: RemoteSegment | TimeBounds) -> bool:
+        return (segment.largest_timestamp_ms or 0) >= until_ms
+
+    def find_late(start: int, stop: int) -> RemoteSegment | None:
+        rows = plan.log.segments.rows(max(start, first_offset), min(stop, plan.stop), is_late)
+        return next(filter(is_late, (row.remote for row in rows)), None)
+
+    first_offset = max(plan.log.log_start, plan.selection.from_offset or 0)
+    if (first_late := find_late(first_offset, plan.stop)) is None:
+        return
+    remainder = replace(plan, start=max(first_offset, first_late.base - 1), fixed_steps=None)
+    for selected in (step.row.remote for step in remainder.steps if isinstance(step, SegmentRead)):
+        if (previous := find_late(selected.base - 1, selected.base)) is not None:
+            yield previous
+        if find_late(selected.base, selected.next_base + 1) is not None:
+            yield selected
+
+
+def _is_in_progress(producer: ProducerEntry, segment: RemoteSegment, until_ms: int, stop: int) -> bool:
+    """Return whether the transaction is open at the end of *segment*, or may have had a late record in it."""
+    if producer.txn_first_offset is not None:
+        return producer.txn_first_offset < stop
+    if producer.coordinator_epoch is None:
+        return False
+    is_dated_ahead = segment.append_ms < until_ms <= (segment.largest_timestamp_ms or 0)
+    return producer.timestamp_ms >= ((segment.smallest_timestamp_ms or 0) if is_dated_ahead else until_ms)
 
 
 def describe_partial_transactions(topic: str, partitions: Sequence[int]) -> NotCovered:

@@ -117,9 +117,10 @@ class Scenario(MishapEvents, own_scenario.Scenario):
 
     def _is_fenced_by_forgotten_start(self):
         """A rollback forgets the epoch of a killed start, whose claim may still arrive. A live clone looks the same."""
-        newest = max(info.key for info in self.bucket.store.list("tierd/owner/"))
-        is_forgotten = self._has_restored_snapshot and newest in self.bucket.orphaned_writes
-        return is_forgotten and (self.owner.observe() or {}).get("claim") == "lost"
+        if not self._has_restored_snapshot or (self.owner.observe() or {}).get("claim") != "lost":
+            return False
+        newest = max((info.key for info in self.bucket.store.list("tierd/owner/")), default=None)
+        return newest in self.bucket.orphaned_writes
 
     def find_owner(self):
         """No mishap needs more than a restart."""

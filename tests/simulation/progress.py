@@ -41,7 +41,7 @@ def require_progress(scenario, *nodes, follow_remedies=accept_losses, list_held=
 def _attend(node, follow_remedies, list_held):
     """Return None if the node is healthy and has uploaded everything. Otherwise follow its advice, and describe it."""
     status = node.command("status")[1]
-    waiting = _list_waiting(node, status) + list_held(node)
+    waiting = _list_waiting(status) + list_held(node)
     if status["health"]["status"] == "ok" and not waiting:
         return None
     follow_remedies(node, status)
@@ -50,15 +50,10 @@ def _attend(node, follow_remedies, list_held):
     return f"{node.name} has the health {status['health']}, and does not upload {waiting}"
 
 
-def _list_waiting(node, status):
+def _list_waiting(status):
     behind = (row for row in status["partitions"] if max(row["copied_to"] or 0, row["log_start"]) < row["log_end"])
-    return [(row["topic"], row["partition"], row["waiting"]) for row in behind if _is_due(node, row)]
+    return [(row["topic"], row["partition"], row["waiting"]) for row in behind if _is_due(row)]
 
 
-def _is_due(node, row):
-    """A topic whose settings were lost counts as adopted, so its segments have no age limit."""
-    reason = row["waiting"] and row["waiting"]["reason"]
-    if reason != "active":
-        return reason not in _NEVER_UPLOADED
-    settings = node.command("topics", "describe", row["topic"])[1]["settings"]
-    return settings["tierd.archive.max.age.ms"]["source"] != "adopted"
+def _is_due(row):
+    return (row["waiting"] or {}).get("reason") not in _NEVER_UPLOADED

@@ -19,10 +19,9 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import EpochStart
-from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch import ControlType, parse_marker
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.checkpoint_files import parse_epochs
-from tierd.storage.format.records import iter_records
 from tierd.storage.format.segment_scan import SegmentScan
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
@@ -159,12 +158,14 @@ class _LogCheck:
             return
         self.controls[header.base_offset] = header.producer_id
         try:
-            kind, _ = parse_control(next(iter_records(batch, header, self._expected.log_key)))
-        except (CorruptFile, StopIteration) as error:
+            marker = parse_marker(header, batch, self._expected.log_key)
+        except CorruptFile as error:
             reason = f"the marker at offset {header.base_offset} cannot be read: {error}"
             self._fail(reason, header.base_offset, header.next_offset)
             return
-        if kind == ControlType.ABORT and header.producer_id in self.table.open:
+        if marker is None:
+            return
+        if marker.kind is ControlType.ABORT and header.producer_id in self.table.open:
             self.aborts[header.base_offset] = header.producer_id
         self.table.open.discard(header.producer_id)
 

@@ -35,7 +35,7 @@ def list_refusal_conditions(
     else:
         failing += _describe_directories(partitions, settings, "Produce requests are rejected")
     if tier is not None and is_fenced(tier):
-        remedy = "stop one of the two daemons, and restart this one if it is to continue"
+        remedy = "if this daemon is to continue, stop the other one if it is still running, and restart this one"
         failing.append(f"the bucket has another owner: {tier.claim.detail}; {remedy}")
     degraded += [
         f"{data_dir.path} is offline: {data_dir.reason}; mount or repair its disk, and restart tierd"

@@ -206,7 +206,9 @@ class MetadataPublisher:
             head = self._writer.write(part, max(updated_ms, self._recorded[1]), accepted)
             gaps.extend(head.gaps if head else ())
 
-        if await self.store_topic_first(part) is not None:
+        try:
+            await self.store_topic_first(part)
+        except (TierdError, OSError):
             return False
         async with self._lock(part):
             if only_dirty and not context.stopping and context.ownership.owns(part) and not self._is_dirty(part):
@@ -227,8 +229,8 @@ class MetadataPublisher:
         async with self._lock(topic_id):
             await asyncio.to_thread(self._context.catalog.mark_topic_dirty, topic_id)
 
-    async def store_topic_first(self, part: PartitionId) -> TierdError | OSError | None:
-        """Write the topic's file if it is dirty. Return the error for which its segments and heads must wait, if any.
+    async def store_topic_first(self, part: PartitionId) -> None:
+        """Write the topic's file if it is dirty. Raise TierdError or OSError if its segments and heads must wait.
 
         A successor that found only those would serve the topic with other settings. If the bucket refuses the file,
         keeping the records matters more, unless the successor would then ignore `tierd.acks.durability=bucket`.
@@ -236,15 +238,16 @@ class MetadataPublisher:
         context = self._context
         _, is_dirty = context.catalog.topic(part.topic_id) or (None, False)
         if not is_dirty or not context.owns_logs:
-            return None
+            return
         if not await context.ownership.verify(COMMIT_WITHIN_MS):
-            return RemoteUnavailable(context.claim_status.why_not_owned)
+            raise RemoteUnavailable(context.claim_status.why_not_owned)
         if await self._publish_topic(part.topic_id):
-            return None
+            return
         error = self.last_error or RemoteUnavailable(context.claim_status.why_not_owned)
         view = context.views.get(part)
         waits_for_bucket = view is not None and view.settings.waits_for_bucket
-        return error if waits_for_bucket or not is_permanent(error) else None
+        if waits_for_bucket or not is_permanent(error):
+            raise error
 
     async def write_topics(self) -> set[Uuid]:
         """Write the dirty topic files. Return those that the bucket refuses, and raise any transient error."""

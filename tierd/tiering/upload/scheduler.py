@@ -105,7 +105,7 @@ class UploadScheduler:
         self,
         context: TiererContext,
         ensure_head_current: Callable[[PartitionId], Awaitable[bool]],
-        store_topic_first: Callable[[PartitionId], Awaitable[Exception | None]],
+        store_topic_first: Callable[[PartitionId], Awaitable[None]],
         on_copied: Callable[[PartitionId], None],
         on_expired: Callable[[PartitionId], None] = lambda _: None,
     ) -> None:
@@ -498,8 +498,7 @@ class UploadScheduler:
         """
         context, part, base = self._context, upload.view.id, upload.segment.base
         try:
-            if (error := await self._store_topic_first(part)) is not None:
-                raise error
+            await self._store_topic_first(part)
             await self._publish_losses(upload)
             await context.unverified.flush()  # first, so that no loss of this host leaves the records without it
             row = context.catalog.partition(part)

@@ -9,6 +9,8 @@ from simulation.timestamps import Timestamps
 from simulation.watch_ledger import qualify
 
 _MAX_FINAL_REQUESTS = 6_000
+_FINAL_REQUESTS_PER_OBJECT = 3
+"""A node checks every object whose ETag has changed, and again after a restart."""
 _RETENTION_LIMITS = {"ms": (20_000, 60_000, *[1000 * SKIPPED_S + 120_000] * 3), "bytes": (1_500, 3_000)}
 """With the longest time, only the last minutes of a seed outlast the day that passes at its end."""
 _FIRST_CONTACT_S = 12
@@ -103,11 +105,13 @@ class ClusterHosts(Hosts):
         def count_requests():
             return sum(self.bucket.requests[node.name] for node in self.nodes)
 
-        limit = count_requests() + _MAX_FINAL_REQUESTS
+        objects = len(self.bucket.keys())
+        allowed = _MAX_FINAL_REQUESTS + _FINAL_REQUESTS_PER_OBJECT * objects * len(self.nodes)
+        limit = count_requests() + allowed
         while count_requests() < limit:
             self.workload.checkpoint_if_due()
             kernel.sleep(1)
-        raise Violation(f"3: the nodes do not come to rest within {_MAX_FINAL_REQUESTS} requests after the faults")
+        raise Violation(f"3: the nodes do not come to rest within {allowed} requests after the faults")
 
     def fetch_from_archive(self):
         """Consume all topics from `tierd archive`, except the displaced ones."""

@@ -19,17 +19,15 @@ pytestmark = pytest.mark.e2e
 )
 def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, reserve: str) -> None:
     options = sets(segment_bytes="1MiB", tierd_disk_reserve_bytes=reserve, file_delete_delay_ms="0")
-    options += sets(tierd_disk_evict_bytes="0")
+    options += sets(tierd_disk_evict_bytes="0", local_retention_ms="-1")  # only the command may evict
     with (
         mounts.small_disk(tmp_path / "disk", 24 * MIB) as disk,
         tierd(disk / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=options) as daemon,
         connect(daemon) as client,
     ):
         client.create("t")
-        records, end = batch(50, size=2000), 0
-        while (response := client.produce("t", records)).error_code == 0:
-            end = response.base_offset + 50
-        assert response.error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        records = batch(50, size=2000)
+        end = _produce_until_refused(client, records)
         assert end * 2000 > 15 * MIB
         assert client.produce("t", records).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert read_all(client, "t", 0, end) == list(range(end))
@@ -48,6 +46,14 @@ def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, res
         with connect(daemon) as again:
             assert read_all(again, "t", 0, end + 50) == list(range(end + 50))
         assert not list((tmp_path / "state" / "set-aside").rglob("*.log*"))
+
+
+def _produce_until_refused(client: Client, records: bytes) -> int:
+    """Return the log end offset."""
+    while (response := client.produce("t", records)).error_code == 0:
+        pass
+    assert response.error_code == ErrorCode.KAFKA_STORAGE_ERROR
+    return client.list_offsets("t", -1).offset
 
 
 def _produce_when_space_is_free(client: Client, records: bytes) -> Any:
@@ -69,9 +75,7 @@ def test_daemon_restarts_on_a_full_disk_after_a_kill(tmp_path: Path) -> None:
     ):
         with connect(daemon) as client:
             client.create("t")
-            end = 0
-            while (response := client.produce("t", batch(50, size=2000))).error_code == 0:
-                end = response.base_offset + 50
+            end = _produce_until_refused(client, batch(50, size=2000))
         daemon.kill()
         filler = disk / "filler"
         with filler.open("wb") as file:

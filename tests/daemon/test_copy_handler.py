@@ -16,6 +16,7 @@ def run_copy(monkeypatch, result, current_failures):
     monkeypatch.setattr(copy, "unarchived_partitions", lambda _: ())
     tierer = AsyncMock()
     tierer.heartbeat.unresponsive_reason = tierer.heartbeat.health.outage = None
+    tierer.query.return_value = (0, 0)
     tierer.run_command.return_value = result
     tierer.call_while_responsive.side_effect = [current_failures]
     context = Mock(broker=AsyncMock(wal=None), mode=Mock(accepts_writes=False), require_tierer=lambda: tierer)

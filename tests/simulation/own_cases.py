@@ -1,9 +1,11 @@
 """Scripted runs of own mode, for faults that seeds have found and for safety rules. They outlast code changes."""
 
+import asyncio
 import json
 import math
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest.mock import patch
 
 from simulation import kafka_client, readers
 from simulation.bucket import MAX_DELAY_S
@@ -12,6 +14,8 @@ from simulation.own_scenario import Scenario, Transaction
 from simulation.programs import command
 from simulation.snapshots import remove
 from tierd.base.errors import RemoteUnavailable
+from tierd.broker.maintenance.housekeeping import Housekeeping
+from tierd.daemon.startup.recovery import Recovery
 
 
 class Case(Scenario):
@@ -252,7 +256,7 @@ def another_owner_records_a_marker_as_lost(case):
     case.converge(is_expected=lambda missing: (missing.start, missing.stop) == (marker, marker + 1))
 
 
-def later_transaction_cannot_commit_after_its_log_has_diverged(case):
+def later_transaction_cannot_commit_after_its_log_has_diverged(case, interrupt_takeover=lambda: None):
     """The bucket ends in an aborted transaction of the same producer."""
     case.produce(case.a, ("t", 0), aborted := Transaction(case.a))
     case.copy_disk(case.a, case.b)
@@ -267,11 +271,36 @@ def later_transaction_cannot_commit_after_its_log_has_diverged(case):
         kafka_client.init_producer(case.b, "transaction-a")
     assert case.b.command("copy", "--wait")[0] == 0
     case.b.crash()
+    interrupt_takeover()
     case.start(case.a, "--take-over")
     with suppress(kafka_client.KafkaError):
         later.end(commit=True)
     assert not later.entries[0].is_committed
     case.converge()
+
+
+def diverged_log_is_reset_just_before_a_crash(case):
+    """The next startup finds no divergence, but must still fence the producer and abort its transaction."""
+
+    def interrupt_takeover():
+        with patch.object(Recovery, "end_transactions", side_effect=lambda _: case.a.crash()) as end_transactions:
+            case.a.start("--take-over")
+            assert not case.a.wait_until_ready()
+        end_transactions.assert_called_once()
+
+    later_transaction_cannot_commit_after_its_log_has_diverged(case, interrupt_takeover)
+
+
+def copy_counts_the_segments_that_are_uploaded_during_its_roll(case):
+    async def roll_slowly(housekeeping):
+        await roll(housekeeping)
+        await asyncio.sleep(5)
+
+    roll = Housekeeping.roll
+    case.produce(case.a, ("t", 0))
+    with patch.object(Housekeeping, "roll", roll_slowly):
+        code, result = case.a.copy()
+    assert (code, result["segments"]) == (0, 1)
 
 
 def coordinator_loses_an_open_transaction(case):

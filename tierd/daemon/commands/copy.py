@@ -46,7 +46,7 @@ class CopyHandler:
         upload = partial(self._close_and_upload, roll, progress)
         if wait and self._mirroring is not None:
             work = self._count_uploads(partial(self._mirroring.copy, upload, roll, timeout_ms, progress))
-        elif wait and self._broker.wal is not None:
+        elif wait and self._context.mode.owns_logs:
             work = self._count_uploads(partial(upload, timeout_ms))
         else:
             await self._close_segments(roll)
@@ -60,7 +60,7 @@ class CopyHandler:
             return await to_response(None, CommandResult(outcome=CommandOutcome.TIMEOUT, detail=detail))
 
     async def _count_uploads(self, copy: Callable[[], Awaitable[CommandResult]]) -> CommandResult:
-        """Run *copy*, and also count the segments that are uploaded while it waits for a fetch or a cut."""
+        """Run *copy*, and also count the segments that are uploaded while it waits for a fetch, a roll or a cut."""
         tierer = self._context.require_tierer()
         before = await tierer.query(m.GetUploadTotals())
         result = await copy()

@@ -243,6 +243,15 @@ class Scenario(Hosts):
         if self.rng.random() < 0.3:
             self.disconnect(node)
 
+    def stop_writing_in_an_outage(self, node):
+        """The last records of a partition are in a cut that fails, and no later append brings it into another."""
+        self.bucket.unreachable.add(node.name)
+        kernel.sleep(self.rng.uniform(1, 8))
+        self._is_paused = True
+        kernel.sleep(self.rng.uniform(1, 20))
+        self.stay_healthy(node)
+        self._is_paused = False
+
     def turn_wal_off_and_on(self, node):
         """A daemon without the setting still recovers from the WAL, and cleans it up."""
         if self.ledger.durable_topics:
@@ -417,6 +426,7 @@ EVENTS = (
     Scenario.kill_tierer,
     Scenario.freeze,
     Scenario.disconnect,
+    *[Scenario.stop_writing_in_an_outage] * 2,
     Scenario.turn_wal_off_and_on,
     Scenario.create_topic,
     Scenario.upload_segments,

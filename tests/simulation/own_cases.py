@@ -16,6 +16,7 @@ from simulation.snapshots import remove
 from tierd.base.errors import RemoteUnavailable
 from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.daemon.startup.recovery import Recovery
+from tierd.remote.crc import crc32c
 
 
 class Case(Scenario):
@@ -301,6 +302,30 @@ def copy_counts_the_segments_that_are_uploaded_during_its_roll(case):
     with patch.object(Housekeeping, "roll", roll_slowly):
         code, result = case.a.copy()
     assert (code, result["segments"]) == (0, 1)
+
+
+def _corrupt_topic_file(case):
+    (key,) = (info.key for info in case.bucket.store.list("tierd/topics/t-"))
+    case.bucket.store.put(key, b"?", crc32c=crc32c(b"?"))
+    assert case.a.command("verify")[0] == 1
+
+
+def heal_rewrites_a_corrupt_topic_file(case):
+    _corrupt_topic_file(case)
+    case.a.command("verify", "--heal")
+    kernel.sleep(2)
+    assert case.a.command("verify")[0] == 0
+
+
+def scheduled_verification_rewrites_a_corrupt_topic_file(case):
+    case.a.stop()
+    case.a.settings = {**case.a.settings, "remote.verify.window": "01:00-05:00"}
+    case.start(case.a)
+    kernel.sleep(5)
+    _corrupt_topic_file(case)
+    kernel.skip(3_600)
+    kernel.sleep(90)
+    assert case.a.command("verify")[0] == 0
 
 
 def coordinator_loses_an_open_transaction(case):

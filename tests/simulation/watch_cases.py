@@ -12,6 +12,7 @@ from simulation.kernel import kernel
 from simulation.programs import command
 from simulation.watch_scenario import Scenario, Watcher
 from tierd.base.ids import Uuid
+from tierd.remote.crc import crc32c
 
 _SETTINGS = {
     "watch.pin": "links",
@@ -472,6 +473,15 @@ def pinned_batch_of_a_lost_log_spans_the_new_start(rng, root):
     case.finish()
 
 
+def leader_rewrites_a_corrupt_topic_file(rng, root):
+    case = Case(rng, root)
+    (key,) = (info.key for info in case.bucket.store.list("tierd/topics/"))
+    case.bucket.store.put(key, b"?", crc32c=crc32c(b"?"))
+    kernel.sleep(90)
+    assert [node.command("status")[1]["health"]["status"] for node in case.nodes] == ["ok", "ok"]
+    assert case.old.command("verify")[0] == 0
+
+
 def change_routinely(cluster, partition, produce, *, elects):
     """Elect another replica cleanly or not at all, and write. Then compact, or expire what is archived.
 
@@ -506,6 +516,7 @@ def watch_has_no_false_alarm(rng, root, *, is_compacted):
 CASES = {
     "watch_has_no_false_alarm_from_retention": partial(watch_has_no_false_alarm, is_compacted=False),
     "watch_has_no_false_alarm_from_compaction": partial(watch_has_no_false_alarm, is_compacted=True),
+    "leader_rewrites_a_corrupt_topic_file": leader_rewrites_a_corrupt_topic_file,
     "isolated_follower_sees_a_deletion": isolated_follower_sees_a_deletion,
     "copy_names_the_partition_with_a_gap": copy_names_the_partition_with_a_gap,
     "delete_records_hides_an_election": partial(log_start_hides_an_election, is_expired=False),

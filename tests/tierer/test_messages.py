@@ -217,6 +217,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.RecordErasure(ERASURE), None),
         (m.EraseObjects(ERASURE), EraseResult((REMAINDER,), is_settled=False), PROGRESS),
         (m.RecheckRange(PART, 4, 5), 1),
+        (m.RepairTopicFile(PART.topic_id), None),
         (m.GetGaps(), (GAP,)),
         (m.AcceptGap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),
         (m.Acknowledge("t", "ada@host", "why", False), OpenNotices((NOTICE,), (UNVERIFIED,))),

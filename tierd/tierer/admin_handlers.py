@@ -99,6 +99,7 @@ def register_uploader_handlers(
             lambda request, _: tierer.sweeper.run(dry=request.dry, purge=request.purge, retry=True)
         ),
         m.RecheckRange.handled_by(lambda request, _: tierer.recheck_range(request.part, request.start, request.stop)),
+        m.RepairTopicFile.handled_by(lambda request, _: tierer.publisher.repair_topic_file(request.topic_id)),
         m.GetGaps.handled_by(lambda *_: tierer.gaps.list_gaps()),
         m.AcceptGap.handled_by(lambda request, _: _accept_gaps(tierer, request)),
         m.Acknowledge.handled_by(acknowledge),

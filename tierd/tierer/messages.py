@@ -289,6 +289,13 @@ class EraseObjects(StreamingRequest[EraseResult, CommandProgress]):
 
 
 @dataclass(frozen=True)
+class RepairTopicFile(Request[None]):
+    """A request of `tierd verify --heal`: rewrite the topic's file if it is corrupt."""
+
+    topic_id: Uuid
+
+
+@dataclass(frozen=True)
 class RecheckRange(Request[int]):
     """The request of `tierd verify --heal`: check the segments of offsets [start, stop) and re-upload corrupt ones.
 

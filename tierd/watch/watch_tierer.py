@@ -17,6 +17,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.backends import describe_backend
+from tierd.remote.object_keys import TopicFileKey
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus, WaitReason
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
@@ -119,6 +120,7 @@ class WatchTierer(BaseTierer):
             ownership=LeaderOwnership,
         )
         self.context.node = options.node_id
+        self._inventory = inventory
         self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
         self.pipeline = self._build_pipeline(access, inventory, changes)
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
@@ -237,7 +239,14 @@ class WatchTierer(BaseTierer):
             self._spawn(report_capabilities(context))
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
-        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), *extra_jobs)
+        repair = self._repair_topic_files, self.context.options.remote.refresh_interval_ms
+        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), repair, *extra_jobs)
+
+    async def _repair_topic_files(self) -> None:
+        """Rewrite the corrupt topic files that the last scan of the bucket has found."""
+        for key in map(self.context.bucket.keys.parse, self._inventory.unreadable):
+            if isinstance(key, TopicFileKey):
+                await self.publisher.repair_topic_file(key.topic_id)
 
     async def _monitor(self) -> None:
         """Log newly excluded topics and update the pin forecast. This must continue while the bucket is unreachable."""

@@ -75,6 +75,8 @@ class VerifyReport:
     warnings: tuple[str, ...] = ()
     """Topic files and heads that are missing or out of date, metadata that was not checked, and `unverified`."""
     unverified: tuple[UnverifiedRange, ...] = ()
+    unreadable_topics: frozenset[Uuid] = frozenset()
+    """The topics whose file is among the `problems`."""
 
     @property
     def complete(self) -> bool:
@@ -218,7 +220,8 @@ class Verifier:
             *(f"{prefix} was not checked: {reason}" for prefix, reason in listing.unchecked.items()),
             *(printable(describe_unverified(item), _MAX_WARNING_CHARS) for item in named),
         )
-        return VerifyReport(checkpoint, (*listing.problems, *self._wal.problems), archive_id, warnings, unverified)
+        problems = (*listing.problems, *self._wal.problems)
+        return VerifyReport(checkpoint, problems, archive_id, warnings, unverified, listing.unreadable_topics)
 
     def _list_bucket(self) -> BucketListing:
         return list_bucket(

@@ -57,7 +57,7 @@ from tierd.watch.repair.transaction_repair import TransactionRepair
 
 _RANGES_PER_REQUEST = 500
 _HEAL_HINT = (
-    "to make the daemon recheck these offsets and repair what it can, run `tierd verify --heal` with the same "
+    "to make the daemon recheck these objects and repair what it can, run `tierd verify --heal` with the same "
     "options, but without --sample"
 )
 _ACCEPT_HINT = (
@@ -214,8 +214,8 @@ def _suggest_remedies(report: VerifyReport, settings: Settings, *, can_heal: boo
     failed = [partition for partition in report.checkpoint.reports if partition.verdict is Verdict.FAILURE]
     ranges = [item for partition in failed for item in partition.ranges if item.verdict is Verdict.FAILURE]
     is_recorded = ranges and all(FindingKind.RECORDED_LOSS in item.kinds for item in ranges)
-    if can_heal and failed:
-        click.echo(_ACCEPT_HINT if is_recorded else _HEAL_HINT, err=True)
+    if can_heal and (failed or report.unreadable_topics):
+        click.echo(_ACCEPT_HINT if is_recorded and not report.unreadable_topics else _HEAL_HINT, err=True)
     if report.problems or (failed and not is_recorded):
         print_damage_advice(settings)
 
@@ -240,9 +240,11 @@ def _repair_transactions(report: VerifyReport, settings: Settings) -> None:
 
 
 def _heal(report: VerifyReport, socket: Path | None) -> None:
-    """Request repair of the offset ranges that failed verification. The daemon rereads their segments first."""
+    """Request repair of the topic files and offset ranges that failed verification. The daemon rereads them first."""
     if socket is None:
         return
+    for topic_id in sorted(report.unreadable_topics):
+        send_request(socket, "look_into", topic_id=str(topic_id), partition=0, ranges=[])
     segments = 0
     for partition in report.checkpoint.reports:
         failed = merge_spans((item.start, item.stop) for item in partition.ranges if item.verdict is Verdict.FAILURE)

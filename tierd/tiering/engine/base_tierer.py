@@ -115,7 +115,7 @@ class BaseTierer:
         self.gaps = GapManager(self.context, self.scheduler, self.publisher)
         self.notices = NoticeTracker(self.context)
         self.sweeper = Sweeper(self.context, self.retention.blocking_reason, self.retention.deleter.retry_refused)
-        self.verifier = ScheduledVerifier(self.context, self._disk, self.recheck_range)
+        self.verifier = ScheduledVerifier(self.context, self._disk, self.publisher, self.recheck_range)
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause_lock = asyncio.Lock()
         self.context.failures.add_source(self._retention_failures)

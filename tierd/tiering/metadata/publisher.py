@@ -14,11 +14,12 @@ from weakref import WeakValueDictionary
 from tierd.archive.catalog.catalog import HEADS_MS
 from tierd.archive.catalog.schema import CatalogPartition
 from tierd.archive.catalog.topic_state import TopicState
-from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
+from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import BucketFull, ClaimLost, RequestRefused
 from tierd.remote.metadata.heads import Gap, StoredHead
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.metadata.topic_files import TopicFile, put_topic, read_topic
 from tierd.remote.status.failures import Operation, is_permanent
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.core.context import TiererContext
@@ -228,6 +229,21 @@ class MetadataPublisher:
         """Mark a topic file dirty, after any write in flight. Raises DiskFull."""
         async with self._lock(topic_id):
             await asyncio.to_thread(self._context.catalog.mark_topic_dirty, topic_id)
+
+    async def repair_topic_file(self, topic_id: Uuid) -> None:
+        """Rewrite the file if it is corrupt and this daemon writes it. An unavailable bucket raises no error."""
+        context, bucket = self._context, self._context.bucket
+        topic, _ = context.catalog.topic(topic_id) or (None, False)
+        if topic is None or not context.held or not context.ownership.owns(PartitionId(topic_id, 0)):
+            return
+        try:
+            await context.blocking(partial(read_topic, bucket.store, bucket.keys, topic.topic, topic_id))
+        except CorruptFile as error:
+            if not isinstance(error, NewerFormat):
+                await self.rewrite_topic(topic_id)
+                await self.catch_up()
+        except TierdError as error:
+            log.debug("cannot check a topic file: %s", error, extra={"topic": topic.topic})
 
     async def store_topic_first(self, part: PartitionId) -> None:
         """Write the topic's file if it is dirty. Raise TierdError or OSError if its segments and heads must wait.

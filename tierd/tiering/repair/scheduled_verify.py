@@ -21,6 +21,7 @@ from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.config.verify_schedule import DayWindow, VerifySchedule, parse_window
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.metadata.publisher import MetadataPublisher
 
 log = logging.getLogger(__name__)
 
@@ -33,8 +34,15 @@ class ScheduledVerifier:
     Runs on the event loop. The verification runs at background priority and never writes to the bucket.
     """
 
-    def __init__(self, context: TiererContext, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
+    def __init__(
+        self,
+        context: TiererContext,
+        disk: Disk,
+        publisher: MetadataPublisher,
+        suspect: Callable[[PartitionId, int, int], int],
+    ) -> None:
         self._context = context
+        self._publisher = publisher
         self._disk = disk
         self._suspect = suspect
         self._file = context.options.state_dir / VERIFY_BY_CLOCK
@@ -58,6 +66,8 @@ class ScheduledVerifier:
             log.warning("scheduled verification failed and will be retried: %s", error)
             return
         self._report(report)
+        for topic_id in sorted(report.unreadable_topics):
+            await self._publisher.repair_topic_file(topic_id)
         now_ms = context.clock.now_ms()
         await asyncio.to_thread(record_verification, self._disk, context.options.state_dir, report, now_ms)
 

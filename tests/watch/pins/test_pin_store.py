@@ -331,6 +331,25 @@ def test_stable_pins_leave_the_partition_if_an_election_discarded_their_records(
     assert bases_of(pins) == list(replica.bases[:2])
 
 
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_segment_that_was_rewritten_to_the_same_size_is_not_kept_as_discarded(
+    watched: WatchedLogDir, is_rewritten: bool
+) -> None:
+    """Kafka truncates the file that the pin shares. Its new records would mix two histories in the displaced topic."""
+    pins, replica = watched.pins(), watched.scan()
+    pins.pin(replica, ends=stable_to(replica.bases[-1]))
+    path = watched.directory / log_file(replica.bases[1])
+    raw = bytearray(path.read_bytes())
+    for position, _ in iter_batches(bytes(raw)) if is_rewritten else ():
+        raw[position + 12 : position + 16] = (99).to_bytes(4)
+    path.write_bytes(raw)
+    os.utime(path, ns=(1, 1))
+    (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {replica.bases[1]}\n")
+    pins.pin(replace(replica, bases=replica.bases[:2]))
+    (stranded,) = pins.stranded()
+    assert stranded.start == replica.bases[2 if is_rewritten else 1]
+
+
 @pytest.mark.parametrize("is_seen_empty", [False, True])
 def test_confirmed_pins_are_stranded_if_the_replica_comes_back_empty(
     watched: WatchedLogDir, holder: PinHolder, is_seen_empty: bool

@@ -62,7 +62,7 @@ from tierd.watch.pins.replica_pinner import (
     close_pin,
     find_contiguous_start,
     load_pins,
-    remeasure_resized,
+    remeasure_truncated,
 )
 
 
@@ -144,7 +144,7 @@ class _PartitionPins:
         last = {} if self.active is None else {self.active.base: close_pin(self.folder, self.active)}
         prefixes = keep_valid_prefixes(self.folder, self.prefixes)
         return replace(
-            self, pins=remeasure_resized(self.folder, self.pins) | last, bases=(), active=None, prefixes=prefixes
+            self, pins=remeasure_truncated(self.folder, self.pins) | last, bases=(), active=None, prefixes=prefixes
         )
 
     def confirmed_to(self, base: int) -> int:
@@ -363,7 +363,7 @@ class PinStore:
         The first segment is copied, because Kafka will truncate that file in place. Raises DiskFull, OSError.
         """
         source = self._parts[part]
-        intact = {base for base, pin in source.pins.items() if pin.stable and not pin.is_resized(source.folder)}
+        intact = {base for base, pin in source.pins.items() if pin.stable and not pin.is_truncated(source.folder)}
         intact.update(keep_valid_prefixes(source.folder, source.prefixes))
         if found := {base: last for base, last in discarded.items() if base in intact}:
             is_shared = replica is not None and min(found) in replica.bases

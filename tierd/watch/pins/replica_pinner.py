@@ -64,10 +64,18 @@ class Pin:
     is_detached: bool = False
     """Whether a truncation may have removed it, although its offsets lead up to the next segment."""
 
-    def is_resized(self, folder: Path) -> bool:
-        """Return whether the replica has truncated the file, which the hard link shares. Raises OSError."""
-        file_bytes = os.stat(folder / file_names.log_file(self.view.base)).st_size
-        return file_bytes not in (self.view.size_bytes, self.file_bytes)
+    def is_truncated(self, folder: Path) -> bool:
+        """Return whether the replica has truncated the file, which the hard link shares. Raises OSError.
+
+        New records may have filled it to the same size since.
+        """
+        stat = os.stat(folder / file_names.log_file(self.view.base))
+        if stat.st_size not in (self.view.size_bytes, self.file_bytes):
+            return True
+        if (stat.st_ino, stat.st_mtime_ns) == self.file_version:
+            return False
+        extent = measure_segment(SegmentFiles(folder, self.view.base))
+        return extent.damage is None and get_last_record(extent) != self.last
 
     def is_divergent(self, epochs: Sequence[EpochStart]) -> bool:
         """Return whether an election has discarded its last record."""
@@ -106,9 +114,9 @@ def find_contiguous_start(pins: Mapping[int, Pin], log_start: int) -> int:
     )
 
 
-def remeasure_resized(folder: Path, pins: Mapping[int, Pin]) -> dict[int, Pin]:
+def remeasure_truncated(folder: Path, pins: Mapping[int, Pin]) -> dict[int, Pin]:
     """Return *pins* with those that the replica has truncated measured again, and unconfirmed. Raises OSError."""
-    return {base: _pin_of(folder, base) if pin.is_resized(folder) else pin for base, pin in pins.items()}
+    return {base: _pin_of(folder, base) if pin.is_truncated(folder) else pin for base, pin in pins.items()}
 
 
 def close_pin(folder: Path, active: ActivePin) -> Pin:
@@ -209,7 +217,7 @@ class ReplicaPinner:
             base: (end.offset - 1, end.leader_epoch) for base, end in keep_valid_prefixes(self.folder, prefixes).items()
         }
         for base, pin in self.pins.items():
-            if pin.stable and pin.last is not None and pin.is_divergent(epochs) and not pin.is_resized(self.folder):
+            if pin.stable and pin.last is not None and pin.is_divergent(epochs) and not pin.is_truncated(self.folder):
                 found[base] = pin.last
         return found if found and self._is_same_topic() else {}
 
@@ -382,7 +390,7 @@ class ReplicaPinner:
 
         def is_invalid(base: int, pin: Pin) -> bool:
             if pin.stable:
-                return pin.is_resized(self.folder) or pin.is_divergent(epochs)
+                return pin.is_truncated(self.folder) or pin.is_divergent(epochs)
             if base < self.replica.bases[0]:  # an empty one may be the initial segment of a new replica
                 is_discarded = base >= start and pin.is_divergent(epochs)
                 return is_discarded or not pin.view.size_bytes

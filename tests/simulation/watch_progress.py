@@ -35,8 +35,15 @@ def _require_archived_ends(bucket, cluster):
     ends = {(topic["topic_id"], row["partition"]): row["stop"] for topic in topics for row in topic["partitions"]}
     for partition in cluster.partitions:
         end = ends.get((partition.topic.id, partition.number))
-        if end != partition.leader.end:
-            raise Violation(f"28: all nodes are healthy, but the archive of {partition} ends at {end}, before its log")
+        if end != partition.leader.end and not _has_last_record(bucket, topics, partition):
+            raise Violation(f"28: all nodes are healthy, but the archive of {partition} ends at {end}, unlike its log")
+
+
+def _has_last_record(bucket, topics, partition):
+    """After a truncation, the archive may end later, with a gap or erased offsets. A displaced topic has the latter."""
+    names = [topic["name"] for topic in topics if topic["name"].partition(".")[0] == partition.topic.name]
+    archived = readers.cat(bucket, names, "--isolation", "read_uncommitted", "--skip-missing").records.values()
+    return partition.written[-1].record.value in archived
 
 
 def _follow_remedies(node, status):

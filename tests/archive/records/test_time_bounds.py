@@ -171,6 +171,18 @@ def test_transaction_with_unordered_timestamps_is_noted(tmp_path, bases, until_m
         assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
 
 
+def test_split_transaction_is_noted_if_its_producer_has_begun_another(tmp_path):
+    log = PartitionBuilder("t")
+    log.data(PAST_MS, producer=(7, 0))
+    log.data(PAST_MS + 20, producer=(7, 0), sequence=1)
+    log.marker(PAST_MS + 30, (7, 0))
+    log.data(PAST_MS + 40, producer=(7, 0), sequence=2)
+    log.marker(PAST_MS + 50, (7, 0))
+    with open_reader(upload_at_bases(tmp_path, log, [0, 4]), tmp_path) as archive:
+        reader = archive.read("t", Selection(until_ms=PAST_MS + 10, to_offset=3))
+        assert "partial_transaction" in [note.kind for note in reader.not_covered()]
+
+
 def test_damaged_leader_epochs_do_not_hide_a_transaction_in_progress(tmp_path):
     log = PartitionBuilder("t")
     log.data(T0_MS, producer=(7, 0))

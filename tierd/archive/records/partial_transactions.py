@@ -65,10 +65,10 @@ def _iter_boundary_segments(plan: ReadPlan, until_ms: int) -> Iterator[RemoteSeg
 
 
 def _is_in_progress(producer: ProducerEntry, segment: RemoteSegment, until_ms: int, stop: int) -> bool:
-    """Return whether the transaction is open at the end of *segment*, or may have had a late record in it."""
-    if producer.txn_first_offset is not None:
-        return producer.txn_first_offset < stop
-    if producer.coordinator_epoch is None:
+    """Return whether a transaction is open at the end of *segment*, or one may have had a late record in it."""
+    if producer.txn_first_offset is not None and producer.txn_first_offset < stop:
+        return True
+    if producer.coordinator_epoch is None:  # it has never ended a transaction
         return False
     is_dated_ahead = segment.append_ms < until_ms <= (segment.largest_timestamp_ms or 0)
     return producer.timestamp_ms >= ((segment.smallest_timestamp_ms or 0) if is_dated_ahead else until_ms)

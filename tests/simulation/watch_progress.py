@@ -42,7 +42,7 @@ def _require_archived_ends(bucket, cluster):
 def _has_last_record(bucket, topics, partition):
     """After a truncation, the archive may end later, with a gap or erased offsets. A displaced topic has the latter."""
     names = [topic["name"] for topic in topics if topic["name"].partition(".")[0] == partition.topic.name]
-    archived = readers.cat(bucket, names, "--isolation", "read_uncommitted", "--skip-missing").records.values()
+    archived = readers.read(bucket, names, committed=False).records.values()
     return partition.written[-1].record.value in archived
 
 

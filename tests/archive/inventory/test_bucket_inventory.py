@@ -73,7 +73,7 @@ def test_unchanged_objects_are_not_read_again(harness: InventoryHarness) -> None
     first = harness.scan()
     assert harness.gets
     again = harness.scan()
-    assert (again.topics, again.removed, again.rearranged) == (first.topics, (), ())
+    assert (again.topics, again.removed) == (first.topics, ())
     assert [key for key in harness.gets if not key.endswith("archive.json")] == []
     harness.inventory = harness.new_inventory()
     assert harness.scan().topics == first.topics
@@ -119,13 +119,12 @@ def test_added_and_deleted_segments_are_detected(harness: InventoryHarness) -> N
     harness.restore_objects(kept)
     found = harness.scan()
     assert found.topics[PLAIN].partitions[0].log_end == END
-    assert (found.removed, found.rearranged) == ((), ())
+    assert found.removed == ()
     oldest = harness.catalog.covering(PART, 0)
     assert oldest is not None
     harness.remove_objects(*harness.keys(0))
     found = harness.scan()
     assert found.removed == (oldest.segment_id,)
-    assert found.rearranged == (PART,)
     assert found.topics[PLAIN].partitions[0].log_start == 60
     assert harness.catalog.covering(PART, 0) is None
 
@@ -207,12 +206,11 @@ def test_scan_that_fails_partway_still_reports_its_changes(harness: InventoryHar
     harness.store.before = refuse
     with pytest.raises(RemoteUnavailable):
         harness.inventory.scan()
-    changes = harness.inventory.take_changes()
-    assert (len(changes.removed), changes.rearranged) == (1, {PART})
+    assert len(harness.inventory.take_removed()) == 1
     harness.store.before = lambda operation, key: None
     found = harness.scan()
     assert len(found.topics) == 2
-    assert PART not in found.rearranged
+    assert found.removed == ()
 
 
 def test_bucket_that_becomes_empty_is_treated_as_unavailable(harness: InventoryHarness) -> None:

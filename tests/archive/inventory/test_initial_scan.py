@@ -27,7 +27,7 @@ def test_poller_is_drained_after_the_last_reply_of_the_first_scan(topics: int, d
 
     async def run(catalog: Catalog) -> None:
         inventory = BucketInventory(bucket, catalog)
-        poller = BucketPoller(inventory, 1000, forget=lambda _: None, rearranged=lambda _: None)
+        poller = BucketPoller(inventory, 1000, forget=lambda _: None)
         assert not poller.is_drained
         await poller.initial_scan()
         for expected in drained:

@@ -32,7 +32,7 @@ def test_expiration_rule_is_logged_once_and_writer_only_warnings_are_not(
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
     store = MonitoredStore(ReadOnlyStore(plain), SystemClock())
     inventory = BucketInventory(type(bucket)(store, bucket.keys, bucket.url), catalog)
-    poller = BucketPoller(inventory, 3_600_000, forget=lambda _: None, rearranged=lambda _: None)
+    poller = BucketPoller(inventory, 3_600_000, forget=lambda _: None)
 
     with caplog.at_level(logging.WARNING, "tierd"):
         for _ in range(2):  # the daily repeat logs only new warnings

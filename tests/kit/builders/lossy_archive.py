@@ -102,6 +102,7 @@ def upload_and_damage(daemon: Daemon, bucket: Path, cases: Sequence[Case]) -> No
     daemon.run_command("copy", "--wait", expect=3)
     daemon.run_command("evict", expect=3)
     for case in (case for case in cases if case.place != "part"):
+        transactions.read(daemon.address, str(case), partitions=len(LOGS))  # fills the daemon's caches
         suffix = ".indexes" if case.place == "indexes" else ""
         for start, _ in _LOST[case.place]:
             for path in bucket.glob(f"{case}-*/*/{start:020}-*{suffix}"):

@@ -8,7 +8,7 @@ from kit.fakes.clock import FakeClock
 from kit.golden import golden
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_loader import to_head_entry
-from tierd.archive.inventory.bucket_inventory import BucketInventory, InventoryChanges
+from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.head_summary import HeadSummary, load_summary
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.base.ids import PartitionId, Uuid
@@ -29,15 +29,7 @@ END = 240
 @dataclass(frozen=True)
 class InventoryScan:
     topics: dict[Uuid, ArchivedTopic]
-    changes: InventoryChanges
-
-    @property
-    def removed(self) -> tuple[Uuid, ...]:
-        return tuple(self.changes.removed)
-
-    @property
-    def rearranged(self) -> tuple[PartitionId, ...]:
-        return tuple(self.changes.rearranged)
+    removed: tuple[Uuid, ...]
 
 
 class InventoryHarness:
@@ -62,7 +54,7 @@ class InventoryHarness:
 
     def scan(self) -> "InventoryScan":
         self.gets.clear()
-        return InventoryScan(self.inventory.scan(), self.inventory.take_changes())
+        return InventoryScan(self.inventory.scan(), tuple(self.inventory.take_removed()))
 
     def topic(self) -> ArchivedTopic:
         (topic,) = self.scan().topics.values()

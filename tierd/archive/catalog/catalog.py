@@ -8,7 +8,7 @@ import hashlib
 import json
 import sqlite3
 import threading
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
@@ -203,6 +203,10 @@ class Catalog:
 
     def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
         return [row.remote for row in self.committed(part, start, stop)]
+
+    def watch_segments(self, listener: Callable[[PartitionId, Span], None]) -> None:
+        """Pass the base offsets of changed segments to *listener*, in any thread. It must not use the catalog."""
+        self._range_cache.on_changed = lambda key, bases: listener(PartitionId(Uuid(key[0]), key[1]), bases)
 
     # --- segments ----------------------------------------------------------------------------------------------------
     def segments(self, part: PartitionId, state: CopyState | None = None) -> list[CatalogSegment]:

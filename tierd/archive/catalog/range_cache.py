@@ -23,6 +23,8 @@ class SegmentRangeCache:
         """A change replaces the partition's dictionary, so a query that it has overtaken fills the discarded one."""
         self._changing: dict[Key, Span] = {}
         """The base offsets that the open transaction may have changed."""
+        self.on_changed: Callable[[Key, Span], None] = lambda key, bases: None
+        """Receives those base offsets after each transaction, in the thread that has ended it."""
         writer.create_function("segment_changed", 3, self._on_change)
         for event, row in (("INSERT", "NEW"), ("UPDATE", "OLD"), ("DELETE", "OLD")):
             writer.execute(
@@ -49,6 +51,7 @@ class SegmentRangeCache:
                 results = self._results.pop(key, {})
                 if kept := {name: result for name, result in results.items() if not _overlaps(name[1], changed)}:
                     self._results[key] = kept
+                self.on_changed(key, changed)
             self._changing.clear()
 
     def _on_change(self, topic_id: bytes, partition: int, base: int) -> None:

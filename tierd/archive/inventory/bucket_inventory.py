@@ -114,15 +114,6 @@ class _Topic:
 
 
 @dataclass(slots=True)
-class InventoryChanges:
-    """The changes for readers that scans have made, including scans that failed partway."""
-
-    removed: list[Uuid] = field(default_factory=list)
-    """The segments that are no longer visible."""
-    rearranged: set[PartitionId] = field(default_factory=set)
-
-
-@dataclass(slots=True)
 class BucketInventory:
     """The known contents of a bucket, kept between scans. Only one scan may run at a time.
 
@@ -168,7 +159,7 @@ class BucketInventory:
     _heads: DocumentCache[HeadSummary] = field(init=False)
     _lister: ObjectLister = field(init=False)
     _partitions: dict[PartitionId, _Scanned] = field(default_factory=dict)
-    _changes: InventoryChanges = field(default_factory=InventoryChanges)
+    _removed: list[Uuid] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         store, spill = self.bucket.store, SpillFile(self.catalog.directory)
@@ -186,9 +177,9 @@ class BucketInventory:
         )
         self._lister = ObjectLister(self.bucket, spill)
 
-    def take_changes(self) -> InventoryChanges:
-        """Return and reset the accumulated changes. Do not call this during a scan."""
-        found, self._changes = self._changes, InventoryChanges()
+    def take_removed(self) -> list[Uuid]:
+        """Return the segments that scans, even failed ones, have removed since the last call. Call it between scans."""
+        found, self._removed = self._removed, []
         return found
 
     def scan(
@@ -563,9 +554,7 @@ class BucketInventory:
         inventory = scanned.inventory
         self._record_offsets(part, topic, inventory)
         self._partitions[part] = scanned
-        self._changes.removed += inventory.removed
-        if inventory.rearranged:
-            self._changes.rearranged.add(part)
+        self._removed += inventory.removed
         return inventory
 
     def _record_offsets(self, part: PartitionId, topic: str, inventory: PartitionInventory) -> None:
@@ -589,8 +578,7 @@ class BucketInventory:
                 self.catalog.mark_delete_finished(*rows)
             self.catalog.drop_partition(part)
             self._partitions.pop(part, None)
-            self._changes.removed += [row.remote.segment_id for row in rows]
-            self._changes.rearranged.add(part)
+            self._removed += [row.remote.segment_id for row in rows]
 
 
 def _select_valid(keys: Keys, files: Mapping[str, TopicFile], heads: Mapping[str, HeadSummary]) -> _Metadata:

@@ -69,15 +69,13 @@ class BucketPoller:
         interval_ms: int,
         *,
         forget: Callable[[Uuid], None],
-        rearranged: Callable[[PartitionId], None],
         purge_cache: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """*forget* receives each segment that is no longer readable, *rearranged* each partition whose segments
-        changed. *purge_cache* is awaited after a scan that finds an erasure for the first time."""
+        """*forget* receives each segment that is no longer readable. *purge_cache* is awaited after a scan that finds
+        an erasure for the first time."""
         self._inventory = inventory
         self._interval_s = interval_ms / 1000
         self._forget = forget
-        self._rearranged = rearranged
         self._purge_cache = purge_cache
         self.on_erased: Callable[[Mapping[PartitionId, HeadFields]], None] = lambda _: None
         """Receives the heads whose erased offset is new to this run."""
@@ -219,11 +217,8 @@ class BucketPoller:
         try:
             topics = await self.bucket.transfers.run(scan, priority)
         finally:
-            changes = self._inventory.take_changes()
-            for segment_id in changes.removed:
+            for segment_id in self._inventory.take_removed():
                 self._forget(segment_id)
-            for part in changes.rearranged:
-                self._rearranged(part)
         self._queue_changes(topics)
 
     def _queue_changes(self, topics: dict[Uuid, ArchivedTopic]) -> None:

@@ -54,8 +54,6 @@ class PartitionInventory:
     """The append time of the newest segment, or 0."""
     removed: tuple[Uuid, ...] = ()
     """The segments that are no longer visible to readers."""
-    rearranged: bool = False
-    """Whether the visible segments changed other than by appending."""
     durable_ranges: tuple[tuple[int, int], ...] = ()
     """Ascending offset ranges that no writer will change: below the log start, or in intact segments of the head."""
     head: HeadSummary | None = None
@@ -112,7 +110,7 @@ class PartitionScanner:
         head = head and limit_to_own_run(head, runs)
         selection, history = self._select(part, rows, head, runs)
         authoritative = selection.readable
-        removed, rearranged = self._update_catalog(part, rows, authoritative, known)
+        removed = self._update_catalog(part, rows, authoritative, known)
         broken = [found for found in listed if found.name.segment_id not in rows]
         end = self._end(broken, selection, head)
         view = _build_view(part, selection, history, end)
@@ -129,7 +127,6 @@ class PartitionScanner:
             view,
             max((row.remote.append_ms for row in authoritative), default=0),
             removed,
-            rearranged,
             () if head is None else _durable_ranges(authoritative, head),
             is_provisional=history.is_provisional or any(found.committed for found in broken),
             broken_outer_segments=_outer_segments(broken, view, head),
@@ -254,8 +251,8 @@ class PartitionScanner:
         rows: dict[Uuid, CatalogSegment],
         authoritative: Sequence[CatalogSegment],
         known: dict[Uuid, CatalogSegment],
-    ) -> tuple[tuple[Uuid, ...], bool]:
-        """Update the catalog so that readers see *authoritative* and none of the other *rows*."""
+    ) -> tuple[Uuid, ...]:
+        """Update the catalog so that readers see only the *authoritative* ones of *rows*. Return the removed ids."""
         wanted = {row.remote.segment_id for row in authoritative}
         visible = {key: row for key, row in known.items() if row.state is CopyState.COPY_FINISHED}
         hidden = [row for key, row in known.items() if key not in visible and (key in wanted or key not in rows)]
@@ -270,9 +267,7 @@ class PartitionScanner:
         new = [row for row in authoritative if row.remote.segment_id not in visible]
         if new or rewritten:
             self.catalog.mark_copy_finished(*new, *rewritten)
-        end = max((row.remote.next_base for row in visible.values()), default=0)
-        is_inserted = any(row.remote.base < end for row in new)
-        return tuple(row.remote.segment_id for row in (*withdrawn, *rewritten)), bool(withdrawn) or is_inserted
+        return tuple(row.remote.segment_id for row in (*withdrawn, *rewritten))
 
     def _end(self, broken: Sequence[ListedSegment], selection: SegmentSelection, head: Head | None) -> int:
         """Return the remote end offset: the end of the last segment ever committed, even if its data is missing."""

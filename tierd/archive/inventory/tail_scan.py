@@ -56,7 +56,6 @@ class TailScan:
             view=replace(tail.view, remote=remote, log_start=head.log_start),
             newest_ms=max(self.before.newest_ms, tail.newest_ms),
             removed=(*(row.remote.segment_id for row in expired), *tail.removed),
-            rearranged=tail.rearranged or bool(expired),
             durable_ranges=tuple(merge_spans([(0, head.released_to), *durable, *tail_durable])),
             head=head,
         )

@@ -39,7 +39,6 @@ def serve_inventory(
         inventory,
         options.remote.refresh_interval_ms,
         forget=reader.forget,
-        rearranged=reader.invalidate_partition,
         purge_cache=partial(reader.purge, inventory.catalog.find_committed),
     )
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have

@@ -71,6 +71,7 @@ def open_reader(
     reader = RemoteReader(
         bucket.store, catalog, cache, process.clock, read_options, bucket.ring, is_skippable_gap, bucket.transfers
     )
+    catalog.watch_segments(reader.invalidate_segments)
     process.cleanup.push_async_callback(reader.close)
     process.health_hooks.append(lambda health: replace(health, read_arrivals=reader.arrivals))
     process.spawn(_fit_cache_periodically(process, options, reader))

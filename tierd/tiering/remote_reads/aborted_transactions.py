@@ -11,10 +11,11 @@ end with the last record of a listed transaction that has no marker, or before t
 
 import asyncio
 from array import array
-from bisect import bisect_left
-from collections import OrderedDict
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.archive.segments.transaction_history import is_markerless, select_aborts
@@ -27,6 +28,8 @@ from tierd.tiering.remote_reads.index_cache import RemoteIndexCache
 MAX_CACHED_PARTITIONS = 1024
 LOOKUPS_PER_YIELD = 64
 """This many catalog lookups take about a millisecond."""
+_MAX_CHANGES = 64
+"""A partition that changes this often between two reads is scanned again."""
 
 
 @dataclass(slots=True)
@@ -70,13 +73,41 @@ class _ScannedRange:
     last: RemoteSegment | None = None
     """The last scanned segment that has records."""
     before_gaps: list[RemoteSegment] = field(default_factory=list)
+    changes: deque[Span] = field(default_factory=lambda: deque(maxlen=_MAX_CHANGES))
+    """The base offsets of the segments that have changed since `is_valid_from`. Other threads append to it."""
+
+    def is_valid_from(self, base: int) -> bool:
+        """Return whether no scanned segment from *base* on has changed, and none was added among them."""
+        if len(self.changes) == _MAX_CHANGES:  # earlier ones may be lost
+            return False
+        while self.changes:
+            start, stop = self.changes.popleft()
+            if start < self.stop:
+                self.start = max(self.start, stop)
+        return self.start <= base and self.start < self.stop
+
+    def add(self, segment: RemoteSegment) -> None:
+        if segment.layout.transaction is not None:
+            self.bases.append(segment.base)
+        if self.last is not None and segment.base > self.end:
+            self.before_gaps.append(self.last)
+        self.end = max(self.end, segment.next_base)
+        if segment.size_bytes:
+            self.last = segment
+        self.stop = segment.base + 1  # in archive mode, segments may overlap
+
+
+class LocatedIndexes(NamedTuple):
+    bases: list[int]
+    """The ascending base offsets of the segments that have a transaction index."""
+    before_gap: RemoteSegment | None
+    """The first segment that is followed by a gap."""
 
 
 class TxnIndexLocator:
     """Caches which segments have a transaction index, to avoid a catalog query for every segment on every fetch.
 
-    Committed segments never change and new ones are appended, so the results stay valid. Callers skip a base offset
-    whose segment has been deleted since.
+    Call `invalidate` for every change of the segments. An outdated result could make aborted records visible.
     """
 
     def __init__(self, source: SegmentSource, is_skippable_gap: Callable[[PartitionId, int, int], bool]) -> None:
@@ -84,39 +115,33 @@ class TxnIndexLocator:
         self._source = source
         self._scanned: OrderedDict[PartitionId, _ScannedRange] = OrderedDict()
 
-    async def bases_from(self, part: PartitionId, base: int) -> list[int]:
-        """Return the ascending base offsets, from *base* on, of the segments that have a transaction index."""
+    async def locate(self, part: PartitionId, base: int) -> LocatedIndexes:
+        """Describe the segments from *base* on."""
+        scanned, lookups = self._find_valid(part, base), 0
+        while (segment := self._source.next_after(part, scanned.stop)) is not None:
+            scanned.add(segment)
+            lookups += 1
+            if lookups % LOOKUPS_PER_YIELD == 0:
+                await asyncio.sleep(0)
+                if not scanned.is_valid_from(base):
+                    scanned = self._find_valid(part, base)
+        last = scanned.last if self._is_skippable_gap(part, scanned.end, scanned.end + 1) else None
+        before_gap = next((segment for segment in scanned.before_gaps if segment.base >= base), last)
+        return LocatedIndexes(scanned.bases[bisect_left(scanned.bases, base) :].tolist(), before_gap)
+
+    def _find_valid(self, part: PartitionId, base: int) -> _ScannedRange:
         scanned = self._scanned.get(part)
-        if scanned is None or base < scanned.start:
+        if scanned is None or not scanned.is_valid_from(base):
             scanned = self._scanned[part] = _ScannedRange(base, base, array("q"), base)
         self._scanned.move_to_end(part)
         while len(self._scanned) > MAX_CACHED_PARTITIONS:
             self._scanned.popitem(last=False)
-        lookups = 0
-        while (segment := self._source.next_after(part, scanned.stop)) is not None:
-            if segment.layout.transaction is not None:
-                scanned.bases.append(segment.base)
-            if scanned.last is not None and segment.base > scanned.end:
-                scanned.before_gaps.append(scanned.last)
-            scanned.end = max(scanned.end, segment.next_base)
-            if segment.size_bytes:
-                scanned.last = segment
-            scanned.stop = segment.base + 1  # in archive mode, segments may overlap
-            lookups += 1
-            if lookups % LOOKUPS_PER_YIELD == 0:
-                await asyncio.sleep(0)
-        return scanned.bases[bisect_left(scanned.bases, base) :].tolist()
+        return scanned
 
-    def segment_before_gap(self, part: PartitionId, base: int) -> RemoteSegment | None:
-        """Return the first segment from *base* on that is followed by a gap. Call this directly after `bases_from`."""
-        scanned = self._scanned.get(part)
-        if scanned is None:
-            return None
-        last = scanned.last if self._is_skippable_gap(part, scanned.end, scanned.end + 1) else None
-        return next((segment for segment in scanned.before_gaps if segment.base >= base), last)
-
-    def forget(self, part: PartitionId) -> None:
-        self._scanned.pop(part, None)
+    def invalidate(self, part: PartitionId, bases: Span) -> None:
+        """Record that segments with these base offsets were added, changed or removed. Thread-safe."""
+        if (scanned := self._scanned.get(part)) is not None:
+            scanned.changes.append(bases)
 
 
 async def collect_aborted(
@@ -132,11 +157,13 @@ async def collect_aborted(
     collected, load = AbortedTxnCollector(start, stop, holes=holes), indexes.aborted
     if first.layout.transaction is not None and collected.add(await load(first)):
         return collected
-    bases = await locator.bases_from(first.part, first.base)
-    before_gap = locator.segment_before_gap(first.part, first.base)
-    for base in bases:
-        segment = source.covering(first.part, base) if base > first.base else None
-        if segment is not None and segment.layout.transaction is not None and collected.add(await load(segment)):
+    bases, before_gap = await locator.locate(first.part, first.base)
+    for base in bases[bisect_right(bases, first.base) :]:
+        segment = source.covering(first.part, base)
+        if segment is None:  # it was removed during this call, and may have left a gap
+            locator.invalidate(first.part, (base, base + 1))
+            return await collect_aborted(first, start, stop, locator, source, indexes, holes)
+        if segment.layout.transaction is not None and collected.add(await load(segment)):
             if before_gap is None or base <= before_gap.base:
                 return collected
             break

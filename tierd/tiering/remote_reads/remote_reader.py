@@ -190,9 +190,9 @@ class RemoteReader:
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(self._cache.directory)})
 
-    def invalidate_partition(self, part: PartitionId) -> None:
-        """Invalidate cached metadata after the partition's segments changed other than by appending."""
-        self._txn_segments.forget(part)
+    def invalidate_segments(self, part: PartitionId, bases: Span) -> None:
+        """Invalidate the cached metadata of the segments with these base offsets, which have changed. Thread-safe."""
+        self._txn_segments.invalidate(part, bases)
 
     async def close(self) -> None:
         """Cancel downloads, and keep the cache for the next run. Close the store first."""

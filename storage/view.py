@@ -64,6 +64,8 @@ class PartitionView:
     """Offsets that the log has lost, and that the bucket or a mirror's source may still supply."""
     undecided: tuple[tuple[int, int], ...] = ()
     """See `RecordedGaps.undecided`."""
+    accepted: tuple[tuple[int, int, str, str, int], ...] = ()
+    """See `Log.accepted_gaps`."""
     txn_index_crcs: tuple[tuple[int, int], ...] = ()
     """The base offset and the CRC-32 that the `.txnindex` had when it was flushed, for the segments that have one."""
     reserved_end: int = 0

@@ -150,7 +150,11 @@ class ArchivedPartition:
 
     @property
     def last_stable(self) -> int:
-        return self.log_end if self.open_from is None else min(max(self.open_from, self.log_start), self.log_end)
+        """A transaction that is open at a gap at the end counts as aborted, once that gap is no longer awaited."""
+        is_awaited = any(gap.stop > self.readable_to for gap in self.awaited)
+        if self.open_from is None or (self.readable_to < self.log_end and not is_awaited):
+            return self.log_end
+        return min(max(self.open_from, self.log_start), self.log_end)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -397,7 +397,7 @@ class Log:
 
     @property
     def accepted_gaps(self) -> tuple[AcceptedGap, ...]:
-        """The losses that an operator has accepted on this host. Those of an archived log are in the bucket instead."""
+        """The losses that were accepted before the log was archived. Later acceptances are only in the bucket."""
         return self._gaps.accepted
 
     @property
@@ -1110,6 +1110,7 @@ def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> Pa
         cleaning=log.compaction.running,
         lost=tuple(lost for gap in log.gaps for lost in uncovered(log.found_gaps, *gap)),
         undecided=log.undecided_ranges,
+        accepted=log.accepted_gaps,
         txn_index_crcs=log._txn_inventory.list_crcs(segments),
         reserved_end=log.reserved_end,
         unresolved=tuple(gap for gap in log.found_gaps if gap[1] > log.log_start),

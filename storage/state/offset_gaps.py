@@ -105,7 +105,7 @@ class GapFile:
     def _paths(self) -> list[Path]:
         if self.directory is None:
             return [self._path]
-        return [self._path, self.directory / f"{GAP_COPY_PREFIX}{self.topic_id}.json"]
+        return [self._path, _locate_copy(self.directory, self.topic_id)]
 
     def load(self) -> RecordedGaps:
         """Read the newer of the file and its copy. A missing or corrupt file has no gaps."""
@@ -168,15 +168,28 @@ class GapFile:
     def _write(self, path: Path, stored: _StoredGaps) -> None:
         if path == self._path:
             make_directory(self.disk, path.parent)
-        document = {
-            "revision": stored.revision,
-            "found": stored.gaps.found,
-            "lost": stored.gaps.lost,
-            "reserved_end": stored.gaps.reserved_end,
-            "accepted": stored.gaps.accepted,
-            "undecided": stored.gaps.undecided,
-        }
-        write_atomically(self.disk, path, json.dumps(document).encode())
+        _write_gaps(self.disk, path, stored)
+
+
+def write_gap_copy(disk: Disk, directory: Path, topic_id: Uuid, gaps: RecordedGaps) -> None:
+    """Durably record the gaps of a partition *directory* that no daemon has opened yet. Raises DiskFull, OSError."""
+    _write_gaps(disk, _locate_copy(directory, topic_id), _StoredGaps(0, gaps))
+
+
+def _locate_copy(directory: Path, topic_id: Uuid) -> Path:
+    return directory / f"{GAP_COPY_PREFIX}{topic_id}.json"
+
+
+def _write_gaps(disk: Disk, path: Path, stored: _StoredGaps) -> None:
+    document = {
+        "revision": stored.revision,
+        "found": stored.gaps.found,
+        "lost": stored.gaps.lost,
+        "reserved_end": stored.gaps.reserved_end,
+        "accepted": stored.gaps.accepted,
+        "undecided": stored.gaps.undecided,
+    }
+    write_atomically(disk, path, json.dumps(document).encode())
 
 
 def _read_gaps(path: Path) -> _StoredGaps:

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from kit.builders.logs import DataDirectory
-from kit.builders.lossy_archive import consume
+from kit.builders.lossy_archive import append_and_consume
 from kit.checkers.restored_log import read_committed_offsets
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from tierd.config.topic_settings import TopicSettings
@@ -21,9 +21,9 @@ def read_files(data, ledger):
 def test_directory_is_repaired_when_it_is_first_opened(installation):
     ledger = installation.ledger
     with installation.broker("unopened") as daemon:
-        assert {topic: consume(daemon, topic) for topic in ledger} == ledger
+        assert {topic: append_and_consume(daemon, topic) for topic in ledger} == ledger
     for topic, logs in read_files(daemon.data, ledger).items():
-        assert [offsets[:-1] for offsets in logs] == ledger[topic]  # `consume` has appended a record
+        assert [offsets[:-1] for offsets in logs] == ledger[topic]  # `append_and_consume` has appended a record
 
 
 def test_uploaded_directory_is_repaired_and_can_be_evicted(installation):
@@ -31,10 +31,10 @@ def test_uploaded_directory_is_repaired_and_can_be_evicted(installation):
     with installation.serve() as daemon:
         assert read_files(daemon.data, ledger) == ledger
     with installation.serve() as daemon:
-        assert {topic: consume(daemon, topic) for topic in ledger} == ledger
+        assert {topic: append_and_consume(daemon, topic) for topic in ledger} == ledger
         installation.json("copy", "--wait", "--roll")
         installation.json("evict")
-        assert {topic: consume(daemon, topic) for topic in ledger} == ledger
+        assert {topic: append_and_consume(daemon, topic) for topic in ledger} == ledger
         assert daemon.status()["problems"] == []
 
 

@@ -11,6 +11,7 @@ from kit.builders.lossy_archive import (
     ALL_CASES,
     LOGS,
     Case,
+    append_and_consume,
     by_partition,
     consume,
     rewrite_heads,
@@ -20,6 +21,7 @@ from kit.builders.lossy_archive import (
 from kit.checkers.restored_log import read_committed_offsets
 from kit.clients import transactions
 from kit.harnesses.cli import tierd
+from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import run_tierd, running
 
 pytestmark = pytest.mark.e2e
@@ -76,6 +78,12 @@ class Archive:
     @cached_property
     def target(self):
         return self._stack.enter_context(running(self.root / "target", None, *transactions.SMALL))
+
+    @cached_property
+    def read_only(self):
+        daemon = ArchiveDaemon(self.root / "archive", self.url, self.root / "archive.state")
+        self._stack.callback(daemon.kill)
+        return daemon.start()
 
     @cached_property
     def for_tierd(self):
@@ -146,6 +154,11 @@ def test_fetch(archive, case):
     check_records(case, archive.fetched[case])
 
 
+@for_cases(is_skipped_by_consumers)
+def test_fetch_in_archive_mode(archive, case):
+    check_records(case, consume(archive.read_only, case))
+
+
 @for_cases()
 def test_cat(run, case):
     check_json_lines(case, run("cat"))
@@ -187,7 +200,7 @@ def test_restore_report(run, case, command, tmp_path):
 def test_restored_records(archive, case, target):
     daemon, in_files = getattr(archive, target)
     check_records(case, [in_files[f"{case}-{number}"] for number in range(len(LOGS))])
-    check_records(case, consume(daemon, case))
+    check_records(case, (consume if target == "for_tierd" else append_and_consume)(daemon, case))
 
 
 @for_cases(lambda case: case == Case("middle", "accepted"))
@@ -201,6 +214,17 @@ def test_restored_log_continues_its_bucket(archive, run, case, tmp_path):
         daemon.run_command("evict")
         check_records(case, consume(daemon, case))
         daemon.run_command("verify", "--deep")
+
+
+@for_cases(lambda case: case.state in ("accepted", "partly"))
+def test_restored_log_takes_its_losses_to_a_new_bucket(run, case, tmp_path, capsys):
+    run("restore", "--to", tmp_path / "data")
+    url = f"file:{tmp_path / 'bucket'}"
+    with running(tmp_path / "data", url, *transactions.SMALL) as daemon:
+        daemon.run_command("copy", "--wait", "--roll", expect=None)
+        rows = [row for row in daemon.status()["problems"] if row["offsets"]]
+    assert {offset for row in rows for offset in range(*row["offsets"])} == set(case.unaccepted)
+    assert tierd(capsys, "verify", "--deep", "--remote", url).code == bool(case.unaccepted)
 
 
 @for_cases()

@@ -32,7 +32,7 @@ class StoredOffsets:
     undecided: Sequence[Span] = ()
     """Each range is from the first offset of a transaction to the gap in which its outcome was lost."""
     accepted_locally: Sequence[Span] = ()
-    """Those of `gaps` whose acceptance is not in the bucket, because the partition was not archived."""
+    """Those of `gaps` that were accepted before the partition was archived. The bucket gets them with its uploads."""
     is_mirrored: bool = False
     is_bucket_only: bool = False
     """Whether tierd has no log of its own from which it could upload lost segments again."""
@@ -43,11 +43,7 @@ class StoredOffsets:
 
     @property
     def accepted(self) -> Sequence[Span]:
-        """Once the partition is archived, a gap must be accepted in the bucket, where its readers look."""
-        remote = self.remote
-        if remote is not None and (self.is_tiered or remote.copied_to):
-            return remote.accepted
-        return (*self.accepted_locally, *(() if remote is None else remote.accepted))
+        return (*self.accepted_locally, *(() if self.remote is None else self.remote.accepted))
 
     def without_purged(self, spans: Iterable[Span]) -> list[Span]:
         """Return *spans* without the offsets that an application has purged, or for which that is being checked."""

@@ -135,14 +135,17 @@ def rewrite_heads(bucket: Path, cases: Sequence[Case]) -> None:
 
 def consume(daemon, topic):
     """Return the original offsets of the records in each partition."""
+    records = transactions.read(daemon.address, str(topic), partitions=len(LOGS))
+    return by_partition((partition, int(value)) for partition, _, value in records if value != b"end")
+
+
+def append_and_consume(daemon, topic):
+    """For a directory without gap files. Only a later record lets a consumer pass a gap at its end."""
     producer = Producer({"bootstrap.servers": daemon.address})
-    for number in range(len(LOGS)):  # a consumer does not reach the end of a log that ends with a gap
+    for number in range(len(LOGS)):
         producer.produce(str(topic), b"end", partition=number)
     assert producer.flush(60) == 0
-    records = transactions.read(daemon.address, str(topic), partitions=len(LOGS))
-    found = by_partition((partition, value) for partition, _, value in records)
-    assert [values.pop() for values in found] == [b"end"] * len(LOGS)
-    return [[int(value) for value in values if value != b"end"] for values in found]
+    return consume(daemon, topic)
 
 
 def by_partition(pairs):

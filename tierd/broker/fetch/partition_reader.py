@@ -190,7 +190,7 @@ class PartitionReader:
             is_before_end = follows_empty_range or want.offset < local_log.log_end
             if not records.length and is_before_end and want.offset >= local_log.local_start:
                 records.release()
-                records = read_trailing_gap(local_log)
+                records = read_trailing_gap(partition, want.offset if follows_empty_range else None)
         except RepairInProgress:
             return _row(partition, want, committed, None)  # The partition wakes its waiters after the repair.
         except OffsetOutOfRange:

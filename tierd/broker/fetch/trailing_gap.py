@@ -7,24 +7,25 @@ with a changelog, would otherwise wait forever. It gets an empty batch, like tho
 import os
 from functools import partial
 
+from tierd.broker.partitions.partition import Partition
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.batch_rewrite import rebuild_batch
 from tierd.storage.format.records import Record
-from tierd.storage.log.log import Log
 from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
 
 _UNKNOWN = -1
 
 
-def read_trailing_gap(local_log: Log) -> LogSlice:
+def read_trailing_gap(partition: Partition, empty_to: int | None) -> LogSlice:
     """Return an empty batch at the last offset if that is lost. Call it if no batch follows a consumer's position.
 
-    Raises OSError.
+    A remote read may have found no records before offset *empty_to*. Raises OSError.
     """
-    end = local_log.log_end
+    local_log, end = partition.log, partition.log.log_end
     is_final = local_log.last_stable == end and not local_log.may_lag and not local_log.found_gaps
-    if not is_final or all(stop != end for _, stop in local_log.gaps):
+    gaps = (*local_log.gaps, *(partition.remote.accepted if partition.remote else ()))
+    if not is_final or end not in (empty_to, *(stop for _, stop in gaps)):
         return EMPTY_SLICE
     header = parse_header(encode_batch([Record(end - 1, _UNKNOWN, None, None)], leader_epoch=_UNKNOWN))
     batch = rebuild_batch(header, [])

@@ -56,10 +56,7 @@ from tierd.tools.thaw.verify_rehearsal import rehearse_verification
 from tierd.watch.repair.transaction_repair import TransactionRepair
 
 _RANGES_PER_REQUEST = 500
-_HEAL_HINT = (
-    "to make the daemon recheck these objects and repair what it can, run `tierd verify --heal` with the same "
-    "options, but without --sample"
-)
+_HEAL_HINT = "to make the daemon recheck these objects and repair what it can, repeat the command with --heal"
 _ACCEPT_HINT = (
     "these records were never uploaded; `tierd gaps list` shows them, and `tierd gaps accept` accepts the loss"
 )
@@ -214,8 +211,11 @@ def _suggest_remedies(report: VerifyReport, settings: Settings, *, can_heal: boo
     failed = [partition for partition in report.checkpoint.reports if partition.verdict is Verdict.FAILURE]
     ranges = [item for partition in failed for item in partition.ranges if item.verdict is Verdict.FAILURE]
     is_recorded = ranges and all(FindingKind.RECORDED_LOSS in item.kinds for item in ranges)
-    if can_heal and (failed or report.unreadable_topics):
-        click.echo(_ACCEPT_HINT if is_recorded and not report.unreadable_topics else _HEAL_HINT, err=True)
+    if can_heal and is_recorded and not report.unreadable_topics:
+        click.echo(_ACCEPT_HINT, err=True)
+    elif can_heal and (failed or report.unreadable_topics):
+        is_sampled = report.checkpoint.percent < 100
+        click.echo(f"{_HEAL_HINT} and without --sample" if is_sampled else _HEAL_HINT, err=True)
     if report.problems or (failed and not is_recorded):
         print_damage_advice(settings)
 

@@ -81,7 +81,8 @@ class HeadWriter:
         if row is None:
             return None
         try:
-            stored = self._store(part, row.topic, (*accepted, *self._dropped_gaps(part)), updated_ms)
+            gaps = (*accepted, *self._dropped_gaps(part), *self._list_accepted_locally(part, row.copied_to or 0))
+            stored = self._store(part, row.topic, gaps, updated_ms)
         except TierdError as error:
             if not is_obsolete(catalog, part.topic_id, error):
                 raise
@@ -127,6 +128,13 @@ class HeadWriter:
             built = digest_pages(stored.head.entries, [page for page in stored.head.pages if page not in kept])
             self._page_digests[part] = {**built, **{page: digests[page] for page in kept}}
         return stored
+
+    def _list_accepted_locally(self, part: PartitionId, copied_to: int) -> Iterator[Gap]:
+        """Yield the acceptances of the local log that the uploads have reached, and that the bucket lacks."""
+        view = self._context.views.get(part)
+        for start, stop, who, why, accepted_ms in () if view is None else view.accepted:
+            if start < copied_to and not self._context.catalog.is_known_gap(part, start, stop):
+                yield Gap(start=start, stop=stop, reason=why, who=who, accepted_ms=accepted_ms)
 
     def _dropped_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
         """Resolve the interrupted uploads among the dropped ranges, and return those. Raises RemoteUnavailable."""

@@ -18,7 +18,7 @@ from tierd.archive.verify.missing_offsets import Coverage, check_coverage, index
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, covers, uncovered
+from tierd.base.offset_ranges import Span, covers, intersect, uncovered
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.format.file_names import (
@@ -48,6 +48,7 @@ from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tools.restore.abort_markers import AbortMarkerWriter
 from tierd.tools.restore.control_batches import empty_foreign_controls
 from tierd.tools.restore.dropped_transactions import DroppedTransaction, read_dropped, read_last_snapshot
+from tierd.tools.restore.gap_record import write_gap_record
 from tierd.tools.restore.lost_ranges import LostRange, list_lost_ranges
 from tierd.tools.restore.plan import PartitionRestorePlan
 
@@ -120,6 +121,8 @@ class PartitionDirectory:
     """Kafka needs ABORT markers for the transactions that are open at the end, and no other control records."""
     closes_last_segment: bool = False
     """Whether appends must go to a new segment, because the broker will treat the restored ones as already uploaded."""
+    needs_gap_file: bool = False
+    """Whether tierd will serve it as a new log. With the old id, the bucket has the state of its gaps."""
     failed: dict[int, str] = field(default_factory=dict)
     """The error of each segment that could not be restored, by base offset."""
 
@@ -224,6 +227,13 @@ class PartitionDirectory:
             dropped=read_dropped(self.final, prefixes, producers),
             largest_producer_id=max((entry.producer_id for entry in producers), default=None),
         )
+
+    def record_gaps(self, disk: Disk, restored: RestoredPartition, missing: Sequence[Finding]) -> None:
+        """Write the gap file of the finished directory. The arguments are those of `result`."""
+        holes = self._list_holes(_log_sizes(self.final), restored.log_end)
+        in_segments = ((item.start, item.stop) for item in missing if item.verdict is Verdict.FAILURE)
+        lost = intersect([*holes, *in_segments], restored.log_start, restored.log_end)
+        write_gap_record(disk, self.final, self.topic_id, lost, self.plan.evidence.losses)
 
     def _list_holes(self, sizes: Mapping[int, int], end: int) -> list[Span]:
         restored = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]

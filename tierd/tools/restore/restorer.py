@@ -157,7 +157,11 @@ class Restorer:
             if not folder.path.exists():
                 self.disk.mkdir(folder.path)
             folder.finish(self.disk)
-        return folder.result(list(find_missing_offsets(folder.final, folder.plan)))
+        missing = list(find_missing_offsets(folder.final, folder.plan))
+        restored = folder.result(missing)
+        if folder.needs_gap_file:
+            folder.record_gaps(self.disk, restored, missing)
+        return restored
 
     def _without_expired(self, folder: PartitionDirectory) -> PartitionDirectory:
         """Start the log where a new restore would, if a segment has failed because it has expired in the meantime.
@@ -218,6 +222,7 @@ def _list_folders(root: Path, plan: RestorePlan, journal: RestoreJournal) -> Ite
             ids[partition.source.topic_id],
             is_for_kafka=request.is_for_kafka,
             closes_last_segment=request.is_for_kafka and request.keep_ids,
+            needs_gap_file=not request.is_for_kafka and not request.keep_ids,
         )
 
 

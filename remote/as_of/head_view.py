@@ -19,6 +19,7 @@ from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, read_page, with_erased_to, with_fitted_expiry
 from tierd.remote.metadata.notices import NOTICE, Notice
+from tierd.remote.metadata.topic_files import TOPIC
 from tierd.remote.object_keys import HeadKey, Keys, SegmentObject
 from tierd.remote.store import ObjectStore
 from tierd.remote.transfer.scheduler import TransferScheduler
@@ -66,11 +67,11 @@ class HeadView:
         return erasure
 
     def _build_missing(self, name: HeadKey, erasure: Erasure, entries: Sequence[HeadEntry]) -> Head | None:
-        """Return a head that has only the erasure and the *entries*, or None if the partition had no segment."""
+        """Return a head that has only the erasure and the *entries*, or None if the partition did not exist."""
         listed = self._index.peek(self._keys.partition_folder(name.topic, name.topic_id, name.partition))
         first = next((key for item in listed if isinstance(key := self._keys.parse(item.key), SegmentObject)), None)
         bases = [entry.base for entry in entries[:1]] + ([] if first is None else [first.name.base])
-        if not bases:
+        if not bases and not self._had_partition(name):
             return None
         empty = Head(
             topic=name.topic,
@@ -79,9 +80,17 @@ class HeadView:
             epoch=-1,  # excludes no segment as the upload of an earlier owner
             incarnation=name.topic_id,
             updated_ms=self._index.time_ms,
-            log_start=min(bases),
+            log_start=min(bases, default=0),
         )
         return erasure.apply(_add_entries(empty, entries))
+
+    def _had_partition(self, name: HeadKey) -> bool:
+        """The topic file precedes the partition's records in the write-ahead log. A damaged one rules nothing out."""
+        version = self._index.find(self._keys.topic_file(name.topic, name.topic_id)).before
+        if version is None:
+            return False
+        file, _ = read_document(self._index.reader, TOPIC, version)
+        return file is None or name.partition < file.partitions
 
     def _has_intact_pages(self, head: Head) -> bool:
         try:

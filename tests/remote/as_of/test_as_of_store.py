@@ -332,6 +332,15 @@ def test_erasure_applies_to_every_time(history, write, damage):
     assert history.head_at(before_segments) is None
 
 
+def test_erasure_applies_to_a_time_when_only_the_wal_had_the_records(history):
+    before_topic = history.mark()
+    history.write_topic()
+    before_segments = history.mark()
+    history.write_head(copied_to=10, erased_to=5, log_start=5)
+    assert history.head_at(before_segments).erased_to == 5
+    assert history.head_at(before_topic) is None
+
+
 @pytest.mark.parametrize(("erased_to", "kept_from"), [(3, 3), (6, None), (8, None)])
 def test_erased_offsets_are_no_longer_kept(history, erased_to, kept_from):
     history.write_head(copied_to=10, log_start=6, expiry=Expiry(stop=6), kept_from=0)

@@ -112,6 +112,27 @@ class Application:
         assert (code, [(lost["start"], lost["stop"]) for lost in row["lost"]]) == (1, [(4, 8)]), row
 
 
+class _PolledApplication(Application):
+    """Only the fetches fail at first, so a snapshot has a high watermark inside the purged range."""
+
+    def _stop_when_idle(self):
+        self.produce(1)
+        self.copy()
+        self.case.network.is_down = True
+        self.produce(2)
+        kernel.sleep(70)
+        self.node.crash()
+        self.case.network.is_down = False
+
+
+def purge_follows_a_snapshot_of_unfetched_records(rng, root):
+    app = _PolledApplication(rng, root, "mirror")
+    app.start()
+    assert app.copy() == 0, app.node.last_output
+    code, row = app.restore("--until", app.purged_ms, "--consistent")
+    assert (code, row["log_end"], row["lost"]) == (0, 4, []), row
+
+
 def purge_is_no_loss(rng, root, mode, *, has_transaction=False):
     app = Application(rng, root, mode, has_transaction=has_transaction)
     outage_cut_ms = app.find_cut_ms()
@@ -238,6 +259,7 @@ CASES = {
     f"{mode}_purge_{name}": partial(_VARIANTS[name], mode=mode)
     for mode, name in product(("mirror", "watch"), _VARIANTS)
 } | {
+    "mirror_purge_follows_a_snapshot_of_unfetched_records": purge_follows_a_snapshot_of_unfetched_records,
     "mirror_purge_meets_a_bucket_outage": purge_meets_a_bucket_outage,
     "mirror_purge_precedes_a_promotion": purge_precedes_a_promotion,
     "mirror_purge_is_the_last_write_before_a_promotion": purge_is_the_last_write_before_a_promotion,

@@ -207,7 +207,10 @@ class ConsistentCutFinder:
         return placed
 
     def _find_window(self, plan: PartitionRestorePlan, time_ms: int) -> Window:
-        """Return the offsets between the partition's high watermarks in the snapshots before and after *time_ms*."""
+        """Return the offsets between the partition's high watermarks in the snapshots before and after *time_ms*.
+
+        They end before any purged range that was written later, which has no records to show that.
+        """
         before, after = self.history.around(time_ms)
         window = Window()
         if before is not None:
@@ -218,7 +221,8 @@ class ConsistentCutFinder:
             stop = after.of(plan.source)
             if stop is not None and stop >= window.start:  # a truncation can make it lower
                 window = replace(window, stop=stop, stop_ms=after.time_ms)
-        return window
+        later_starts = (gap.start for gap in plan.purged if (gap.not_before_ms or 0) >= time_ms)
+        return replace(window, stop=max(window.start, min([window.stop, *later_starts])))
 
     def _choose_ends(
         self,

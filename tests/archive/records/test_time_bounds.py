@@ -183,6 +183,20 @@ def test_split_transaction_is_noted_if_its_producer_has_begun_another(tmp_path):
         assert "partial_transaction" in [note.kind for note in reader.not_covered()]
 
 
+@pytest.mark.parametrize(("last_ms", "is_noted"), [(0, True), (30, False)])
+def test_compaction_is_noted_up_to_the_last_selected_segment(tmp_path, last_ms, is_noted):
+    """Offset 2 was removed for offset 3. Its timestamp is unknown, but a later record is before the end time."""
+    times_ms = {0: 0, 1: 20, 3: 20, 4: last_ms}
+    batches = {at: encode_batch([Record(at, PAST_MS + delay_ms, b"k", b"v")]) for at, delay_ms in times_ms.items()}
+    segments = {0: batches[0], 1: batches[1], 2: batches[3], 4: batches[4], 5: b""}
+    bucket = upload_with_tierer(tmp_path, TOPIC_ID, segments)
+    change = partial(replace, compacted_below=5)
+    update_head(bucket.store, KEYS, change, topic="t", topic_id=TOPIC_ID, partition=0)
+    with open_reader(bucket, tmp_path) as archive:
+        reader = archive.read("t", Selection(until_ms=PAST_MS + 10))
+        assert ("compacted_state" in [note.kind for note in reader.not_covered()]) == is_noted
+
+
 def test_damaged_leader_epochs_do_not_hide_a_transaction_in_progress(tmp_path):
     log = PartitionBuilder("t")
     log.data(T0_MS, producer=(7, 0))

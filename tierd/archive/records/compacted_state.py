@@ -5,11 +5,15 @@ the later record, the result has an outdated value for the key or none.
 """
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions
+from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.plan import may_match
+from tierd.archive.records.selection import Selection
 from tierd.archive.segments.segment_objects import SegmentObjects
 from tierd.base.offset_ranges import uncovered
 from tierd.remote.metadata.loss_map import LossMap
@@ -24,10 +28,12 @@ def may_lack_values(
     compacted_below: int,
     stop: int | None,
     until_ms: int | None,
+    selected_to: int = 0,
 ) -> bool:
     """Return whether that can apply to the ascending *rows* if they are read up to *stop* and *until_ms*.
 
-    The record counts decide, and at most one manifest is read. Raises RemoteUnavailable.
+    If timestamps are out of order, the read continues after later records, up to offset *selected_to*. The record
+    counts decide, and a manifest is read wherever records are left out. Raises RemoteUnavailable.
     """
     compacted: RemoteSegment | None = None
     included_ms = 0  # the records that are left out were appended after this time
@@ -40,9 +46,23 @@ def may_lack_values(
         is_cut_by_offset = stop is not None and stop < segment.next_base
         is_cut_by_time = until_ms is not None and until_ms <= (segment.largest_timestamp_ms or 0)
         if is_cut_by_offset or is_cut_by_time:
-            return compacted is not None and not _was_uploaded_before(bucket, compacted, included_ms)
+            if compacted is not None and not _was_uploaded_before(bucket, compacted, included_ms):
+                return True
+            if is_cut_by_offset or selected_to <= segment.next_base:
+                return False
+            compacted = None
         included_ms = segment.append_ms
     return False
+
+
+def find_selected_end(log: PartitionLog, start: int, selection: Selection) -> int:
+    """Return the end of the last segment from *start* on whose timestamps are known to overlap *selection*, or 0."""
+    if selection.until_ms is None:
+        return 0
+    wanted = partial(may_match, selection=selection)
+    segments = (row.remote for row in log.segments.rows(start, log.log_end, wanted))
+    dated = (segment for segment in segments if segment.smallest_timestamp_ms is not None)
+    return max((segment.next_base for segment in filter(wanted, dated)), default=0)
 
 
 def describe_compacted_state(topic: str, partitions: Sequence[int]) -> NotCovered:

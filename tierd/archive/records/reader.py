@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
-from tierd.archive.records.compacted_state import describe_compacted_state, may_lack_values
+from tierd.archive.records.compacted_state import describe_compacted_state, find_selected_end, may_lack_values
 from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import (
@@ -298,6 +298,7 @@ class RecordReader:
             compacted_below=log.compacted_below,
             stop=selection.to_offset,
             until_ms=selection.until_ms,
+            selected_to=find_selected_end(log, start, selection),
         )
 
     def unverified(self) -> list[UnverifiedRange]:

@@ -217,8 +217,9 @@ def test_corrupt_head_fails_but_keeps_the_records(wal, restore, to, tmp_path):
 
 
 def test_lost_segment_is_taken_from_the_wal(wal, restore, to, tmp_path):
-    next(tmp_path.glob("bucket/t-*/0/*.log")).unlink()
-    restore()
+    lost = next(tmp_path.glob("bucket/t-*/0/*.log"))
+    lost.unlink()
+    assert [span[0] for span in restore()["wal"]["partitions"][0]["filled"]] == [int(lost.name[:20])]
     assert read_logs(to) == [log.read() for log in wal.logs]
 
 

@@ -182,7 +182,7 @@ def test_failure_names_the_command_that_informs_the_daemon(capsys, bucket, tmp_p
     (tmp_path / "s").mkdir()
     assert "--heal" not in tierd(capsys, *words).err
     logs(bucket)[1].unlink()
-    assert "run `tierd verify --heal`" in tierd(capsys, *words).err
+    assert "repeat the command with --heal" in tierd(capsys, *words).err
     assert "--heal" not in tierd(capsys, *words, "--heal").err
 
 

@@ -137,6 +137,7 @@ def _build_report(conversion: WalConversion, documents: WalDocuments) -> WalRepo
 
 def _describe_partition(partition: ConvertedPartition) -> WalPartition:
     plan = partition.plan
+    converted = ((segment.entry.base, segment.entry.next_base) for segment in partition.segments)
     return WalPartition(
         topic=plan.topic,
         topic_id=str(plan.part.topic_id),
@@ -144,6 +145,7 @@ def _describe_partition(partition: ConvertedPartition) -> WalPartition:
         start=max(plan.stored.end, plan.log_start),
         stop=plan.end,
         bytes=sum(segment.entry.size_bytes for segment in partition.segments),
+        filled=tuple(span for span in converted if span[1] <= plan.stored.end),
         lost=tuple(partition.lost),
         unlogged=plan.unlogged,
     )

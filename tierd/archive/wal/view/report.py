@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tierd.base.clock import format_timestamp
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, subtract
 from tierd.base.text import counted
 
 
@@ -18,6 +18,8 @@ class WalPartition:
     start: int
     stop: int
     bytes: int
+    filled: tuple[Span, ...] = ()
+    """The earlier offsets whose segments are missing, and that the WAL has."""
     lost: tuple[Span, ...]
     unlogged: Span | None
     """Offsets that existed at the cut, but had not reached the bucket."""
@@ -35,7 +37,8 @@ class WalReport:
 
     def describe(self) -> str:
         added = [item for item in self.partitions if item.bytes]
-        offsets = sum(item.stop - item.start - sum(stop - start for start, stop in item.lost) for item in added)
+        spans = (span for item in added for span in subtract([*item.filled, (item.start, item.stop)], item.lost))
+        offsets = sum(stop - start for start, stop in spans)
         content = f"{counted(offsets, 'offset')} of {counted(len(added), 'partition')}" if added else "no records"
         time = "an unknown time" if self.cut_ms is None else format_timestamp(self.cut_ms)
         return f"the write-ahead log adds {content} to the segments; it was last written at {time}"

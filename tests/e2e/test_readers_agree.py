@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import cached_property
 
 import pytest
@@ -23,6 +24,7 @@ from kit.clients import transactions
 from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import run_tierd, running
+from tierd.remote.metadata.heads import HEAD
 
 pytestmark = pytest.mark.e2e
 
@@ -134,10 +136,10 @@ def check_json_lines(case, text):
     check_records(case, by_partition((row["partition"], row["offset"]) for row in map(json.loads, text.splitlines())))
 
 
-def check_missing(case, missing, *, has_transactions=True):
+def check_missing(case, missing):
     """A transaction is accepted together with the offset at which it is cut."""
     for log, rows in zip(LOGS, by_partition((row["partition"], row) for row in missing), strict=True):
-        cut = case.list_cut(log) if has_transactions else []
+        cut = case.list_cut(log)
         assert offsets_in(row for row in rows if row["cause"] == "gap") == case.lost
         assert offsets_in(row for row in rows if row["cause"] == "transaction_unknown") == cut
         unaccepted = [*cut, *case.lost] if case.state == "unaccepted" else case.unaccepted
@@ -167,9 +169,27 @@ def test_cat(run, case):
 @for_cases()
 def test_export(run, case, tmp_path):
     options = "--to", tmp_path, "--format", "jsonl", *(["--skip-missing"] if case.unaccepted else [])
-    check_missing(case, json.loads(run("export --dry-run", *options))["missing"], has_transactions=False)
-    check_missing(case, json.loads(run("export", *options))["missing"])
+    predicted, reported, repeated = (
+        json.loads(run(command, *options))["missing"] for command in ("export --dry-run", "export", "export")
+    )
+    check_missing(case, reported)
+    assert predicted == reported == repeated
     check_json_lines(case, "".join(path.read_text() for path in sorted(tmp_path.rglob("[!_.]*.jsonl"))))
+
+
+@for_cases(lambda case: case == Case("middle", "accepted"))
+def test_repeated_export_notices_an_acceptance(archive, case, tmp_path, capsys):
+    others = shutil.ignore_patterns(*(f"{other}-*" for other in ALL_CASES if other != case))
+    bucket = shutil.copytree(archive.root / "bucket", tmp_path / "bucket", ignore=others)
+    options = "--to", tmp_path / "out", "--format", "jsonl", "--skip-missing", "--json"
+    words = "export", str(case), "--remote", f"file:{bucket}", *options
+    heads = {path: path.read_bytes() for path in bucket.glob("tierd/partitions/*/*.json")}
+    for path, raw in heads.items():
+        path.write_bytes(HEAD.encode(replace(HEAD.parse(raw, str(path)), gaps=())))
+    check_missing(case._replace(state="unaccepted"), json.loads(tierd(capsys, *words).out)["missing"])
+    for path, raw in heads.items():
+        path.write_bytes(raw)
+    check_missing(case, json.loads(tierd(capsys, *words).out)["missing"])
 
 
 @for_cases()
@@ -191,6 +211,7 @@ def test_restore_report(run, case, command, tmp_path):
     assert report["ok"] == (not case.unaccepted)
     dropped = by_partition((row["partition"], row["first_offset"]) for row in report["dropped_transactions"])
     assert dropped == [case.list_cut(log) for log in LOGS]
+    assert {row["gap_start"] for row in report["dropped_transactions"]} <= set(case.lost)
     for row in report["partitions"]:
         check_losses(case, row["lost"], "accepted")
 

@@ -78,7 +78,7 @@ def test_transactions_that_are_open_at_a_gap_get_markers_in_it(tmp_path: Path) -
     folder = restoring.target / "t-0"
     assert markers_in(folder) == [(3, 1), (6, 1), (9, 2), (10, 3)], "producer 2 is aborted only once"
     assert [(lost.start, lost.stop) for lost in restored.lost] == [(3, 5)]
-    assert restored.dropped == (DroppedTransaction(0, 2), DroppedTransaction(1, 1), DroppedTransaction(7, 3))
+    assert restored.dropped == (DroppedTransaction(0, 2, 3), DroppedTransaction(1, 1, 3), DroppedTransaction(7, 3))
     assert predict_dropped(restoring.bucket, restored.plan) == restored.dropped
     assert producers_of(logs_of(folder)).first_open is None
 
@@ -92,7 +92,7 @@ def test_narrow_gap_is_used_for_the_transaction_that_ended_in_it(tmp_path: Path)
     restoring = for_kafka(tmp_path, part, (0, 2), (3, 4))
     (restored,) = restoring()
     assert markers_in(restoring.target / "t-0") == [(2, 2), (3, 1)]
-    assert restored.dropped == (DroppedTransaction(0, 1), DroppedTransaction(1, 2))
+    assert restored.dropped == (DroppedTransaction(0, 1, 2), DroppedTransaction(1, 2, 2))
     assert read_committed_offsets(restoring.target / "t-0") == []
 
 
@@ -133,7 +133,7 @@ def test_lost_last_segment_leaves_no_open_transaction(tmp_path: Path) -> None:
     (restored,) = restoring.run(plan)
     assert markers_in(restoring.target / "t-0") == [(9, 2), (10, 1)]
     assert [(lost.start, lost.stop) for lost in restored.lost] == [(3, 9)]
-    assert restored.dropped == (DroppedTransaction(0, 2), DroppedTransaction(1, 1))
+    assert restored.dropped == (DroppedTransaction(0, 2, 3), DroppedTransaction(1, 1, 3))
 
 
 def test_markers_of_a_gap_are_removed_if_the_next_run_finds_its_segment(tmp_path: Path) -> None:

@@ -24,8 +24,8 @@ _DETAILS = {
     LossState.ACCEPTED: "their loss has been accepted",
 }
 _CUT_BY_GAP = (
-    "their transaction is open at the permanent gap at offset {}, so it may have been aborted; "
-    "--isolation read_uncommitted returns them"
+    "the transaction is open at the permanent gap at offset {}, so it may have been aborted; "
+    "--isolation read_uncommitted returns its records"
 )
 _ACCEPTABLE = (MissingCause.GAP, MissingCause.CORRUPT, MissingCause.TRANSACTION_UNKNOWN)
 """Any other cause may hide records that exist, even in an accepted range."""

@@ -37,6 +37,11 @@ def plan_remaining(
     return archive.read(topic, remaining, positions, decoder=decoder, bounds=job.bounds, skipped=committed.skipped)
 
 
+def may_skip(missing: MissingRecords, *, skip_missing: bool) -> bool:
+    """Return whether an export passes *missing* for good. Otherwise its partition ends there."""
+    return (skip_missing or missing.is_accepted) and missing.stop is not None
+
+
 class Exporter:
     """One run of an export. Each file has records of one partition, in offset order."""
 
@@ -95,7 +100,8 @@ class Exporter:
                 self._commit()
         if isinstance(event, RecordBlock):
             self._add_block(event)
-        elif (self._skip_missing or event.is_accepted) and event.stop is not None:
+        elif may_skip(event, skip_missing=self._skip_missing):
+            assert event.stop is not None
             self._pending.skipped.append(event)
             if self._target.job.bounds is None:  # a read of the latest records reports it ahead of earlier ones
                 self._move(event.partition, Position(event.stop))

@@ -12,7 +12,7 @@ The reader reports the offsets that it cannot read as `MissingRecords`. What fol
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.batch_builder import BatchRules
-from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
-from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.earlier_skips import reassess_skipped
+from tierd.archive.records.events import Event, MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import Clock
@@ -49,8 +49,6 @@ from tierd.tools.restore.purged_records import ReplayPurges
 if TYPE_CHECKING:
     from tierd.tools.replay.consistent_cut import LeftOut, ReplayCut
     from tierd.tools.schemas.decoder import RecordDecoder
-
-_FILLED = "the gap has been filled since; only a replay into a new target can include them"
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,15 +223,7 @@ class TopicReplay:
         result.altered = progress.altered.copy()
         result.earlier_unevaluated = progress.unevaluated
         self._earlier_bytes = sum(span.size_bytes for span in progress.spans)
-        logs = {plan.log.partition: plan.log for plan in self._all_plans}
-        result.missing = []
-        unknown: dict[int, list[int]] = defaultdict(list)
-        for skipped in progress.skipped:
-            if skipped.cause is MissingCause.TRANSACTION_UNKNOWN and skipped.partition in logs:
-                unknown[skipped.partition].append(max(skipped.start, logs[skipped.partition].log_start))
-        gaps = {number: self.reader.find_cutting_gaps(logs[number], offsets) for number, offsets in unknown.items()}
-        for skipped in progress.skipped:
-            result.missing += _reassess(skipped, logs.get(skipped.partition), gaps.get(skipped.partition, {}))
+        result.missing = list(reassess_skipped(self.reader, self._all_plans, progress.skipped))
         result.skipped_earlier = tuple(result.missing)
         result.is_restarted |= self.history.is_restarted
 
@@ -432,20 +422,3 @@ class TopicReplay:
         """The translation of such an offset would be too low until the missing records are replayed."""
         stop = self._stops.get(source.partition)
         return stop is not None and source.offset > stop
-
-
-def _reassess(
-    skipped: MissingRecords, log: PartitionLog | None, cutting_gaps: Mapping[int, int | None]
-) -> Iterator[MissingRecords]:
-    """Yield a range that an earlier run has passed. It may have been accepted since, or filled by a watch mode node."""
-    if log is None or skipped.stop is None:
-        yield skipped
-        return
-    start = max(skipped.start, log.log_start)
-    gap_start = cutting_gaps.get(start) if skipped.cause is MissingCause.TRANSACTION_UNKNOWN else None
-    if not skipped.is_accepted:
-        yield from log.report_missing(skipped.start, skipped.stop, skipped.cause, skipped.detail, gap_start)
-    elif skipped.stop <= log.log_start or log.corrupt_head is not None:
-        yield skipped
-    else:
-        yield from log.report_missing(start, skipped.stop, skipped.cause, _FILLED, gap_start)

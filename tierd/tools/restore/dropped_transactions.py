@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tierd.archive.segments.local_files import read_txn_index
 from tierd.base.errors import CorruptFile
+from tierd.base.offset_ranges import uncovered
 from tierd.remote.errors import NotFound
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import Suffix, segment_file
@@ -15,12 +16,14 @@ from tierd.tiering.download.segment_prefix import SegmentPrefix, back_to_gap, pr
 from tierd.tools.restore.plan import PartitionRestorePlan
 
 
-@dataclass(frozen=True, slots=True, order=True)
+@dataclass(frozen=True, slots=True)
 class DroppedTransaction:
     """A transaction that is open at a gap or at the end of the restored log, and is therefore aborted."""
 
     first_offset: int
     producer_id: int
+    gap_start: int | None = None
+    """The first missing offset at which it is open, if any. Its records from there on follow their own marker."""
 
 
 def predict_dropped(bucket: Bucket, plan: PartitionRestorePlan) -> tuple[DroppedTransaction, ...]:
@@ -34,11 +37,11 @@ def predict_dropped(bucket: Bucket, plan: PartitionRestorePlan) -> tuple[Dropped
             found += open_transactions(producers_after(bucket, prefixes, at).entries())
         except (NotFound, CorruptFile):
             continue  # the restore will report the segment as lost
-    return _distinct(found)
+    return _describe(found, prefixes, plan.log_end)
 
 
 def read_dropped(
-    folder: Path, prefixes: Sequence[SegmentPrefix], at_end: Iterable[ProducerEntry]
+    folder: Path, prefixes: Sequence[SegmentPrefix], at_end: Iterable[ProducerEntry], log_end: int
 ) -> tuple[DroppedTransaction, ...]:
     """Return what was dropped in the finished directory *folder*, which has the segments *prefixes*. *at_end* is the
     producer state after them. Raises CorruptFile, OSError."""
@@ -50,7 +53,7 @@ def read_dropped(
             # Old versions of Aiven's plugin stored no snapshots.
             index = read_txn_index(folder / segment_file(before.base, Suffix.TXN_INDEX))
             found += [(entry.first_offset, entry.producer_id) for entry in index if entry.marker_offset >= before.stop]
-    return _distinct(found)
+    return _describe(found, prefixes, log_end)
 
 
 def read_last_snapshot(folder: Path, offsets: Sequence[int]) -> list[ProducerEntry]:
@@ -61,5 +64,12 @@ def read_last_snapshot(folder: Path, offsets: Sequence[int]) -> list[ProducerEnt
     return []
 
 
-def _distinct(found: Iterable[tuple[int, int]]) -> tuple[DroppedTransaction, ...]:
-    return tuple(DroppedTransaction(first_offset, producer_id) for first_offset, producer_id in sorted(set(found)))
+def _describe(
+    found: Iterable[tuple[int, int]], prefixes: Sequence[SegmentPrefix], log_end: int
+) -> tuple[DroppedTransaction, ...]:
+    """*found* has first offsets and producer ids, and may repeat them."""
+    holes = uncovered(((prefix.base, prefix.stop) for prefix in prefixes), 0, log_end)
+    return tuple(
+        DroppedTransaction(first, producer_id, next((start for start, _ in holes if start > first), None))
+        for first, producer_id in sorted(set(found))
+    )

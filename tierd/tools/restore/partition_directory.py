@@ -224,7 +224,7 @@ class PartitionDirectory:
             lost=list_lost_ranges(self.plan, holes=holes, findings=missing, unknown=unknown, errors=self.failed),
             warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
             markers=markers,
-            dropped=read_dropped(self.final, prefixes, producers),
+            dropped=read_dropped(self.final, prefixes, producers, end - markers),
             largest_producer_id=max((entry.producer_id for entry in producers), default=None),
         )
 

@@ -73,7 +73,7 @@ def ends(document: dict[str, Any]) -> dict[str, int]:
 def test_dropped_transactions_are_named(restore: Restore) -> None:
     line = "payments-0: the transaction at offset 0 is still open (producer id 7); "
     assert f"{line}it would be aborted\n" in restore("--kafka", "--dry-run").out
-    dropped = [{"topic": "payments", "partition": 0, "first_offset": 0, "producer_id": 7}]
+    dropped = [{"topic": "payments", "partition": 0, "first_offset": 0, "producer_id": 7, "gap_start": None}]
     assert restore.json("--kafka", "--dry-run")["dropped_transactions"] == dropped
     assert f"{line}it is aborted\nrestored to " in restore("--kafka").out
 

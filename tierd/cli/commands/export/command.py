@@ -3,7 +3,7 @@
 import shlex
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -15,6 +15,7 @@ from rich.progress import Progress
 
 from tierd.api import Archive
 from tierd.archive.catalog.catalog import ARCHIVE_ID
+from tierd.archive.records.earlier_skips import reassess_skipped
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
@@ -40,6 +41,7 @@ from tierd.remote.errors import KeyMissing
 from tierd.remote.status.views import ArchivedTopic
 from tierd.storage.format.file_names import is_topic
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tools.export.dry_run import predict_missing
 from tierd.tools.export.export_directory import open_export_directory
 from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.exporter import Exporter, plan_remaining
@@ -197,8 +199,12 @@ def _export_topic(
     if decoder:
         decoder.finish()
     added, total = Commit(target.committed.files[files_before:]), target.committed
-    would_read = dry_run and reader.selection.limit != 0
-    missing = _list_missing(total.skipped, reader.gaps() if would_read else {*total.blocking, *blocking})
+    missing = [(item, True) for item in reassess_skipped(reader, reader.plans, total.skipped)]
+    if dry_run and reader.selection.limit != 0:
+        missing += predict_missing(archive.reader, reader, skip_missing=options.skip_missing)
+    else:
+        missing += ((item, False) for item in {*total.blocking, *blocking})
+    missing.sort(key=lambda pair: (pair[0].partition, pair[0].start))
     not_covered = reader.not_covered()
     unverified = reader.unverified()
     summary = {
@@ -374,14 +380,6 @@ def _run(
     finally:
         events.close()
         bars.remove_task(task)
-
-
-def _list_missing(
-    skipped: Iterable[MissingRecords], pending: Iterable[MissingRecords]
-) -> list[tuple[MissingRecords, bool]]:
-    """Return the missing ranges in order, and whether each one was skipped permanently."""
-    missing = [*((item, True) for item in skipped), *((item, False) for item in pending)]
-    return sorted(missing, key=lambda pair: (pair[0].partition, pair[0].start))
 
 
 def _count(commit: Commit) -> dict[str, int]:

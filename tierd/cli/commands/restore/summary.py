@@ -116,8 +116,12 @@ def _dropped_lines(result: RestoreResult) -> Iterator[str]:
     outcome = "it would be aborted" if result.restored is None else outcome
     for name, dropped in result.dropped.items():
         for txn in dropped:
-            what = f"the transaction at offset {txn.first_offset} is still open (producer id {txn.producer_id})"
-            yield f"{name}: {what}; {outcome}"
+            subject, producer = f"the transaction at offset {txn.first_offset}", f"producer id {txn.producer_id}"
+            if txn.gap_start is None:
+                yield f"{name}: {subject} is still open ({producer}); {outcome}"
+            else:
+                effect = "it may have been aborted, so read_committed consumers do not get its earlier records"
+                yield f"{name}: {subject} ({producer}) is open at the gap at offset {txn.gap_start}; {effect}"
 
 
 def _metadata_notes(result: RestoreResult) -> Iterator[str]:

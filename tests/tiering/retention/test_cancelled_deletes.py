@@ -122,6 +122,14 @@ class LogRestartedAfterFullDisk(ExpiredLog):
         await self.restart_without_limit(loses_state=False)
 
 
+class LogWithForgottenExpiry(ExpiredLog):
+    """The catalog was lost before a head had the expiry, so only the local log start offset is left of it."""
+
+    async def expire(self):
+        self.host.local.set(self.part, settings=replace(SETTINGS, retention_bytes=0), log_start=self.end)
+        await self.pass_time(0)
+
+
 def run(root, test, name="codec-none-0", log_type=ExpiredLog):
     async def main():
         log = log_type()
@@ -157,6 +165,15 @@ def test_limit_that_was_lowered_on_a_full_disk_can_be_taken_back(tmp_path, caplo
 
     run(tmp_path, test, log_type=log_type)
     assert "cannot record an expiry yet" in caplog.text
+
+
+def test_unrecorded_move_that_the_limits_explain_can_be_taken_back(tmp_path):
+    async def test(log):
+        await log.limit()
+        await log.pass_time()
+        assert log.read() == (log.records, [])
+
+    run(tmp_path, test, log_type=LogWithForgottenExpiry)
 
 
 def test_rebuild_keeps_cancelled_deletes_and_an_unpublished_deletion(tmp_path):

@@ -458,21 +458,36 @@ class RetentionManager:
             self._context.notify_broker(part)
 
     def _extend_expiry_unless_requested(self, part: PartitionId, log_start: int) -> None:
-        """Record *log_start* as an expiry (step 2) if it is not recorded yet, and DeleteRecords cannot be its cause.
+        """Record *log_start* as an expiry (step 2) if it is not recorded yet, and needs no DeleteRecords as its cause.
 
         A log start offset above the recorded expiry is taken for DeleteRecords, and then no delete below it can be
-        cancelled. That would be wrong in two cases: in mirror and watch mode, which have no DeleteRecords, and if the
-        offset has only passed a range without segments, as when a recreated log starts after a gap.
+        cancelled. That would be wrong in mirror and watch mode, which have no DeleteRecords, if the offset has only
+        passed a range without segments, as when a recreated log starts after a gap, and if a lost catalog had the
+        record. A DeleteRecords request makes its deletion final in any case, before it is acknowledged.
         """
         catalog = self._context.catalog
-        partition = catalog.partition(part)
-        expiry = catalog.expiries.get(part)
-        if partition is None or expiry is None or log_start <= expiry.stop:
+        if (partition := catalog.partition(part)) is None:
             return
-        is_within_archive = log_start <= (partition.copied_to or 0)
-        skips_only_a_gap = is_within_archive and not catalog.ids_in(part, expiry.stop, log_start)
-        if skips_only_a_gap or self._context.options.has_source:
-            catalog.expiries.begin(part, partition.log_start or 0, log_start)
+        previous_start = partition.log_start or 0
+        expiry = catalog.expiries.get(part)
+        if log_start <= (previous_start if expiry is None else expiry.stop):
+            return
+        is_expiry = False
+        if expiry is not None:
+            is_within_archive = log_start <= (partition.copied_to or 0)
+            skips_only_a_gap = is_within_archive and not catalog.ids_in(part, expiry.stop, log_start)
+            is_expiry = skips_only_a_gap or self._context.options.has_source
+        if is_expiry or self._is_expired_by_limits(part, previous_start, log_start):
+            catalog.expiries.begin(part, previous_start, log_start)
+
+    def _is_expired_by_limits(self, part: PartitionId, start: int, stop: int) -> bool:
+        """Return whether the current limits would move the log start offset from *start* to *stop*, or further."""
+        if (view := self._context.views.get(part)) is None or stop <= start:
+            return False
+        earlier = replace(view, log_start=start)
+        verdict = self._context.clock_guard.check()
+        remote = self._read_remote_segments(earlier, verdict.now_ms)
+        return stop <= log_start_target(earlier, remote, now_ms=verdict.now_ms, verdict=verdict)
 
     # --- previews, which change nothing ------------------------------------------------------------------------------
     async def preview(self, within_ms: int, topic: str | None = None) -> tuple[RetentionPreview, ...]:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from kit.builders.plugin_bucket import PartitionBuilder
 from kit.builders.small_partitions import RequestLog
 from kit.harnesses.own_tierer import KEYS, REMOTE
 from kit.harnesses.records import T0_MS, open_reader, read_all, upload_with_tierer
+from tierd.archive.records.partial_transactions import may_split_transaction
 from tierd.archive.records.selection import Selection
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
@@ -195,6 +197,19 @@ def test_compaction_is_noted_up_to_the_last_selected_segment(tmp_path, last_ms, 
     with open_reader(bucket, tmp_path) as archive:
         reader = archive.read("t", Selection(until_ms=PAST_MS + 10))
         assert ("compacted_state" in [note.kind for note in reader.not_covered()]) == is_noted
+
+
+def test_split_transaction_is_noted_if_its_last_selected_segment_is_outdated(tmp_path):
+    log = PartitionBuilder("t")
+    log.data(PAST_MS, records=2, producer=(7, 0))
+    log.data(PAST_MS + 1, producer=(7, 0), sequence=2)
+    log.data(PAST_MS + 20, producer=(7, 0), sequence=3)
+    log.marker(PAST_MS + 30, (7, 0))
+    log.data(PAST_MS + 2)
+    with open_reader(upload_at_bases(tmp_path, log, [0, 2, 3, 5, 6]), tmp_path) as archive:
+        plan = archive.read("t", Selection(until_ms=PAST_MS + 10, to_offset=5)).plans[0]
+        only_first = SimpleNamespace(has_any=lambda start, stop: start == 0)
+        assert may_split_transaction(archive.inventory.bucket, replace(plan, log=replace(plan.log, latest=only_first)))
 
 
 def test_damaged_leader_epochs_do_not_hide_a_transaction_in_progress(tmp_path):

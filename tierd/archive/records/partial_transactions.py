@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.inventory.segment_list import TimeBounds
+from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions
 from tierd.archive.records.plan import ReadPlan, SegmentRead
@@ -56,7 +57,8 @@ def _iter_boundary_segments(plan: ReadPlan, until_ms: int) -> Iterator[RemoteSeg
     first_offset = max(plan.log.log_start, plan.selection.from_offset or 0)
     if (first_late := find_late(first_offset, plan.stop)) is None:
         return
-    remainder = replace(plan, start=max(first_offset, first_late.base - 1), fixed_steps=None)
+    unfiltered = replace(plan.log, excluded=ExcludedRanges(), latest=None)
+    remainder = replace(plan, log=unfiltered, start=max(first_offset, first_late.base - 1), fixed_steps=None)
     for selected in (step.row.remote for step in remainder.steps if isinstance(step, SegmentRead)):
         if (previous := find_late(selected.base - 1, selected.base)) is not None:
             yield previous

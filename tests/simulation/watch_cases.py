@@ -473,6 +473,26 @@ def pinned_batch_of_a_lost_log_spans_the_new_start(rng, root):
     case.finish()
 
 
+def pin_of_a_lost_replica_is_inside_the_active_segment(rng, root):
+    """The new replica's only segment replaces the pin of offsets 2 and 3. That of offset 4 must not overtake them."""
+    case = Case(rng, root)
+    cluster = case.cluster
+    case.old.stop()
+    case.produce(1)
+    case.produce(1, roll_bytes=2**20)
+    case.produce(2)
+    cluster.delete_records(case.partition, 2)
+    kernel.sleep(12)
+    cluster.replace_replica(case.partition, case.new.broker)
+    for _ in range(3):
+        cluster.fetch(case.partition, case.new.broker.id)
+    kernel.sleep(12)
+    case.elect()
+    kernel.sleep(12)
+    assert case.new.command("status")[1]["problems"] == []
+    case.finish()
+
+
 def leader_rewrites_a_corrupt_topic_file(rng, root):
     case = Case(rng, root)
     (key,) = (info.key for info in case.bucket.store.list("tierd/topics/"))
@@ -516,6 +536,7 @@ def watch_has_no_false_alarm(rng, root, *, is_compacted):
 CASES = {
     "watch_has_no_false_alarm_from_retention": partial(watch_has_no_false_alarm, is_compacted=False),
     "watch_has_no_false_alarm_from_compaction": partial(watch_has_no_false_alarm, is_compacted=True),
+    "pin_of_a_lost_replica_is_inside_the_active_segment": pin_of_a_lost_replica_is_inside_the_active_segment,
     "leader_rewrites_a_corrupt_topic_file": leader_rewrites_a_corrupt_topic_file,
     "isolated_follower_sees_a_deletion": isolated_follower_sees_a_deletion,
     "copy_names_the_partition_with_a_gap": copy_names_the_partition_with_a_gap,

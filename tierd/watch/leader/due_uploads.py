@@ -190,8 +190,11 @@ class UploadViewBuilder:
             if held_from > end and not context.purges.delays_skip(replica.name.topic, replica.id, (end, held_from)):
                 self._skip_gap(end, held_from)
                 end = held_from
-            if is_repartition_topic(replica.name.topic):
-                uploadable = _end_before_hole(uploadable, end)  # so that every hole is checked before it is skipped
+            hole_start, _ = uncovered(uploadable.spans, end, ALL_OFFSETS)[0]
+            is_in_active = tail.active is not None and tail.active.base <= hole_start < tail.active.next_base
+            # A pin of a lost replica must not overtake the active segment, and a purge is checked before its skip.
+            if is_in_active or is_repartition_topic(replica.name.topic):
+                uploadable = _end_before(uploadable, hole_start)
             settings = self._resolve_settings()
             since_ms = await self._find_unarchived_since(pinned, tail, end) if ends.high_watermark > end else None
             self.request = self.due_ms = None
@@ -379,10 +382,8 @@ class UploadViewBuilder:
             return None
 
 
-def _end_before_hole(pinned: PinnedSegments, start: int) -> PinnedSegments:
-    """Return *pinned* without the segments after the first offset from *start* on that it lacks."""
-    hole_start, _ = uncovered(pinned.spans, start, ALL_OFFSETS)[0]
-    return replace(pinned, closed=tuple(segment for segment in pinned.closed if segment.base < hole_start))
+def _end_before(pinned: PinnedSegments, offset: int) -> PinnedSegments:
+    return replace(pinned, closed=tuple(segment for segment in pinned.closed if segment.base < offset))
 
 
 def _choose_slice(pinned: PinnedSegments, tail: PinnedTail, start: int, due_to: int) -> SliceRequest | None:

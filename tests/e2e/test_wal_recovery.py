@@ -186,6 +186,45 @@ def test_lost_end_is_not_assigned_again_and_deleted_records_stay_deleted(site):
     assert (new.partition("t")["log_start"], new.partition("t")["log_end"], losses(new)) == (4, 20, [(10, 20)])
 
 
+def evict_transactions(site, daemon):
+    """Leave three segments only in the bucket. An aborted transaction spans the first two; return the second's log."""
+    writer = transactions.producer(daemon.address, "writer")
+    writer.begin_transaction()
+    writer.produce("t", b"aborted")
+    writer.flush()
+    site.wait_until_logged("t", 1)
+    daemon.run_command("copy", "--roll", expect=None)  # the open transaction holds the upload back
+    writer.abort_transaction()
+    for value, end in ((b"second", 4), (b"third", 6)):
+        transactions.write(writer, "t", [value], commit=True)
+        site.wait_until_logged("t", end)
+        daemon_ops.copy(daemon, roll=True)
+    daemon_ops.evict(daemon)
+    assert daemon_ops.bases(site.folder, "t") == [0, 1, 4]
+    return next(site.folder.glob(f"t-*/0/{1:020}*.log"))
+
+
+@pytest.mark.parametrize("damage", ["missing", pytest.param("corrupt", marks=pytest.mark.full)])
+def test_evicted_segment_is_rebuilt_from_the_wal_and_cannot_be_accepted_as_lost(site, damage):
+    daemon = site.start_owner()
+    path = evict_transactions(site, daemon)
+    original = path.read_bytes()
+    daemon.run_command("pause")
+    if damage == "missing":
+        path.unlink()
+    else:
+        path.write_bytes(original[:-1] + b"?")
+    daemon.run_command("verify", "--deep", "--heal", expect=None)
+    until("the loss is reported", lambda: daemon.partition("t")["waiting"])
+    assert "write-ahead log" in daemon.run_command("gaps", "accept", "t", "--why", "test", expect=2).stderr
+    daemon.run_command("resume")
+    daemon.run_command("verify", "--deep", "--heal", expect=None)
+    until("the segment is repaired", lambda: daemon.partition("t")["waiting"] is None)
+    assert original in [found.read_bytes() for found in path.parent.glob(f"{1:020}*.log")]
+    assert transactions.values(daemon.address, "t") == [b"second", b"third"]
+    assert unverified(daemon) == []
+
+
 def test_restart_converts_nothing_and_fences_only_after_a_crash(site):
     daemon = site.start_owner()
     site.write(daemon)

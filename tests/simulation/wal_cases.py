@@ -92,6 +92,28 @@ def wal_has_the_only_copy_when_the_host_is_lost(case):
     case.ledger.check(partial(recoveries.consume, case.b, (), INPUT))
 
 
+def wal_has_the_only_copy_of_evicted_segments(case):
+    """Another topic holds the objects. The daemon crashes just before it commits the first rebuilt segment."""
+    case.clients.produce(case.a, _PLAIN)
+    for _ in range(3):
+        case.clients.transact(case.a, "group", [_OTHER])
+        kernel.sleep(5)
+    case.await_cut(case.a)
+    case.a.command("evict")
+    lost = [key for key in case.bucket.keys(".log") if key.startswith(_OTHER[0])]
+    assert len(lost) > 1
+    case.bucket.store.delete(lost)
+    case.ledger.monitor.note_deleted_segments()
+    case.before(case.a, "put", ".rsm-manifest", case.a.crash)
+    case.a.command("verify", "--heal")
+    kernel.sleep(10)
+    assert not case.a.is_running
+    case.a.start()
+    kernel.sleep(30)
+    assert case.a.command("gaps", "list")[1] == []
+    case.ledger.check(partial(recoveries.consume, case.a, ["group"], INPUT))
+
+
 def wal_is_delayed_while_a_transaction_is_in_a_segment(case):
     case.before(case.a, "put", objects.FOLDER, partial(kernel.sleep, 10))
     case.clients.transact(case.a, "group", [_PLAIN, _OTHER])

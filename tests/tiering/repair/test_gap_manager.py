@@ -24,6 +24,7 @@ from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import Gap, read_head
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import LogSlice, PartitionView
+from tierd.tiering.core.upload_pause import Pause
 from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.gap_rows import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
 from tierd.tiering.remote_reads import RemoteReader
@@ -252,7 +253,8 @@ def test_accepting_is_idempotent_and_does_not_cover_later_losses(tmp_path: Path)
     with_lost(tmp_path, work)
 
 
-def test_repairable_range_cannot_be_accepted(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pause", [None, Pause(since_ms=0, why="")])
+def test_repairable_range_cannot_be_accepted(tmp_path: Path, pause) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
         await harness.open(run_identity())
@@ -261,6 +263,7 @@ def test_repairable_range_cannot_be_accepted(tmp_path: Path) -> None:
         harness.store.delete([lost.log_key])
         harness.tierer.scheduler.wake = lambda part: None  # type: ignore[method-assign]
         await harness.tierer.evict_command.evict(no_report)
+        await harness.tierer.pause(pause, dry=False)
         with pytest.raises(UsageError, match="uploaded again"):
             await harness.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
 

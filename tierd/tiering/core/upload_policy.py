@@ -65,7 +65,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
     of the disk. Nothing is uploaded before the bucket is loaded and claimed, or while compaction replaces segments.
     """
     pending = uncopied(view, inputs.copied_to)
-    blocked = _blocked(view, inputs, include_pauses=bool(pending) or not inputs.loaded)
+    blocked = find_blocker(view, inputs, include_pauses=bool(pending) or not inputs.loaded)
     if blocked is not None:
         return UploadPlan((), blocked)
     ready: list[SegmentView] = []
@@ -119,7 +119,7 @@ def plan_repairs(
         if segment.size_bytes >= lost.get((segment.base, segment.next_base), 0)
     }
     unrepairable = tuple(span for span in sorted(lost) if span not in local)
-    if _blocked(view, inputs) is not None:
+    if find_blocker(view, inputs) is not None:
         return (), unrepairable
     repairs = (local[span] for span in sorted(lost) if span in local)
     return tuple(segment for segment in repairs if _wait_for_stability(view, segment) is None), unrepairable
@@ -145,7 +145,7 @@ def why_waiting(view: PartitionView, inputs: UploadInputs) -> Waiting | None:
     return Waiting(WaitReason.COPYING, detail, awaits_bucket=True)
 
 
-def _blocked(view: PartitionView, inputs: UploadInputs, *, include_pauses: bool = True) -> Waiting | None:
+def find_blocker(view: PartitionView, inputs: UploadInputs, *, include_pauses: bool = True) -> Waiting | None:
     """Return what blocks all uploads of the partition. A pause is reported only with *include_pauses*."""
     if not view.settings.remote_storage_enable:
         return Waiting(WaitReason.UNTIERED, "remote.storage.enable=false")

@@ -104,7 +104,7 @@ class BaseTierer:
             self._on_expired_before_upload,
         )
         self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock)
-        self.integrity = IntegrityChecker(self.context, self.scheduler.wake)
+        self.integrity = IntegrityChecker(self.context, self._schedule_repair)
         self.presence = PresenceCheck(self.context, self.publisher, self.integrity, self.scheduler)
         self.retention = RetentionManager(self.context, self.publisher, self.integrity, self.disk_space.is_low)
         self.reclaimer = SpaceReclaimer(self.context, self.retention, self.publisher)
@@ -193,6 +193,9 @@ class BaseTierer:
 
     def _on_uploaded(self, part: PartitionId) -> None:
         self._spawn(self.retention.after_upload(part))
+
+    def _schedule_repair(self, part: PartitionId) -> None:
+        self.scheduler.wake(part)
 
     def _on_policy_changed(self, part: PartitionId) -> None:
         self.context.views.apply_policy(part)

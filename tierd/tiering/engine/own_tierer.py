@@ -31,6 +31,7 @@ from tierd.tiering.wal.cleaner import WalCleaner
 from tierd.tiering.wal.coverage import CoverageReader
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
 from tierd.tiering.wal.releaser import WalReleaser
+from tierd.tiering.wal.segment_repair import WalSegmentRepair
 from tierd.tiering.wal.stored_objects import StoredObjects
 from tierd.tiering.wal.writer import RECORD_POLL_MS, WalWriter
 
@@ -103,6 +104,10 @@ class OwnTierer(BaseTierer):
     def wal_keys(self) -> WalKeyRotation:
         return WalKeyRotation(self.wal_cleaner)
 
+    @cached_property
+    def wal_repair(self) -> WalSegmentRepair:
+        return WalSegmentRepair(self.context, self._disk, self.wal_record, self.scheduler)
+
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
         for job in (self.wal_keys.check_keys, self.wal_cleaner.tick, self.wal_eraser.tick):
@@ -113,6 +118,11 @@ class OwnTierer(BaseTierer):
         """The offsets that only the WAL has count as one segment."""
         return super().recheck_range(part, start, stop) + self.wal_cleaner.suspect_range(part, start, stop)
 
+    def _schedule_repair(self, part: PartitionId) -> None:
+        super()._schedule_repair(part)
+        if self.scheduler.list_unrepairable(part):
+            self._spawn(self.wal_repair.repair(part))
+
     # --- startup ------------------------------------------------------------------------------------------------------
     async def open(self, request: OpenRequest) -> OpenReport:
         """Reconcile the catalog with the bucket and claim it.
@@ -121,6 +131,7 @@ class OwnTierer(BaseTierer):
         """
         self.context.failures.add_source(self.backups.list_failures)
         self.rotation = self.wal_keys
+        self.gaps.list_logged = self.wal_repair.list_logged
         self.sweeper.on_wal_objects = self.wal_cleaner.on_sweep
         self._startup = OwnStartup(
             context=self.context,

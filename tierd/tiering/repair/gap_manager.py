@@ -5,7 +5,7 @@ catalog so that they no longer block eviction. Their remaining objects stay in t
 """
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 from tierd.archive.catalog.catalog import MAX_OFFSET
@@ -46,6 +46,8 @@ class GapManager:
         self._context = context
         self._scheduler = scheduler
         self._publisher = publisher
+        self.list_logged: Callable[[PartitionId], Awaitable[Sequence[LostSegment]]] = _list_none
+        """Returns the lost segments that the write-ahead log can replace."""
         publisher.on_gaps = self.apply_accepted
 
     async def list_gaps(self) -> tuple[GapRow, ...]:
@@ -114,8 +116,7 @@ class GapManager:
         await self._read_accepted(row)  # the head may record losses that this host has forgotten
         inside = self._inside_segments(row, start, stop) or await self._unknown_outcomes(row, start, stop)
         found = select_ranges(await self._find_lost_kept(row.part) + self._missing(row) + inside, start, stop, name)
-        if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
-            raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
+        await self._refuse_repairable(row.part, found, name)
         if self._context.owns_logs and found[-1].start > row.end_offset:
             raise UsageError(
                 f"{name}: the offsets before this gap are not uploaded yet; run `tierd copy --roll --wait`"
@@ -250,9 +251,17 @@ class GapManager:
                 break
         return []
 
-    def _is_repairable(self, part: PartitionId, lost: MissingRange) -> bool:
-        repairs = self._scheduler.repairs(part) if part in self._context.views else ()
-        return any((segment.base, segment.next_base) == (lost.start, lost.stop) for segment in repairs)
+    async def _refuse_repairable(self, part: PartitionId, missing: Iterable[MissingRange], name: str) -> None:
+        """Raise UsageError if the acceptance would discard an intact copy."""
+        sources = {(loss.base, loss.next_base): "the write-ahead log" for loss in await self.list_logged(part)}
+        if part in self._context.views:
+            local = self._scheduler.repairs(part, as_if_resumed=True)
+            sources |= {(segment.base, segment.next_base): "local disk" for segment in local}
+        for lost in missing:
+            if (source := sources.get((lost.start, lost.stop))) is not None:
+                offsets = f"offsets {lost.start} to {lost.stop - 1}"
+                when = "" if self._context.paused is None else " after `tierd resume`"
+                raise UsageError(f"{name}: {offsets} will be uploaded again from {source}{when}")
 
     def _live_partitions(self) -> list[CatalogPartition]:
         deleted = {topic.topic_id for topic in self._context.catalog.topics() if topic.deleted_ms is not None}
@@ -294,6 +303,10 @@ class GapManager:
         if stored is not None:
             self._context.catalog.never_uploaded.add(row.part, stored.head.lost)
         return () if stored is None else stored.head.gaps
+
+
+async def _list_none(part: PartitionId) -> Sequence[LostSegment]:
+    return ()
 
 
 def _is_in(loss: LostSegment, gaps: Iterable[Gap]) -> bool:

@@ -39,18 +39,17 @@ from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import intersect, merge_spans, subtract, uncovered
 from tierd.config.state_files import WAL_STAGING
-from tierd.config.topic_settings import MIB, TopicSettings
+from tierd.config.topic_settings import MIB
 from tierd.remote.metadata.claims import check_not_fenced
 from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.transfer.task_group import TaskGroup
-from tierd.storage.view import PartitionView
 from tierd.tiering.core.claim_check import SharedCheck
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.head_writer import known_gaps
 from tierd.tiering.model.options import COMMIT_WITHIN_MS
 from tierd.tiering.startup.bucket_reconciler import Reconciliation
-from tierd.tiering.upload.index_files import IndexedSegment, SegmentIndexes
+from tierd.tiering.upload.converted_log import view_converted
 from tierd.tiering.upload.runner import create_resources
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, WriterIdentity
 from tierd.tiering.upload.upload_window import UploadWindow
@@ -209,37 +208,13 @@ class WalRecovery:
             self._write_head(plan, continues_at=entry.base)
 
     def _create_uploader(self, converted: ConvertedSegment) -> SegmentUploader:
-        """Present the files to the ordinary uploader as a log with one closed segment, under the fence's epoch."""
-        entry = converted.entry
-        segment = IndexedSegment(
-            base=entry.base,
-            next_base=entry.next_base,
-            size_bytes=entry.size_bytes,
-            largest_timestamp_ms=entry.largest_timestamp_ms,
-            append_ms=entry.append_ms or self._context.clock.now_ms(),
-            load_indexes=lambda: SegmentIndexes(converted.read_index_files(), entry.epochs),
-        )
-        view = PartitionView(
-            name=TopicPartition(converted.topic, converted.part.partition),
-            id=converted.part,
-            directory=converted.log_path.parent,
-            settings=TopicSettings(),
-            log_start=entry.base,
-            local_start=entry.base,
-            log_end=entry.next_base,
-            last_stable=entry.next_base,
-            recovery_point=entry.next_base,
-            leader_epoch=self._fence.epoch,
-            closed=(segment,),
-            active_base=entry.next_base,
-            active_bytes=0,
-            active_append_ms=None,
-        )
+        """The segment is uploaded under the fence's epoch."""
+        view = view_converted(converted, leader_epoch=self._fence.epoch, now_ms=self._context.clock.now_ms())
         return SegmentUploader(
             self._resources,
             WriterIdentity(epoch=self._fence.epoch, incarnation=self._fence.incarnation),
             view,
-            segment,
+            view.closed[0],
             stopping=lambda: self._context.stopping,
             require_owned=partial(self._owner.require, COMMIT_WITHIN_MS),
         )

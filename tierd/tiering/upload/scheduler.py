@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from tierd.archive.catalog.lost_segments import LostSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.backoff import Backoff
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
@@ -34,6 +35,7 @@ from tierd.tiering.core.upload_policy import (
     UploadInputs,
     UploadPlan,
     as_if_rolled,
+    find_blocker,
     plan_repairs,
     plan_uploads,
     uncopied,
@@ -46,6 +48,7 @@ from tierd.tiering.upload.segment_uploader import UploadCancelled
 log = logging.getLogger(__name__)
 
 _RECHECK_S = 10.0
+_REBUILT_POLL_S = 0.5
 _DELETION_NOTICE_MS = 5_000
 """A missing segment file is no error if the broker reports within this time that it deleted the segment."""
 _EXPIRY_REQUEST_INTERVAL_MS = 1000
@@ -125,6 +128,8 @@ class UploadScheduler:
         """For each partition that waits for a point in time, the wall clock times at which it still has to wait."""
         self._uncompacted_below: dict[PartitionId, int] = {}
         self._expedited_below: dict[PartitionId, int] = {}
+        self._rebuilt: dict[PartitionId, PartitionView] = {}
+        """The arguments of the calls of `upload_rebuilt` that wait for their turn."""
         self._log_throttle = FailureLogThrottle()
         self.listeners: list[Callable[[PartitionId], None]] = []
         """Called with a partition whose backlog may have changed: after a `wake`, and after every attempt."""
@@ -229,10 +234,49 @@ class UploadScheduler:
         attempt = self._attempts.get(part)
         return attempt is not None and bool(attempt.uploads)
 
-    def repairs(self, part: PartitionId) -> tuple[SegmentView, ...]:
+    def repairs(self, part: PartitionId, *, as_if_resumed: bool = False) -> tuple[SegmentView, ...]:
         """Return the local segments to upload again because their remote copies are lost."""
         lost = self._lost_ranges(part)
-        return plan_repairs(self._context.views[part], self._inputs(part), lost)[0] if lost else ()
+        if not lost:
+            return ()
+        inputs = replace(self._inputs(part), paused=None) if as_if_resumed else self._inputs(part)
+        return plan_repairs(self._context.views[part], inputs, lost)[0]
+
+    def list_unrepairable(self, part: PartitionId) -> list[LostSegment]:
+        """Return the lost segments that no local segment can replace."""
+        lost = self._context.losses.of(part)
+        if not lost or part not in self._context.views:
+            return []
+        _, unrepairable = plan_repairs(self._context.views[part], self._inputs(part), self._lost_ranges(part))
+        return [loss for loss in lost if (loss.base, loss.next_base) in unrepairable]
+
+    def can_upload(self, part: PartitionId) -> bool:
+        view = self._context.views.get(part)
+        return view is not None and not self._context.stopping and find_blocker(view, self._inputs(part)) is None
+
+    def replaces_lost(self, source: PartitionView) -> bool:
+        """Return whether the segment of *source* can replace a lost one."""
+        part = source.id
+        if part not in self._context.views or source.log_start < self._context.catalog.erased.of(part):
+            return False
+        lost = self._lost_ranges(part)
+        _, unrepairable = plan_repairs(source, self._inputs(part), lost)
+        return len(unrepairable) < len(lost)
+
+    async def upload_rebuilt(self, source: PartitionView) -> None:
+        """Make one attempt to replace a lost segment with the only one of *source*, which is not the local log."""
+        part = source.id
+        self._rebuilt[part] = source
+        try:
+            self.wake(part)
+            while part in self._rebuilt and self._is_rebuilt_due(source):
+                await asyncio.sleep(_REBUILT_POLL_S)
+        finally:
+            self._rebuilt.pop(part, None)
+        await self.wait_for_uploads_below(part, source.log_end)
+
+    def _is_rebuilt_due(self, source: PartitionView) -> bool:
+        return self.can_upload(source.id) and self.replaces_lost(source)
 
     def _lost_ranges(self, part: PartitionId) -> dict[tuple[int, int], int]:
         return {(loss.base, loss.next_base): loss.size_bytes for loss in self._context.losses.of(part)}
@@ -246,8 +290,8 @@ class UploadScheduler:
                 claim = self._context.claim
                 return Waiting(WaitReason.CLAIM, f"{waiting.detail}: {claim.detail}", claim.awaits_bucket)
             return waiting
-        _, unrepairable = plan_repairs(view, inputs, self._lost_ranges(part))
-        first = next((loss for loss in lost if (loss.base, loss.next_base) in unrepairable), lost[0])
+        unrepairable = self.list_unrepairable(part)
+        first = (unrepairable or lost)[0]
         if unrepairable:
             outcome = "there is no intact local segment to upload, so these offsets cannot be read from the bucket"
         else:
@@ -387,6 +431,10 @@ class UploadScheduler:
                 continue
             attempt = self._attempts.setdefault(part, PartitionUploadState())
             if attempt.timer is not None:
+                continue
+            rebuilt = None if attempt.uploads else self._rebuilt.pop(part, None)
+            if rebuilt is not None and self._is_rebuilt_due(rebuilt):
+                self._start_upload(rebuilt, rebuilt.closed[0], attempt)
                 continue
             segment = self._segment_ahead(part, attempt) if attempt.uploads else self._next_segment(part, attempt)
             if segment is not None:

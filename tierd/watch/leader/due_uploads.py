@@ -190,7 +190,7 @@ class UploadViewBuilder:
             if held_from > end and not context.purges.delays_skip(replica.name.topic, replica.id, (end, held_from)):
                 self._skip_gap(end, held_from)
                 end = held_from
-            hole_start, _ = uncovered(uploadable.spans, end, ALL_OFFSETS)[0]
+            hole_start = min((start for start, _ in uncovered(uploadable.spans, end, ALL_OFFSETS)), default=end)
             is_in_active = tail.active is not None and tail.active.base <= hole_start < tail.active.next_base
             # A pin of a lost replica must not overtake the active segment, and a purge is checked before its skip.
             if is_in_active or is_repartition_topic(replica.name.topic):

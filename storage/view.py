@@ -33,6 +33,16 @@ class SegmentView:
         return age_anchor_ms(self.largest_timestamp_ms, self.append_ms)
 
 
+class AcceptedGap(NamedTuple):
+    """Lost offsets [start, stop) that an operator has accepted. The fields are stored in this order."""
+
+    start: int
+    stop: int
+    who: str
+    why: str
+    accepted_ms: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionView:
     """The partition state for planning uploads and retention. It is complete, so resending it is idempotent."""
@@ -64,7 +74,7 @@ class PartitionView:
     """Offsets that the log has lost, and that the bucket or a mirror's source may still supply."""
     undecided: tuple[tuple[int, int], ...] = ()
     """See `RecordedGaps.undecided`."""
-    accepted: tuple[tuple[int, int, str, str, int], ...] = ()
+    accepted: tuple[AcceptedGap, ...] = ()
     """See `Log.accepted_gaps`."""
     txn_index_crcs: tuple[tuple[int, int], ...] = ()
     """The base offset and the CRC-32 that the `.txnindex` had when it was flushed, for the segments that have one."""

@@ -49,12 +49,13 @@ from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
 from tierd.storage.state.log_context import LogContext
-from tierd.storage.state.offset_gaps import AcceptedGap, Gap, GapTracker
+from tierd.storage.state.offset_gaps import Gap, GapTracker
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 from tierd.storage.state.segment_inventory import write_inventory
 from tierd.storage.view import (
     EMPTY_SLICE,
     AbortedTxn,
+    AcceptedGap,
     ComparedSegment,
     LogSlice,
     PartitionView,

@@ -20,6 +20,7 @@ from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.file_names import partition_directory
 from tierd.storage.fs.posix_disk import make_directory
+from tierd.storage.view import AcceptedGap
 
 log = logging.getLogger(__name__)
 
@@ -28,16 +29,6 @@ GAP_COPY_PREFIX = "tierd-gaps-"
 
 Gap = tuple[int, int]
 """Offsets [start, stop)."""
-
-
-class AcceptedGap(NamedTuple):
-    """Lost offsets [start, stop) that an operator has accepted. The fields are stored in this order."""
-
-    start: int
-    stop: int
-    who: str
-    why: str
-    accepted_ms: int
 
 
 @dataclass(frozen=True, slots=True)

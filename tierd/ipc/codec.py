@@ -54,7 +54,7 @@ def _encoder(hint: Any) -> _Codec:
         inner = _encoder(_unwrap_optional(hint))
         return lambda value: None if value is None else inner(value)
     if origin is tuple:
-        item = _encoder(typing.get_args(hint)[0])
+        item = _encoder(_find_item_type(hint))
         return lambda value: [item(element) for element in value]
     if origin is frozenset:
         return lambda value: sorted(value)
@@ -123,7 +123,7 @@ def _decoder(hint: Any) -> _Codec:
         inner = _decoder(_unwrap_optional(hint))
         return lambda raw: None if raw is None else inner(raw)
     if origin is tuple:
-        item = _decoder(typing.get_args(hint)[0])
+        item = _decoder(_find_item_type(hint))
         return lambda raw: tuple(item(element) for element in raw)
     if origin is frozenset:
         return frozenset
@@ -177,6 +177,14 @@ def _dump_with_secrets(value: Any) -> Any:
     if isinstance(value, SecretStr):
         return value.get_secret_value()
     return str(value) if isinstance(value, Path) else value
+
+
+def _find_item_type(hint: Any) -> Any:
+    """Items of different types need a NamedTuple."""
+    kinds = set(typing.get_args(hint)) - {...}
+    if len(kinds) != 1:
+        raise TypeError(f"no codec for {hint!r}")
+    return kinds.pop()
 
 
 def _unwrap_optional(hint: Any) -> Any:

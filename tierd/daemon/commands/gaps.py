@@ -13,7 +13,7 @@ from tierd.broker.partitions.partition import Partition
 from tierd.daemon.commands.context import CommandContext
 from tierd.daemon.commands.reported_losses import accept_reported_losses, list_reported_losses
 from tierd.status.stored_problems import LOGGED_GAP_REMEDY
-from tierd.storage.state.offset_gaps import AcceptedGap
+from tierd.storage.view import AcceptedGap
 from tierd.tierer import messages as m
 from tierd.tiering.model.gap_rows import GapRow, MissingRange, select_ranges, unaccepted_row
 from tierd.web.control_socket import Progress, Request, Response

@@ -132,9 +132,9 @@ class HeadWriter:
     def _list_accepted_locally(self, part: PartitionId, copied_to: int) -> Iterator[Gap]:
         """Yield the acceptances of the local log that the uploads have reached, and that the bucket lacks."""
         view = self._context.views.get(part)
-        for start, stop, who, why, accepted_ms in () if view is None else view.accepted:
-            if start < copied_to and not self._context.catalog.is_known_gap(part, start, stop):
-                yield Gap(start=start, stop=stop, reason=why, who=who, accepted_ms=accepted_ms)
+        for gap in () if view is None else view.accepted:
+            if gap.start < copied_to and not self._context.catalog.is_known_gap(part, gap.start, gap.stop):
+                yield Gap(start=gap.start, stop=gap.stop, reason=gap.why, who=gap.who, accepted_ms=gap.accepted_ms)
 
     def _dropped_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
         """Resolve the interrupted uploads among the dropped ranges, and return those. Raises RemoteUnavailable."""

@@ -11,7 +11,8 @@ from tierd.base.disk import Disk
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, intersect, merge_spans
 from tierd.remote.metadata.loss_map import LossMap
-from tierd.storage.state.offset_gaps import AcceptedGap, RecordedGaps, write_gap_copy
+from tierd.storage.state.offset_gaps import RecordedGaps, write_gap_copy
+from tierd.storage.view import AcceptedGap
 
 
 def write_gap_record(disk: Disk, folder: Path, topic_id: Uuid, missing: Iterable[Span], losses: LossMap) -> None:

@@ -237,8 +237,9 @@ def test_restored_log_continues_its_bucket(archive, run, case, tmp_path):
         daemon.run_command("verify", "--deep")
 
 
-@for_cases(lambda case: case.state in ("accepted", "partly"))
+@for_cases(lambda case: case.state in ("accepted", "partly") and case.place != "first")
 def test_restored_log_takes_its_losses_to_a_new_bucket(run, case, tmp_path, capsys):
+    """If the first segments are lost, the restored log starts after them, and has no gap."""
     run("restore", "--to", tmp_path / "data")
     url = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "data", url, *transactions.SMALL) as daemon:

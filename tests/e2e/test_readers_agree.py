@@ -243,7 +243,7 @@ def test_restored_log_takes_its_losses_to_a_new_bucket(run, case, tmp_path, caps
     run("restore", "--to", tmp_path / "data")
     url = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "data", url, *transactions.SMALL) as daemon:
-        daemon.run_command("copy", "--wait", "--roll", expect=None)
+        daemon.run_command("copy", "--wait", "--roll", expect=3 if case.unaccepted else 0)
         rows = [row for row in daemon.status()["problems"] if row["offsets"]]
     assert {offset for row in rows for offset in range(*row["offsets"])} == set(case.unaccepted)
     assert tierd(capsys, "verify", "--deep", "--remote", url).code == bool(case.unaccepted)

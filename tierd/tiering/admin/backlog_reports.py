@@ -81,7 +81,8 @@ class BacklogReports:
             start, stop = view.unresolved[0]
             return Waiting(WaitReason.LOST, f"the disk has lost offsets {start} to {stop - 1}; see `tierd status`")
         catalog = self._context.catalog
-        excused = (*catalog.purged.spans(view.id), *self._context.purges.list_in(view))
+        accepted = ((gap.start, gap.stop) for gap in view.accepted)
+        excused = (*accepted, *catalog.purged.spans(view.id), *self._context.purges.list_in(view))
         for start, stop in subtract((*view.lost, *catalog.never_uploaded.spans(view.id)), excused):
             if stop > view.log_start and not catalog.is_known_gap(view.id, max(start, view.log_start), stop):
                 detail = f"offsets {start} to {stop - 1} were lost before they were uploaded; see `tierd gaps list`"

@@ -214,7 +214,7 @@ def test_transaction_is_aborted_if_its_coordinator_is_lost_before_any_checkpoint
         assert "lost the latest changes in __transaction_state-0" in daemon.run_command("status").stdout
 
 
-def test_status_reports_an_accepted_gap_until_the_bucket_has_its_acceptance(tmp_path):
+def test_acceptance_before_archiving_reaches_the_bucket(tmp_path):
     with tierd(tmp_path / "data", state=tmp_path / "state", remote=tmp_path / "bucket") as daemon:
         create(daemon, "t", remote_storage_enable="false")
         write_segments(daemon, "t", 3)
@@ -223,11 +223,10 @@ def test_status_reports_an_accepted_gap_until_the_bucket_has_its_acceptance(tmp_
         daemon.run_command("gaps", "accept", "t-0", "--why", "x")
         assert losses(daemon) == set()
         daemon_ops.alter(daemon, "t", remote_storage_enable="true")
-        daemon.run_command("copy", "--wait", "--roll", expect=BLOCKED)
-        assert losses(daemon) == listed(daemon) == {("t", 10, 20)}
-        daemon.run_command("gaps", "accept", "t-0", "--why", "x")
-        until("the acceptance", lambda: not losses(daemon))
-        daemon_ops.copy(daemon)
+        daemon.run_command("copy", "--wait", "--roll")
+        assert (losses(daemon), listed(daemon), listed(daemon, accepted=True)) == (set(), set(), {("t", 10, 20)})
+        assert [(gap["start"], gap["stop"]) for gap in daemon_ops.head(tmp_path / "bucket", "t")["gaps"]] == [(10, 20)]
+        daemon.run_command("verify", "--deep")
 
 
 def test_gap_without_a_bucket_is_listed_and_accepted(tmp_path):

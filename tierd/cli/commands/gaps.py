@@ -58,8 +58,9 @@ def accept(
     TOPIC selects all partitions, including those of deleted topics of that name. `logs-7` is partition 7 of `logs` if
     that exists, and otherwise the topic `logs-7`.
 
-    Offsets that are still on local disk cannot be accepted, because tierd uploads them again. The remaining objects of
-    the affected segments stay in the bucket. In watch mode, check with --dry-run that no other node holds the offsets.
+    Offsets that are still on local disk or in the write-ahead log cannot be accepted, because tierd uploads them again.
+    The remaining objects of the affected segments stay in the bucket. In watch mode, check with --dry-run that no other
+    node holds the offsets.
     """
     if not why.strip():
         raise click.UsageError("--why must not be empty")

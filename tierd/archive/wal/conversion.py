@@ -11,13 +11,12 @@
 
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 
 from tierd.archive.wal.chunk_reader import Chunk
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
 from tierd.archive.wal.damage import ObjectDamage, find_missing_last, find_object_damage
-from tierd.archive.wal.downloads import PIECE_BYTES, WalObject, count_front_bytes, read_objects
+from tierd.archive.wal.downloads import PIECE_BYTES, WalObject, count_front_bytes, read_objects, read_preambles
 from tierd.archive.wal.plan import WalPlan, confirm_losses
 from tierd.archive.wal.range_filter import RangeFilter
 from tierd.archive.wal.range_splitter import RangeSink, RangeSplitter
@@ -180,9 +179,8 @@ def _check_free_space(bucket: Bucket, wanted: RangeFilter, directory: Path, disk
     if overhead_bytes + _HIGH_COMPRESSION_RATIO * sum(info.size for info in objects.values()) <= free_bytes:
         return
     needed_bytes = overhead_bytes
-    count_bytes = partial(count_front_bytes, expects_data=False)
-    with closing(read_objects(bucket, objects, lambda _: False, count_bytes)) as preambles:
-        for found, _ in preambles:
+    with closing(read_preambles(bucket, objects)) as preambles:
+        for found in preambles:
             needed_bytes += sum(size_bytes for _, size_bytes in wanted.iterate_needed(found))
     if needed_bytes > free_bytes:
         raise DiskFull(

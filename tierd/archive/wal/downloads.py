@@ -92,6 +92,13 @@ def read_objects(
             yield found, ChunkReader(bucket.store, found.info, found.preamble, codec).read(raw)
 
 
+def read_preambles(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo]) -> Generator[WalObject, None, None]:
+    """Like `read_objects`, without the chunks."""
+    count_bytes = partial(count_front_bytes, expects_data=False)
+    with closing(read_objects(bucket, objects, lambda _: False, count_bytes)) as results:
+        yield from (found for found, _ in results)
+
+
 def _read_fronts(
     bucket: Bucket,
     group: TaskGroup,

@@ -2,10 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
-from functools import partial
 from itertools import groupby
 
-from tierd.archive.wal.downloads import count_front_bytes, read_objects
+from tierd.archive.wal.downloads import read_preambles
 from tierd.archive.wal.plan import build_plan
 from tierd.archive.wal.range_filter import RangeFilter
 from tierd.base.errors import CorruptFile, StartRefused
@@ -46,6 +45,5 @@ def _open_run_key(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo], kno
 
 
 def _has_needed_object(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo], wanted: RangeFilter) -> bool:
-    count_bytes = partial(count_front_bytes, expects_data=False)
-    with closing(read_objects(bucket, objects, lambda _: False, count_bytes)) as preambles:
-        return any(wanted.is_needed(found) for found, _ in preambles)
+    with closing(read_preambles(bucket, objects)) as preambles:
+        return any(wanted.is_needed(found) for found in preambles)

@@ -19,7 +19,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.converted import ConvertedSegment
-from tierd.archive.wal.downloads import count_front_bytes, read_objects
+from tierd.archive.wal.downloads import read_preambles
 from tierd.archive.wal.plan import WalPlan, build_plan
 from tierd.archive.wal.range_filter import RangeFilter
 from tierd.archive.wal.stored_logs import StoredLog
@@ -147,9 +147,8 @@ class WalSegmentRepair:
 def _read_spans(bucket: Bucket, plan: WalPlan) -> list[Span]:
     """Return the offsets that the tables of the objects list for the partition of *plan*. Blocking."""
     wanted = RangeFilter(plan, plan.partitions.values())
-    count_bytes = partial(count_front_bytes, expects_data=False)
     spans: list[Span] = []
-    with closing(read_objects(bucket, wanted.select_objects(), lambda _: False, count_bytes)) as preambles:
-        for found, _ in preambles:
+    with closing(read_preambles(bucket, wanted.select_objects())) as preambles:
+        for found in preambles:
             spans += ((start, stop) for key, start, stop, _, _ in found.iterate_rows() if key in wanted.partitions)
     return spans

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from unittest.mock import patch
 
 from simulation import thresholds
@@ -360,6 +361,30 @@ def wal_object_of_a_replaced_owner_arrives_after_an_erasure(case):
     case.b.command("sweep")
     kernel.sleep(30)
     checks.require_absent(case.bucket, lambda record: record.value in values, "it was erased")
+
+
+def wal_of_a_new_run_begins_during_a_restore(case):
+    """The restore has found the claim without a WAL object. It must not return the segments that follow."""
+
+    def upload_transaction(process, operation, key, _):
+        if process in case.a.processes and operation == "put" and objects.FOLDER in key:
+            kernel.sleep(2)
+        elif process.name == "reader/restore" and key == "tierd/groups/" and next(listings):
+            case.bucket.before_send = lambda *_: None
+            case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+            kernel.sleep(5)
+
+    case.clients.produce(case.a, _PLAIN)
+    case.clients.produce(case.a, _OTHER)
+    case.upload_segments(case.a)
+    case.await_cut(case.a)
+    case.a.stop()
+    listings = count()
+    case.bucket.before_send = upload_transaction
+    case.a.start()
+    assert case.a.wait_until_ready()
+    case.ledger.check(partial(recoveries.restore, case.bucket))
+    assert case.ledger.transactions["group"]
 
 
 def wal_cut_is_dated_by_a_fast_clock(case):

@@ -79,10 +79,14 @@ def _sync_in_background(bucket: Bucket, disk: Disk) -> Iterator[Callable[[Conver
 def _build_overlay(
     snapshot: BucketSnapshot, conversion: WalConversion, documents: WalDocuments, wants: TopicFilter
 ) -> Bucket:
-    """Each partition's end is fixed. If the WAL is an earlier run's, that applies only to those that it changes."""
+    """Each partition's end is fixed, also if the WAL is an earlier run's: the running daemon may be about to log."""
     bucket, plan = snapshot.bucket, snapshot.plan
     has_current_cut = is_current(plan)
-    fixed = {part: item for part, item in conversion.partitions.items() if has_current_cut or _is_changed(item)}
+    fixed = {
+        part: item
+        for part, item in conversion.partitions.items()
+        if has_current_cut or part in snapshot.partitions or _is_changed(item)  # any other may have been deleted since
+    }
     fixed |= {part: ConvertedPartition(plan=item) for part, item in snapshot.outside_state.items()}
     stored_ms = min(plan.cut_ms or 0, plan.tail.stored_ms or 0)  # a fast clock has dated the cut later
     now_ms = bucket.store.now_ms() or stored_ms
@@ -94,7 +98,7 @@ def _build_overlay(
             objects += list_segment_objects(bucket.keys, segment, stored_ms)
 
     def is_new(topic: str, part: PartitionId) -> bool:
-        return part not in snapshot.partitions and wants(topic, part.topic_id)
+        return part not in snapshot.partitions and part not in fixed and wants(topic, part.topic_id)
 
     def is_later(key: str) -> bool:
         match bucket.keys.parse(key):

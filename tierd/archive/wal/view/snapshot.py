@@ -38,7 +38,7 @@ class BucketSnapshot:
     plan: WalPlan
     topics: Set[Uuid]
     partitions: Set[PartitionId]
-    """The selected partitions that had any object before the cut. `topics` is the same for topics."""
+    """The selected partitions that had any object before the cut. `topics` also has those of the WAL's state."""
     with_head: Set[PartitionId]
     outside_state: Mapping[PartitionId, PartitionPlan]
     """The live partitions that have segments, but are not in the WAL's state."""
@@ -76,9 +76,9 @@ def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
         first_needed=first_needed,
         plan=plan,
         topics=topic_ids | {key.topic_id for key in existing} | {part.topic_id for part in plan.tail.state},
-        partitions={key.part for key in existing} | plan.tail.state.keys(),
+        partitions={key.part for key in existing},
         with_head={key.part for key in with_head},
-        outside_state=_plan_outside_state(plan, existing) if is_current(plan) else {},
+        outside_state=_plan_outside_state(plan, existing),
     )
 
 

@@ -27,6 +27,7 @@ _FETCH_CYCLE_S = 1.3
 """The time in which each broker responds to a new fetch request, after a pause or a long poll."""
 _CONFIRM_POLLS = 30
 """How long `copy` waits for the next response of each broker, in units of `_POLL_S`."""
+_POLLS_PER_REFRESH = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,20 +81,30 @@ class MirrorReporter:
         await self.send()
         result = await self.tierer.call(m.ArchiveSourceMetadata(result, timeout_ms, required))
         if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
-            await self._await_responses(max(self.clock.now_ms(), settled_ms if required else 0))
-            with suppress(TierdError):  # the recovery points then stay at the last refresh
-                await self.refresh_metadata()
+            await self._advance_samples(max(self.clock.now_ms(), settled_ms if required else 0))
             await self.send(writes_report=True)
         return result
 
-    async def _await_responses(self, after_ms: int) -> None:
-        """Let the recovery points of idle partitions pass the group offsets, and the last commits by the clock skew."""
-        for _ in range(_CONFIRM_POLLS):
-            progress = self.progress()
-            idle = (item for item in progress.partitions.values() if item.source_high_watermark == item.position)
-            if progress.error or all(time_ms > after_ms for _, _, time_ms in filter(None, map(_sample, idle))):
+    async def _advance_samples(self, after_ms: int) -> None:
+        """Let the recovery points of idle partitions pass the group offsets, and the last commits by the clock skew.
+
+        No sample is later than the last refresh, and only a refresh samples a partition that a follower serves.
+        """
+        for poll in range(1, _CONFIRM_POLLS + 1):
+            has_samples = _has_samples_after(self.progress(), after_ms)
+            if has_samples or poll % _POLLS_PER_REFRESH == 0:
+                with suppress(TierdError):  # the recovery points then stay at the last refresh
+                    await self.refresh_metadata()
+            if has_samples:
                 return
             await asyncio.sleep(_POLL_S)
+
+
+def _has_samples_after(progress: MirrorProgress, time_ms: int) -> bool:
+    """Return whether no idle partition can be expected to get a later sample soon."""
+    fetching = (item for item in progress.partitions.values() if item.state is FetchState.FETCHING)
+    idle = (item for item in fetching if item.source_high_watermark == item.position)
+    return bool(progress.error) or all((item.complete_through_ms or 0) > time_ms for item in idle)
 
 
 def describe_source(progress: MirrorProgress) -> SourceState:

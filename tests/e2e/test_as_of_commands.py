@@ -233,6 +233,13 @@ def test_a_time_that_is_too_late_or_too_early_is_corrected(capsys, bucket, time)
     assert follow_advice(capsys, "cat", "orders", f"--as-of={time}", *locate(bucket))[0].count("\n") == len(SENT)
 
 
+def test_no_command_is_printed_for_a_topic_that_the_earlier_time_lacks(capsys, bucket):
+    damage(bucket, "*", 1)
+    advice = tierd(capsys, "cat", "misspelled", *locate(bucket)).err
+    assert "the bucket had nothing of misspelled" in advice
+    assert "--as-of" not in advice
+
+
 def test_errors_say_that_there_are_no_old_versions(capsys, bucket, minio_bucket):
     assert "has versioning, but no old versions" in tierd(capsys, "cat", "misspelled", *locate(bucket)).err
     assert "has no versioning" in tierd(capsys, "ls", *locate(minio_bucket.with_prefix("unused"))).err

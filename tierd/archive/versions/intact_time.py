@@ -14,10 +14,11 @@ from tierd.archive.versions.damage_search import iter_foreign_changes, read_purg
 from tierd.archive.versions.unrepaired_damage import DamageTimeline
 from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import TierdError
+from tierd.base.ids import Uuid
 from tierd.config.topic_names import matches_any
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.features.versioning import VersionReader
-from tierd.remote.object_keys import KafkaSeries, ObjectKind, SegmentObject, Series
+from tierd.remote.object_keys import HeadKey, KafkaSeries, ObjectKind, SegmentName, SegmentObject, Series, TopicFileKey
 from tierd.remote.store_factory import Bucket
 
 _MAX_DAMAGED_KEYS = 200_000
@@ -34,6 +35,8 @@ class IntactTime:
     """The number of segments that were uploaded after `time_ms`, without repeated uploads."""
     later_time_ms: int | None = None
     """If some of those are damaged too, the last time before that."""
+    absent_topics: tuple[str, ...] = ()
+    """The requested names and patterns of which the bucket had no object at `time_ms`."""
 
 
 class IntactTimeSearch:
@@ -48,6 +51,8 @@ class IntactTimeSearch:
         self._purges, _ = read_purge_record(bucket, reader)
         self._timeline = DamageTimeline(reader, bucket.keys)
         self._uploads_ms = array("q")
+        self._first_stored_ms: dict[tuple[str, Uuid], int] = {}
+        """By topic name and id."""
 
     def run(self, as_of_ms: int | None = None) -> None:
         """Explain a read that has failed as of that time. If nothing was damaged then, explain the present."""
@@ -76,10 +81,9 @@ class IntactTimeSearch:
 
     def _list_topic_folders(self, parent: str) -> Iterator[str]:
         for folder in self._reader.list_version_folders(parent):
-            if (parsed := self._bucket.keys.parse_topic_folder(folder, parent)) is not None:
-                topic, topic_id = parsed
-                if not self._topics or matches_any(topic, self._topics) or f"{topic}.{topic_id}" in self._topics:
-                    yield folder
+            parsed = self._bucket.keys.parse_topic_folder(folder, parent)
+            if parsed is not None and (not self._topics or _is_selected(*parsed, self._topics)):
+                yield folder
 
     def _load(self, prefixes: Sequence[str], *, since_ms: int) -> None:
         with closing(iter_foreign_changes(self._bucket, self._reader, prefixes, since_ms)) as batches:
@@ -104,6 +108,18 @@ class IntactTimeSearch:
             self._uploads_ms.append(uploaded_ms)
         for history in histories:
             self._timeline.add_history(history, uploaded_ms)
+            self._add_first_version(history)
+
+    def _add_first_version(self, history: History) -> None:
+        parsed = self._bucket.keys.parse(history[0].key)
+        owner = parsed.name if isinstance(parsed, SegmentObject) else parsed
+        if isinstance(owner, SegmentName | HeadKey | TopicFileKey):
+            topic = owner.topic, owner.topic_id
+            self._first_stored_ms[topic] = min(history[0].modified_ms, self._first_stored_ms.get(topic, END_OF_TIME_MS))
+
+    def _list_absent_topics(self, time_ms: int) -> tuple[str, ...]:
+        stored = [topic for topic, first_ms in self._first_stored_ms.items() if first_ms <= time_ms]
+        return tuple(name for name in self._topics if not any(_is_selected(*topic, [name]) for topic in stored))
 
     def _is_credible(self, change: Change) -> bool:
         """A purge removes the evidence for tierd's own changes, so its record decides for the time that it covers."""
@@ -131,6 +147,7 @@ class IntactTimeSearch:
             first.key,
             later_segments=sum(time_ms >= first.time_ms for time_ms in self._uploads_ms),
             later_time_ms=self._find_later_time(first),
+            absent_topics=self._list_absent_topics(first.time_ms - 1),
         )
 
     def _find_later_time(self, first: Change) -> int | None:
@@ -141,3 +158,7 @@ class IntactTimeSearch:
         start_ms = self._timeline.find_burst_start(later.time_ms)
         is_second_burst = start_ms > first.time_ms
         return (start_ms if is_second_burst else later.time_ms) - 1
+
+
+def _is_selected(topic: str, topic_id: Uuid, names: Sequence[str]) -> bool:
+    return matches_any(topic, names) or f"{topic}.{topic_id}" in names

@@ -92,7 +92,10 @@ def _describe_result(settings: Settings, found: IntactTime, *, has_produced: boo
     if found.time_ms == settings.as_of_ms:
         yield "This command has already read the last time before that."
         return
-    yield from suggest_command(settings, found.time_ms, has_produced=has_produced)
+    if found.absent_topics:
+        yield f"Before that, the bucket had nothing of {printable(', '.join(found.absent_topics), _MAX_TEXT_CHARS)}."
+    else:
+        yield from suggest_command(settings, found.time_ms, has_produced=has_produced)
     if found.later_segments:
         yield f"Later records exist: that time lacks {counted(found.later_segments, 'segment')} uploaded since."
         yield "To get those too, put the archive back."

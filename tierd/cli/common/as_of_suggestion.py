@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import format_iso
-from tierd.cli.common.command_line import format_command, format_location_command
+from tierd.cli.common.command_line import build_location_command, parse_running_command
 from tierd.config.model import Settings
 
 _REFUSED_OPTIONS = {"verify": ("--heal", "--source", "--client-config", "--resume"), "replay": ("--standby",)}
@@ -21,7 +21,7 @@ def suggest_command(settings: Settings, time_ms: int, *, has_produced: bool) -> 
     name, values, time = str(context.command.name), context.params, format_iso(time_ms)
     if "as_of_ms" not in values:
         yield "To list the archive as it was before (cat, export, restore and replay take the same option):"
-        yield f"  {format_location_command('ls')} --as-of {time}"
+        yield f"  {build_location_command('ls').with_options({'--as-of': time})}"
         return
     label = "as-of-" + re.sub(r"\W", "", time)
     targets = _rename_topics(values, label) if has_produced else _rename_directories(name, values, settings, label)
@@ -30,7 +30,7 @@ def suggest_command(settings: Settings, time_ms: int, *, has_produced: bool) -> 
     else:
         yield f"To read the archive as it was before{', with a new ' + next(iter(targets)) if targets else ''}:"
     omitted = dict.fromkeys(_REFUSED_OPTIONS.get(name, ()), False)
-    yield f"  {format_command({**omitted, **targets, '--as-of': time})}"
+    yield f"  {parse_running_command().with_options({**omitted, **targets, '--as-of': time})}"
 
 
 def _rename_topics(values: Mapping[str, Any], label: str) -> dict[str, str]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tierd.base.errors import Archived
-from tierd.cli.common.command_line import format_command
+from tierd.cli.common.command_line import parse_running_command
 from tierd.cli.common.parameter_types import ChoiceType, DaysType
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.frozen_keys import find_frozen_keys
@@ -106,7 +106,7 @@ def _format_hint() -> str:
     changes = {"--dry-run": False, "--heal": False, "--thaw": True}
     if given.get("source"):  # each comparison with the source takes another sample
         changes["--sample"] = False
-    command = format_command(changes)
+    command = parse_running_command().with_options(changes)
     if given.get("skip_missing") and not given["dry_run"]:
         return (
             "WARNING: frozen records are not lost, but this target will never get those that --skip-missing has passed;"

@@ -9,11 +9,12 @@ from typing import Any, NamedTuple
 
 from tierd.base.bounded_input import LimitExceeded, read_file
 from tierd.base.errors import UsageError
-from tierd.base.text import list_some
+from tierd.base.text import list_some, printable
 from tierd.tools.schemas.model import Format, FormatOptions, describe_error
 
 _MAX_FILE_BYTES = 16 * 1024 * 1024
 _MAX_CHOICES = 20
+_MAX_ERROR_CHARS = 10_000
 _REMEDY = "pass an .avsc file, a .proto file, or the output of `protoc --include_imports --descriptor_set_out`"
 
 
@@ -32,15 +33,14 @@ def load_schema_file(option: str, argument: str) -> SchemaFile:
     try:
         return _load(Path(name), message)
     except UsageError as error:
-        raise UsageError(f"{option} {name}: {error}") from None
+        problem = f"{option} {name}: {error}"
     except OSError as error:
-        raise UsageError(f"{option}: cannot read {error.filename or name}: {error.strerror}; {_REMEDY}") from None
+        problem = f"{option}: cannot read {error.filename or name}: {error.strerror}; {_REMEDY}"
     except LimitExceeded as error:
-        raise UsageError(f"{option}: {error}; {_REMEDY}") from None
+        problem = f"{option}: {error}; {_REMEDY}"
     except Exception as error:  # noqa: BLE001 (the libraries raise many types for a bad schema)
-        raise UsageError(
-            f"{option} {name}: invalid schema: {describe_error(error)}; correct it, or {_REMEDY}"
-        ) from None
+        problem = f"{option} {name}: invalid schema: {describe_error(error)}; correct it, or {_REMEDY}"
+    raise UsageError(printable(problem, _MAX_ERROR_CHARS))
 
 
 def _load(path: Path, message: str) -> SchemaFile:

@@ -64,6 +64,7 @@ def plan(archived, cluster=None):
         ("max.message.bytes", "5000000", None),
         ("segment.ms", "600000", None),
         ("retention.ms", "-1", None),
+        ("retention.ms", str(2**63 - 1), None),
         ("retention.ms", "1000", "would delete replayed records"),
         ("retention.bytes", "1000", "would delete replayed records"),
         ("cleanup.policy", "compact", "would delete replayed records"),

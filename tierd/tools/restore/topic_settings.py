@@ -17,6 +17,8 @@ from tierd.tools.restore.journal import RestoreRequest
 from tierd.tools.restore.plan import RestorePlan, TopicPlan
 
 _NO_RETENTION = {"retention.ms": "-1", "retention.bytes": "-1"}
+_UNLIMITED = ("-1", str(2**63 - 1))
+"""The values of a retention limit that delete nothing. Debezium uses the second."""
 DELETES_RECORDS = "it would delete restored records; --apply-retention applies it"
 _WATCHED_COMPACTED = {"cleanup.policy": "compact"}
 """What watch mode writes to the topic file of any compacted topic."""
@@ -98,7 +100,7 @@ def choose_settings(
         split = split_settings(source, {} if _has_uncompacted_history(source) else config)
         applied |= split.applied
         for name, value in split.retention.items():
-            if apply_retention or value == _NO_RETENTION.get(name):
+            if apply_retention or value in _UNLIMITED:
                 applied[name] = value
             else:
                 skipped.append(SkippedSetting(name, value, DELETES_RECORDS, SkipKind.DELETES_RECORDS))
@@ -107,7 +109,7 @@ def choose_settings(
             own = {}
     skipped = [item for item in skipped if item.name not in own]
     for name, value in own.items():
-        if keeps_all and value != _NO_RETENTION.get(name, value):
+        if keeps_all and name in _NO_RETENTION and value not in _UNLIMITED:
             skipped.append(SkippedSetting(name, value, DELETES_RECORDS, SkipKind.DELETES_RECORDS))
             continue
         if is_for_kafka and (reason := explain_unsupported(name, value)) is not None:

@@ -38,6 +38,8 @@ class CommandLineOptions:
     is_standalone: bool = False
     """Whether the command has directories of its own, as `restore` does. The environment and the default file then do
     not contribute the directories, mode and addresses of the daemon that they describe."""
+    is_foreign_config: bool = False
+    """Whether `config` is the file of another daemon. A standalone command then treats it like the default file."""
     as_of_ms: int | None = None
 
 

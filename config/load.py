@@ -6,7 +6,7 @@ current directory. The process environment and /etc are read only through `defau
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.base.errors import UsageError
@@ -22,7 +22,7 @@ from tierd.config.file_access import advise_on_denied_access
 from tierd.config.location_types import absolute
 from tierd.config.mode_defaults import apply_mode_defaults
 from tierd.config.mode_scope import find_ignored_settings
-from tierd.config.model import Settings
+from tierd.config.model import WATCH, Settings
 from tierd.config.problems import SettingProblem, SettingsDraft
 from tierd.config.setting_names import LISTENER_NAME as LISTENER_NAME
 from tierd.config.toml_file import parse_file, read_tables
@@ -104,6 +104,19 @@ def load_for_reading(options: CommandLineOptions) -> Settings:
     return _validate(draft, options.as_of_ms, need_data=False).require_settings()
 
 
+def load_for_restore(options: CommandLineOptions, to: Path) -> Settings:
+    """Like `load`, with the data directory *to*.
+
+    The file's state directory and mode apply only if it describes a daemon that will serve *to*.
+    """
+    cwd = Path.cwd()
+    in_file = _read_draft(CommandLineOptions(config=options.config), cwd).daemon
+    data_dirs = in_file.get("data")
+    has_other_data = isinstance(data_dirs, list) and absolute(to, cwd) not in data_dirs
+    is_foreign = has_other_data or in_file.get("mode") == WATCH
+    return load(replace(options, data=(to,), is_standalone=True, is_foreign_config=is_foreign))
+
+
 def _read_draft(options: CommandLineOptions, cwd: Path) -> SettingsDraft:
     draft = SettingsDraft()
     read_environment(draft, options.environment, cwd, skips_installation=options.is_standalone)
@@ -125,7 +138,8 @@ def _read_file(draft: SettingsDraft, path: Path, options: CommandLineOptions) ->
         if path.suffix == ".properties":
             reason = "not a TOML file; pass a Kafka broker's configuration with --mode watch --kafka-config FILE"
     else:
-        read_tables(draft, tables, path.parent, skips_installation=options.is_standalone and options.is_default_config)
+        is_of_other_daemon = options.is_default_config or options.is_foreign_config
+        read_tables(draft, tables, path.parent, skips_installation=options.is_standalone and is_of_other_daemon)
         return
     draft.wrong(str(path), None, reason)
     draft.is_incomplete = True

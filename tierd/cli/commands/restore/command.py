@@ -32,7 +32,7 @@ from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import IntegerType, ListType, TimeType, flatten
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_options
 from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
-from tierd.config.load import CommandLineOptions, load, load_for_reading
+from tierd.config.load import CommandLineOptions, load_for_reading, load_for_restore
 from tierd.config.model import Settings
 from tierd.daemon.offline.restore.writer import ZOOKEEPER_COMMANDS, write_restore
 from tierd.storage.fs.scratch_directory import remove_abandoned_scratch
@@ -139,7 +139,7 @@ def restore(
         settings = load_for_reading(replace(options, is_standalone=True))
         target = None
     else:
-        settings = load(replace(options, data=(to,), is_standalone=True))
+        settings = load_for_restore(options, to)
         target = RestoreTarget(settings.data_dirs[0], settings.state_dir)
     url = require_bucket_url(settings)
     request = RestoreRequest(

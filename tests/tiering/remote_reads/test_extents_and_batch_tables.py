@@ -13,6 +13,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.byte_range import ByteRange
 from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import HEADER_BYTES
 from tierd.storage.format.records import Record
 from tierd.tiering.remote_reads.batch_table import ExtentBatchTable, ExtentBatchTableBuilder
 from tierd.tiering.remote_reads.extent_slots import ExtentName
@@ -73,7 +74,7 @@ def test_extents_cover_a_segment_without_overlap_at_batch_boundaries(
         position = data.draw(st.sampled_from(free))
         extent = next_extent(layout.known(), taken, position, want)
         assert extent.range.start == position
-        assert 0 < extent.range.length <= 2 * want
+        assert 0 < extent.range.length <= max(2 * want, HEADER_BYTES)
         taken.add(extent)
         if extent.open_end:
             within = [end for end in ends if position < end <= extent.range.stop]
@@ -103,6 +104,11 @@ def test_segment_is_divided_into_even_extents() -> None:
         position = extent.range.stop
     assert len(lengths) == 3
     assert max(lengths) - min(lengths) < 40
+
+
+def test_open_ended_extent_has_a_complete_batch_header() -> None:
+    extent = next_extent(BatchBoundaries.unknown(0, 5000), ExtentMap(), 200, 12)
+    assert extent == Extent(ByteRange(200, 261), open_end=True)
 
 
 def test_overlapping_extents_are_rejected() -> None:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from tierd.remote.byte_range import ByteRange
+from tierd.storage.format.batch_header import HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,4 +128,5 @@ def next_extent(
     stop = end if parts == 1 else min(boundaries.at_or_above(position + free_bytes // parts), end)
     if stop - position <= max(2 * want_bytes, max_bytes):
         return Extent(ByteRange(position, stop), open_end=False)
-    return Extent(ByteRange(position, position + want_bytes), open_end=True)
+    with_header = position + max(want_bytes, HEADER_BYTES)  # the reader needs at least the size of the first batch
+    return Extent(ByteRange(position, min(with_header, stop)), open_end=True)

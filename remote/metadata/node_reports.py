@@ -48,6 +48,15 @@ class RecoveryPoint:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionCount:
+    """States that a topic had at most this many partitions at a time, so that the others had no records by then."""
+
+    topic_id: Id
+    partitions: int
+    time_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReportedWait:
     """What keeps a partition's recovery point from advancing. Only `tierd status` uses it."""
 
@@ -137,6 +146,8 @@ class NodeReport:
     recovery_points: tuple[RecoveryPoint, ...] | None = None
     """For the partitions that the broker leads or recently led, idle and empty ones included. Several nodes may report
     a partition, and the latest time applies. None if the report is from a release that did not track them."""
+    partition_counts: tuple[PartitionCount, ...] = ()
+    """The last time of each recent count. They are written before a partition is added, so no reader lacks them."""
     waits: tuple[ReportedWait, ...] | None = None
     """For a few partitions whose recovery points are missing or the oldest. None from an earlier release."""
     stopped_topics: tuple[StoppedTopic, ...] = ()
@@ -176,6 +187,8 @@ def _drop_future_times(stored: StoredDocument[NodeReport]) -> NodeReport:
     report, stored_ms = stored.content, stored.stored_ms
     if report.recovery_points is not None:
         report = replace(report, recovery_points=drop_future_points(report.recovery_points, stored_ms))
+    counts = tuple(count for count in report.partition_counts if not is_future_time(count.time_ms, stored_ms))
+    report = replace(report, partition_counts=counts)
     if report.wal is not None:
         report = replace(report, wal=drop_future_wal_points(report.wal, stored_ms))
     return report

@@ -168,6 +168,8 @@ class ArchivedTopic:
     config: Mapping[str, str]
     partitions: tuple[ArchivedPartition, ...]
     """Indexed by partition number."""
+    ended_ms: int | None = None
+    """A time by which it was deleted or replaced, if its topic file or one of its heads records that."""
 
     @property
     def original_name(self) -> str:

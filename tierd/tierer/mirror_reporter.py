@@ -134,6 +134,7 @@ def _describe_topic(topic_id: Uuid, partitions: list[PartitionProgress], listed_
         topic_id=topic_id,
         source_topic_id=None if source_id == NO_ID else source_id,
         samples=() if listed_ms is None else tuple((number, end, min(ms, listed_ms)) for number, end, ms in samples),
+        partitions=1 + max(item.name.partition for item in partitions),
         empty_times=tuple((item.name.partition, item.empty_ms) for item in partitions if item.empty_ms is not None),
         stop_reason=next((item.reason for item in partitions if item.state is FetchState.STOPPED), None),
         log_starts=tuple(starts) if is_repartition_topic(partitions[0].name.topic) else (),

@@ -358,7 +358,13 @@ def test_consistent_restore_does_not_assume_that_a_newly_seen_topic_is_new(run):
         time_ms, reports = mirror.fetched(), [await mirror.report()]
         mirror.tierer.topic_changed(replace(mirror.topic, topic="late", topic_id=OTHER_ID, created_ms=time_ms + 1))
         await mirror.tierer.publisher.flush()
-        with pytest.raises(StartRefused, match="no recovery point is known for late-0"):
+        found = choose_time(mirror.plan(), reports, None, RestoreRequest(url="memory:"))
+        assert (found.time_ms, found.unarchived_topics) == (time_ms, ("late",))
+        mirror.tierer.topic_changed(
+            replace(mirror.topic, topic="old", topic_id=Uuid(b"o" * 16), created_ms=time_ms - 1)
+        )
+        await mirror.tierer.publisher.flush()
+        with pytest.raises(StartRefused, match="no recovery point is known for old-0"):
             choose_time(mirror.plan(), reports, None, RestoreRequest(url="memory:"))
 
     run(work)

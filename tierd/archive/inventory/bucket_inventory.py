@@ -23,6 +23,7 @@ from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan, scan_end
+from tierd.archive.inventory.topic_history import find_recorded_end_ms
 from tierd.archive.listing.reported_coverage import ReportedCoverage, count_partitions
 from tierd.archive.listing.vanished_partitions import VanishedPartition, find_vanished
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
@@ -670,8 +671,11 @@ def _build_topics(
     topics: Mapping[Uuid, _Topic], inventories: Mapping[PartitionId, PartitionInventory]
 ) -> dict[Uuid, ArchivedTopic]:
     newest = defaultdict(int, {topic_id: item.reported_ms for topic_id, item in topics.items()})
+    heads: dict[Uuid, list[HeadSummary]] = defaultdict(list)
     for part, item in inventories.items():
         newest[part.topic_id] = max(newest[part.topic_id], item.newest_ms)
+        if item.head is not None:
+            heads[part.topic_id].append(item.head)
     created = {topic_id: item.file.created_ms for topic_id, item in topics.items() if item.file is not None}
     retired = {topic_id for topic_id, item in topics.items() if item.file and item.file.retired_ms is not None}
     candidates = [
@@ -689,6 +693,7 @@ def _build_topics(
                 _partition_view(PartitionId(topic_id, n), inventories, item.lost_ends.get(n))
                 for n in range(item.partitions)
             ),
+            ended_ms=find_recorded_end_ms(item.file, heads[topic_id]),
         )
         for topic_id, item in topics.items()
     }

@@ -8,7 +8,9 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.recovery_status import assess_recovery
-from tierd.archive.inventory.recovery_time import RecoveredTopic, is_mirrored, is_promoted
+from tierd.archive.inventory.recovery_time import is_mirrored, is_promoted
+from tierd.archive.inventory.snapshot_counts import SnapshotCounts
+from tierd.archive.inventory.topic_history import RecoveredTopic, find_recorded_end_ms
 from tierd.archive.listing.reported_coverage import count_partitions
 from tierd.archive.wal.mirror_section_reader import add_coverage, apply_wal_points, find_coverage, find_sections
 from tierd.archive.wal.tail import read_wal_tail
@@ -37,6 +39,7 @@ class RecoveryReader:
         self._bucket = bucket
         self._catalog = catalog
         self._clock = clock
+        self._counts = SnapshotCounts(bucket)
         self._files = DocumentCache(lambda key: TOPIC.get(bucket.store, key)[0])
 
     def read(self, scanned: Iterable[ArchivedTopic]) -> RecoveryStatus:
@@ -60,7 +63,9 @@ class RecoveryReader:
         reported = find_latest_times(point for report in reports for point in report.recovery_points or ())
         counts = count_partitions({} if settings is None else settings.by_id(), reported)
         topics = [replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0))) for topic in topics]
-        status = assess_recovery(topics, reports, settings, self._clock.now_ms())
+        status = assess_recovery(
+            topics, reports, settings, self._clock.now_ms(), self._counts.find_times_before_addition
+        )
         snapshots = list_snapshots(store, keys, KafkaSeries.GROUPS)
         return replace(status, group_snapshot_ms=snapshots[-1].modified_ms if snapshots else None)
 
@@ -92,6 +97,8 @@ class RecoveryReader:
                     topic_id=topic.topic_id,
                     partitions=max(len(topic.partitions), 0 if described is None else described.partitions),
                     created_ms=topic.created_ms,
+                    has_records=any(part.log_end for part in topic.partitions),
+                    ended_ms=topic.ended_ms or (None if described is None else described.ended_ms),
                     may_predate=partial(self._may_predate, topic),
                 )
         yield from unscanned.values()
@@ -134,4 +141,5 @@ def _describe_files(files: Sequence[TopicFile]) -> Iterator[RecoveredTopic]:
             topic_id=file.topic_id,
             partitions=min(file.partitions, MAX_PARTITIONS),
             created_ms=file.created_ms,
+            ended_ms=find_recorded_end_ms(file),
         )

@@ -3,7 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from tierd.archive.inventory.recovery_time import RecoveredTopic, find_recovery_time, name_partitions
+from tierd.archive.inventory.recovery_time import TimeSearch, find_recovery_time, name_partitions
+from tierd.archive.inventory.topic_history import RecoveredTopic
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, find_covered_ms
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
@@ -14,9 +15,13 @@ from tierd.status.text import age
 
 
 def assess_recovery(
-    topics: Sequence[RecoveredTopic], reports: Sequence[NodeReport], settings: KafkaTopicFile | None, now_ms: int
+    topics: Sequence[RecoveredTopic],
+    reports: Sequence[NodeReport],
+    settings: KafkaTopicFile | None,
+    now_ms: int,
+    search_snapshots: TimeSearch,
 ) -> RecoveryStatus:
-    found = find_recovery_time(topics, reports, settings)
+    found = find_recovery_time(topics, reports, settings, search_snapshots=search_snapshots)
     if without_point := name_partitions(topics) if found is None else found.without_point:
         return _with_cause(RecoveryStatus(state=RecoveryState.REFUSED), without_point, reports, now_ms)
     if found is None:

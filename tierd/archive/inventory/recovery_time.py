@@ -10,25 +10,33 @@ therefore the oldest point, with these exceptions:
 | Topic or partition                         | Treatment                                                              |
 |--------------------------------------------|------------------------------------------------------------------------|
 | Has a point, but no segment yet            | Counts like any other                                                  |
-| Has no point                               | Rules out a recovery (`without_point`), unless watch mode shows that   |
-|                                            | the topic was created after the time                                   |
+| Was added to its topic                     | Has at least a point from before that                                  |
+| Has no point                               | Rules out a recovery (`without_point`), unless the topic was created   |
+|                                            | after the time                                                         |
 | Deleted, or replaced by a newer namesake   | Does not count, because its point never advances. It is named in       |
 |                                            | `ended_topics` if it is not archived through the time                  |
 | Displaced                                  | Does not count: it only keeps records that Kafka has truncated         |
 | Assumed by the operator to be archived     | Does not count                                                         |
 | Selected for archiving, but not archived   | Does not count, and is named in `unarchived_topics`                    |
 
+topic_history.py decides when a topic or partition began and ended.
 tierd/tools/restore/cut/consistent/cut_planner.py explains the whole rule.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from tierd.archive.inventory.topic_history import (
+    RecoveredTopic,
+    find_absent_topics,
+    find_end_times,
+    find_times_before_addition,
+    is_created_after,
+)
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.claims import OwnerClaim
-from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, find_latest_times
 from tierd.storage.format.file_names import is_topic
@@ -39,24 +47,8 @@ _MAX_TIME_MS = 253_402_300_799_999
 """The end of the year 9999."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveredTopic:
-    """A topic of the bucket that the recovery includes."""
-
-    name: str
-    original_name: str
-    """It differs from `name` if a newer topic has taken it."""
-    topic_id: Uuid
-    partitions: int
-    created_ms: int
-    has_tombstone: bool = False
-    may_predate: Callable[[int], bool] = lambda _: False
-    """Returns whether its logs suggest that it existed before a time: by an older segment, a deletion or an
-    election."""
-
-    @property
-    def partition_ids(self) -> Iterator[PartitionId]:
-        return (PartitionId(self.topic_id, number) for number in range(self.partitions))
+TimeSearch = Callable[[Collection[PartitionId]], Mapping[PartitionId, int]]
+"""See `SnapshotCounts.find_times_before_addition`."""
 
 
 class PartitionPoint(NamedTuple):
@@ -80,6 +72,9 @@ class RecoveryTime:
     """The deleted topics that are not archived through that time."""
     unarchived_topics: tuple[str, ...]
     """The topics that are selected for archiving, but of which the bucket has nothing."""
+    absent_topic_ids: frozenset[Uuid]
+    """The topics that the cluster did not have at that time. See `find_absent_topics`: at most one of each name is not
+    among them, and that may be an earlier history, whose `name` has its id."""
 
 
 def find_recovery_time(
@@ -89,16 +84,18 @@ def find_recovery_time(
     *,
     until_ms: int | None = None,
     assumed_archived: Collection[str] = (),
+    search_snapshots: TimeSearch = lambda _: {},
 ) -> RecoveryTime | None:
     """Return the latest time through which the bucket has all *topics*, or None if none of them has a point."""
     reported = [point for report in reports for point in report.recovery_points or () if _is_valid(point)]
     point_times = find_latest_times(reported)
     described = {} if settings is None else settings.by_id()
 
-    deleted = list(_find_deleted(topics, reported, described))
-    displaced = [topic for topic in topics if is_displaced(topic.original_name, topic.topic_id)]
-    ignored_ids = {topic.topic_id for topic in (*deleted, *displaced)}
+    ends_ms = find_end_times(topics, reported, described)
+    deleted = [topic for topic in topics if topic.topic_id in ends_ms]
+    ignored_ids = ends_ms.keys() | {topic.topic_id for topic in topics if topic.is_displaced}
     live = [topic for topic in topics if topic.topic_id not in ignored_ids and topic.name not in assumed_archived]
+    point_times |= _date_added_partitions(live, point_times, reports, search_snapshots)
 
     points = _list_points(live, point_times)
     has_only_ignored_topics = bool(ignored_ids) and not live
@@ -111,11 +108,14 @@ def find_recovery_time(
     cut_ms = oldest.time_ms if until_ms is None else min(oldest.time_ms, until_ms)
 
     incomplete = [topic for topic in live if any(part not in point_times for part in topic.partition_ids)]
-    # A mirror knows only when it first saw a topic, which may have had records for a long time by then.
-    if not is_mirrored(reports):
-        incomplete = [
-            topic for topic in incomplete if not _is_created_after(topic, described.get(topic.topic_id), cut_ms)
-        ]
+    unarchived = _find_unarchived(topics, reports, described.values(), cut_ms)
+    if is_mirrored(reports):
+        # It knows only when it first saw a topic, which may have had records for a long time by then.
+        unfetched = [topic for topic in incomplete if topic.created_ms >= cut_ms and not topic.has_records]
+        unarchived.update(topic.name for topic in unfetched)
+        incomplete = [topic for topic in incomplete if topic not in unfetched]
+    else:
+        incomplete = [item for item in incomplete if not is_created_after(item, described.get(item.topic_id), cut_ms)]
     ended = (topic for topic in deleted if any(point_times.get(part, -1) < cut_ms for part in topic.partition_ids))
     return RecoveryTime(
         time_ms=cut_ms,
@@ -125,8 +125,23 @@ def find_recovery_time(
         without_point={part: name for part, name in name_partitions(incomplete).items() if part not in point_times},
         stale=[point.name for point in points if point.time_ms < newest_ms - MAX_LAG_MS],
         ended_topics=tuple(topic.name for topic in ended),
-        unarchived_topics=tuple(sorted(_find_unarchived(topics, reports, described.values(), cut_ms))),
+        unarchived_topics=tuple(sorted(unarchived)),
+        absent_topic_ids=find_absent_topics(topics, ends_ms, point_times, cut_ms),
     )
+
+
+def _date_added_partitions(
+    topics: Sequence[RecoveredTopic],
+    point_times: Mapping[PartitionId, int],
+    reports: Sequence[NodeReport],
+    search_snapshots: TimeSearch,
+) -> dict[PartitionId, int]:
+    """Return a point for each partition that has none, but is known to have been added to its topic."""
+    reported_ids = {part.topic_id for part in point_times}
+    parts = (part for topic in topics if topic.topic_id in reported_ids for part in topic.partition_ids)
+    unreported = {part for part in parts if part.partition and part not in point_times}
+    found = find_times_before_addition(unreported, (count for report in reports for count in report.partition_counts))
+    return {**search_snapshots(unreported - found.keys()), **found}
 
 
 def _list_points(topics: Iterable[RecoveredTopic], point_times: Mapping[PartitionId, int]) -> list[PartitionPoint]:
@@ -165,19 +180,6 @@ def _find_newest(points: Iterable[RecoveryPoint]) -> PartitionPoint:
     return PartitionPoint(newest.time_ms, TopicPartition(newest.topic, number), PartitionId(newest.topic_id, number))
 
 
-def _find_deleted(
-    topics: Iterable[RecoveredTopic], points: Iterable[RecoveryPoint], described: Mapping[Uuid, KafkaTopicSettings]
-) -> Iterator[RecoveredTopic]:
-    """Yield the topics that Kafka has reported as deleted, or whose name has passed to a newer topic."""
-    current_ids = {point.topic: point.topic_id for point in sorted(points, key=lambda point: point.time_ms)}
-    for topic in topics:
-        topic_id = topic.topic_id
-        is_replaced = topic.original_name != topic.name and current_ids.get(topic.original_name, topic_id) != topic_id
-        is_deleted_in_kafka = topic_id in described and described[topic_id].deleted_ms is not None
-        if is_replaced or topic.has_tombstone or is_deleted_in_kafka:
-            yield topic
-
-
 def _find_unarchived(
     topics: Sequence[RecoveredTopic],
     reports: Sequence[NodeReport],
@@ -201,15 +203,3 @@ def _find_unarchived(
         if any(exclusion is None for exclusion in exclusions):
             unarchived.add(topic.topic)
     return unarchived
-
-
-def _is_created_after(topic: RecoveredTopic, described: KafkaTopicSettings | None, time_ms: int) -> bool:
-    """Return whether the topic did not exist before *time_ms*.
-
-    Its creation time is that of a replica's directory, which is too late if the partition has moved. If Kafka has no
-    topic ids, it is only the time at which tierd first saw the topic.
-    """
-    is_creation_time_unknown = described is not None and described.kafka_topic_id is None
-    if topic.created_ms < time_ms or is_creation_time_unknown:
-        return False
-    return not topic.may_predate(time_ms)

@@ -41,6 +41,8 @@ class SourceTopic:
     samples: tuple[tuple[int, int, int], ...]
     """A partition, an offset, and a wall clock time at which the source's high watermark was at or below that offset.
     Partitions whose local log is not known to agree with the source are omitted."""
+    partitions: int | None = None
+    """How many the source has listed."""
     empty_times: tuple[tuple[int, int], ...] = ()
     """A new partition and a wall clock time before its first record: its recovery point until the first upload."""
     stop_reason: str | None = None

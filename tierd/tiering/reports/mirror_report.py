@@ -46,7 +46,7 @@ class MirrorReportWriter(NodeReportWriter):
 
     def _load(self, previous: NodeReport) -> None:
         self._published_points = previous.recovery_points or ()
-        self._recovery_points.load(self._published_points)
+        self._recovery_points.load(previous)
         if previous.wal is not None:
             self.wal.load(previous.wal)
 
@@ -92,6 +92,7 @@ class MirrorReportWriter(NodeReportWriter):
             trouble=self._describe_problems(),
             unarchived_since_ms=min(self._iter_unarchived_since(times), default=None),
             recovery_points=points,
+            partition_counts=self._recovery_points.list_counts(),
             waits=list_waits(followed, (*points, *logged), views, self._explain_wait, now_ms),
             mirror=True,
             wal=None if wal is None else replace(wal, written_ms=now_ms),

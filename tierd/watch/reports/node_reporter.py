@@ -17,6 +17,7 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.watch.model.excluded_topics import UNTIERED
 from tierd.watch.pipeline import WatchPipeline
 from tierd.watch.reports.held_ranges import list_append_times_ms, list_held_ranges
+from tierd.watch.reports.new_partitions import NewPartitionTracker
 from tierd.watch.reports.new_topics import NewTopicTracker
 from tierd.watch.reports.stopped_topics import StoppedTopicTracker
 from tierd.watch.reports.unacquired_status import UnacquiredStatus
@@ -38,6 +39,13 @@ class NodeReporter(NodeReportWriter):
         super().__init__(self.context)
         self._recovery_points = RecoveryPointTracker(self.context, self.pipeline.poller.history)
         self._new_topics = NewTopicTracker(self.pipeline)
+        self._new_partitions = NewPartitionTracker(self.pipeline)
+
+    async def write_if_due(self) -> None:
+        """Call this after each poll of the cluster, so that it sees a new partition before its first election."""
+        for replica, time_ms in self._new_partitions.collect():
+            self._recovery_points.record_empty(replica.id, replica.name.topic, time_ms)
+        await super().write_if_due()
 
     def build_report(self) -> NodeReport:
         """Return the current report, with empty recovery points. Call `unacquired.refresh` first."""
@@ -69,16 +77,28 @@ class NodeReporter(NodeReportWriter):
         )
 
     async def _collect(self) -> NodeReport:
-        led_ms = await self._limit_to_partition_counts(await self.pipeline.poller.confirm_led())
+        confirmed_ms = await self.pipeline.poller.confirm_led()
+        self._record_partition_counts(confirmed_ms)
+        led_ms = await self._limit_to_partition_counts(confirmed_ms)
         await self.unacquired.refresh()
         led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led() if replica.id in led_ms}
         self._points = self._recovery_points.collect(led, self.pipeline.find_archived_end, led_ms)
         return replace(
             self.build_report(),
             recovery_points=self._points,
+            partition_counts=self._recovery_points.list_counts(),
             waits=self._list_waits(),
             new_topics=self._new_topics.collect(),
         )
+
+    def _record_partition_counts(self, led_ms: Mapping[PartitionId, int]) -> None:
+        """The leader of a topic's first partition reports them. An isolated broker would not see them change."""
+        broker, poller = self.pipeline.broker, self.pipeline.poller
+        for first in (replica for replica in broker.find_led() if not replica.id.partition and replica.id in led_ms):
+            partitions = len(broker.topics[first.name.topic].partitions)
+            self._recovery_points.record_count(
+                first.id.topic_id, partitions, min(led_ms[first.id], poller.refreshed_ms)
+            )
 
     def _list_waits(self) -> tuple[ReportedWait, ...]:
         views = self.context.views
@@ -111,7 +131,7 @@ class NodeReporter(NodeReportWriter):
         return limited
 
     def _load(self, previous: NodeReport) -> None:
-        self._recovery_points.load(previous.recovery_points or ())
+        self._recovery_points.load(previous)
         self.stopped.load(previous.stopped_topics)
 
     def _list_untiered(self) -> tuple[str, ...]:

@@ -80,6 +80,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from tierd.archive.inventory.recovery_time import MAX_LAG_MS
+from tierd.archive.inventory.snapshot_counts import SnapshotCounts
 from tierd.base.ids import Uuid
 from tierd.config.topic_names import find_streams_owner
 from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS
@@ -148,7 +149,8 @@ class CutPlanner:
         """
         if resumed is not None:
             return self._add_group_offsets(_TruncatedLogs(logs, resumed))
-        time = choose_time(logs, self._node_reports, self._settings, self._request)
+        search_snapshots = SnapshotCounts(self._bucket).find_times_before_addition
+        time = choose_time(logs, self._node_reports, self._settings, self._request, search_snapshots)
         truncated = self._cut(logs, time)
         return self._add_group_offsets(truncated)
 

@@ -8,12 +8,13 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from tierd.archive.inventory.recovery_time import (
-    RecoveredTopic,
     RecoveryTime,
+    TimeSearch,
     find_recovery_time,
     is_mirrored,
     is_promoted,
 )
+from tierd.archive.inventory.topic_history import RecoveredTopic
 from tierd.base.clock import format_utc
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import TopicPartition
@@ -25,14 +26,17 @@ from tierd.tools.restore.plan import RestorePlan, TopicPlan
 
 _MAX_NAMED = 10
 _NOT_WATCHED = (
-    "the topic was imported, excluded or only just given partitions, or its node is of an earlier release or has an "
-    "unreadable report"
+    "the topic was imported or excluded, or its node is down, is of an earlier release, or has an unreadable report"
 )
 _NOT_MIRRORED = "the topic was excluded, or the mirror was behind the source or waiting for an open transaction"
 
 
 def choose_time(
-    plan: RestorePlan, reports: Sequence[NodeReport], settings: KafkaTopicFile | None, request: RestoreRequest
+    plan: RestorePlan,
+    reports: Sequence[NodeReport],
+    settings: KafkaTopicFile | None,
+    request: RestoreRequest,
+    search_snapshots: TimeSearch = lambda _: {},
 ) -> ConsistentTime:
     """Return the latest time through which the bucket has all planned partitions, or the requested one if earlier.
 
@@ -43,7 +47,12 @@ def choose_time(
         raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the selected topics")
     topics = [_describe_topic(planned) for planned in plan.topics]
     found = find_recovery_time(
-        topics, reports, settings, until_ms=request.until_ms, assumed_archived=request.assumed_archived
+        topics,
+        reports,
+        settings,
+        until_ms=request.until_ms,
+        assumed_archived=request.assumed_archived,
+        search_snapshots=search_snapshots,
     )
     if found is None:
         raise StartRefused(
@@ -96,7 +105,8 @@ def _describe_topic(planned: TopicPlan) -> RecoveredTopic:
         topic_id=planned.topic.topic_id,
         partitions=len(planned.partitions),
         created_ms=planned.topic.created_ms,
-        has_tombstone=planned.tombstone is not None,
+        has_records=any(part.log_end for part in planned.topic.partitions),
+        ended_ms=planned.topic.ended_ms,
         may_predate=partial(_may_predate, planned),
     )
 

@@ -9,6 +9,7 @@ from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
+from tierd.base.grace_period import GRACE_MS
 from tierd.broker.monitoring.problems import collect_stored_offsets
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
@@ -152,6 +153,14 @@ def test_leader_change_does_not_degrade_the_health(mirror):
     assert mirror.health() == ("ok", [])
 
 
+def test_restart_of_the_source_and_changing_topics_are_no_problem(mirror):
+    changes = {"topic_errors": {"new": "no leader"}, "changing_topics": {"new"}}
+    mirror.progress = replace(mirror.progress, error="refused", is_reconnecting=True, **changes)
+    summary = mirror.snapshot().summary
+    assert (summary.verdict, summary.problems, describe_source(mirror.progress).problems) == ("ok", {}, ())
+    assert summary.notes == ["cannot use the source cluster: refused"]
+
+
 @pytest.mark.parametrize(("state", "kind"), [(FetchState.STOPPED, "stopped"), (FetchState.WAITING, "not fetched")])
 def test_partition_that_is_not_fetched_appears_everywhere(mirror, state, kind):
     mirror.set(state=state, reason="offsets 5 to 9 differ; run `tierd refetch t`")
@@ -168,6 +177,8 @@ def test_recreated_topic_is_a_problem_while_its_old_history_is_not_uploaded(mirr
     mirror.set(state=FetchState.RETIRING, reason="the topic is removed locally once it is uploaded")
     assert mirror.health() == ("ok", []), "the source has deleted the topic"
     mirror.progress = replace(mirror.progress, source_topics=("t",))
+    assert mirror.health() == ("ok", [])
+    mirror.clock.advance(GRACE_MS)
     assert mirror.health() == ("degraded", ["t: not fetched: its new history starts once the old one is uploaded"])
 
 

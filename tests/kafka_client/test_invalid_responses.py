@@ -38,13 +38,15 @@ def metadata(host=b"127.0.0.1", port=1, topic=b"t", throttle_ms=0):
 
 
 def fetch_metadata(bodies, properties=(), metadata_version=7):
-    """*bodies* has the response to each API key: its body, or a coroutine function that writes it."""
+    """*bodies* has the response to each API key: its body, a coroutine function that writes it, or a list of them."""
     bodies = {ApiKey.API_VERSIONS: api_versions(metadata_version), **bodies}
 
     async def respond(reader, writer):
         with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
             while request := await reader.readexactly(int.from_bytes(await reader.readexactly(4))):
-                if callable(body := bodies[int.from_bytes(request[:2])]):
+                if isinstance(body := bodies[int.from_bytes(request[:2])], list):
+                    body = body.pop(0)
+                if callable(body):
                     await body(writer)
                 else:
                     writer.write(struct.pack(">i", 4 + len(body)) + request[4:8] + body)
@@ -114,3 +116,13 @@ def test_invalid_scram_challenge():
     }
     with pytest.raises(RequestFailed, match="the SCRAM challenge is malformed"):
         fetch_metadata(bodies, SCRAM)
+
+
+@pytest.mark.parametrize("has_worked", [False, True])
+def test_closed_connection_casts_doubt_only_on_a_protocol_that_has_never_worked(has_worked):
+    async def close(writer):
+        writer.close()
+
+    with pytest.raises(RequestFailed) as failure:
+        fetch_metadata({ApiKey.METADATA: [metadata(), close] if has_worked else close})
+    assert ("security.protocol" in str(failure.value)) != has_worked

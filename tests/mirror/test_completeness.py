@@ -8,6 +8,7 @@ import pytest
 from mirror.fake_source import FakeSource, SourceLog, encode_cleaned_tombstone
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, UsageError
+from tierd.base.grace_period import GRACE_MS
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.kafka_client.source_cluster import FetchResult
 from tierd.mirror.partition import NotFetchable
@@ -665,7 +666,7 @@ def test_unconfirmed_metadata_is_a_problem_once_kafka_should_have_fenced_the_bro
 
     source.down = {3}
     assert list_problems_after(20) == []
-    assert list_problems_after(20) == [("not fetched", True)]
+    assert list_problems_after(GRACE_MS / 1000 - 10) == [("not fetched", True)]
     source.down = set()
     assert list_problems_after(5) == []
 

@@ -1,12 +1,14 @@
 """The fetcher, with real logs and a fake source."""
 
 import asyncio
+import logging
 
 import pytest
 
 from mirror.fake_source import PARTITION_MAX_BYTES, FakeSource, SourceLog
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
+from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import NO_ID
 from tierd.cli.commands.refetch import _print_text
 from tierd.kafka_client.source_cluster import FetchedPartition, FetchResult, PartitionMetadata, TopicMetadata
@@ -400,16 +402,6 @@ def test_stop_outlasts_its_evidence(source, start):
     assert (mirror.row().state, mirror.row().position) == (FetchState.STOPPED, 5)
 
 
-def test_partition_is_reconnecting_only_for_as_long_as_a_leader_change_takes(source, start):
-    log = fill(source.create("t")[0], 1)
-    mirror = start()
-    source.down = {2}
-    log.elect(2)
-    for seconds, is_reconnecting in ((3, True), (10, False)):
-        mirror.advance(seconds)
-        assert (mirror.row().state, mirror.row().is_reconnecting) == (FetchState.WAITING, is_reconnecting)
-
-
 def test_replaced_leader_does_not_prove_a_truncation(source, start):
     log = fill(source.create("t")[0], 5)
     mirror = start()
@@ -564,3 +556,44 @@ def test_batch_after_one_that_the_source_has_compacted_is_compared_with_its_own_
     mirror.start_fetcher()
     mirror.advance(20)
     assert (mirror.row().state, list(mirror.values())) == (FetchState.FETCHING, list(range(11)))
+
+
+def list_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_partition_without_a_leader_is_reported_only_after_the_grace_period(source, start, caplog):
+    log = fill(source.create("t")[0], 1)
+    mirror = start()
+    source.down = {2}
+    log.elect(2)
+    mirror.advance(GRACE_MS / 1000 - 10)
+    assert (mirror.row().state, mirror.row().is_reconnecting, list_warnings(caplog)) == (FetchState.WAITING, True, [])
+    mirror.advance(30)
+    assert (mirror.row().state, mirror.row().is_reconnecting) == (FetchState.WAITING, False)
+    assert any(text.startswith("cannot fetch") for text in list_warnings(caplog))
+
+
+def test_each_step_of_a_rolling_restart_has_its_own_grace_period(source, start, caplog):
+    log = fill(source.create("t")[0], 1)
+    mirror = start()
+    for broker in (2, 1, 2, 1):
+        source.down = {broker}
+        log.elect(broker)
+        mirror.advance(25)
+        assert mirror.row().is_reconnecting
+        source.down = set()
+        mirror.advance(15)
+    assert (mirror.row().state, list_warnings(caplog)) == (FetchState.FETCHING, [])
+
+
+def test_unreachable_source_is_reported_only_after_the_grace_period(source, start, caplog):
+    fill(source.create("t")[0], 1)
+    mirror = start()
+    source.down = {1, 2, 3}
+    mirror.advance(GRACE_MS / 1000 - 10)
+    progress = mirror.mirror.progress()
+    assert (progress.error is not None, progress.is_reconnecting, list_warnings(caplog)) == (True, True, [])
+    mirror.advance(30)
+    assert not mirror.mirror.progress().is_reconnecting
+    assert len(list_warnings(caplog)) == 1

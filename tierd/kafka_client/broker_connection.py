@@ -128,6 +128,7 @@ class BrokerConnection:
         except DECODE_ERRORS as error:
             current.close()
             raise RequestFailed(f"invalid response to {request.name}: {error}") from None
+        self._settings.has_worked = True
         if throttle_ms > 0:
             throttle_s = min(throttle_ms, _MAX_THROTTLE_MS) / 1000
             self._throttled_until_s = max(self._throttled_until_s, time.monotonic() + throttle_s)

@@ -30,7 +30,7 @@ class UnsupportedProperty(UsageError):
         self.name = name
 
 
-@dataclass(frozen=True, slots=True, repr=False)
+@dataclass(slots=True, repr=False)
 class ConnectionSettings:
     client_id: str
     rack: str
@@ -38,6 +38,8 @@ class ConnectionSettings:
     tls: TlsReloader | None
     login: Login | None
     _properties: Mapping[str, str]
+    has_worked: bool = False
+    """Whether a broker has answered a request. A closed connection then says nothing about these settings."""
 
     def prepare(self) -> None:
         """Block until the first OAUTHBEARER token has been obtained, if one is needed. Raises TokenUnavailable."""
@@ -61,7 +63,7 @@ class ConnectionSettings:
             return f"cannot trust the broker's certificate: {text.partition('failed: ')[2]}; check {remedy}"
         if re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", text):
             return f"the broker requires a client certificate that it trusts and that has not expired: {text}"
-        if re.search("SSL|closed|disconnected|reset", text):
+        if re.search("SSL|closed|disconnected|reset", text) and not self.has_worked:
             certificate = " and the client certificate" if self.tls else ""
             return f"{text}; if this persists, check security.protocol={self.protocol}{certificate}"
         return text

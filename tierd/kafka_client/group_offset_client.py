@@ -1,8 +1,8 @@
 """Reads the committed offsets of consumer groups through a child process, which runs this module.
 
-librdkafka's admin client crashes with SIGSEGV if OffsetFetch returns NOT_COORDINATOR or COORDINATOR_NOT_AVAILABLE, as
-it does after a group's coordinator has moved. That must not end the caller, which may be uploading segments. The
-process is needed until https://github.com/confluentinc/librdkafka/issues/5040 is fixed.
+librdkafka's admin client crashes or fails an assertion if OffsetFetch returns NOT_COORDINATOR or
+COORDINATOR_NOT_AVAILABLE, as it does after a group's coordinator has moved. That must not end the caller, which may be
+uploading segments. The process is needed until https://github.com/confluentinc/librdkafka/issues/5040 is fixed.
 
 The processes exchange JSON lines over a socket: first the client properties, then requests and responses.
 `tierd.ipc` is not used because it requires an event loop, which the callers do not have.
@@ -11,6 +11,7 @@ The processes exchange JSON lines over a socket: first the client properties, th
 import ctypes
 import json
 import logging
+import os
 import signal
 import socket
 import subprocess
@@ -29,6 +30,7 @@ log = logging.getLogger(__name__)
 
 _COMMAND = (sys.executable, "-P", "-m", "tierd.kafka_client.group_offset_client")
 _PR_SET_DUMPABLE = 4
+_CRASH_STATUSES = (-signal.SIGSEGV, -signal.SIGABRT)
 _STARTUP_S = 30.0
 """How much longer than the request timeout a response may take."""
 
@@ -90,7 +92,7 @@ class GroupOffsetClient:
             if response is not None:
                 return {group: _decode(result) for group, result in response.items()}
             status = self._child.process.wait(_STARTUP_S)
-            reason = None if status == -signal.SIGSEGV else f"exit status {status}"
+            reason = None if status in _CRASH_STATUSES else f"exit status {status}"
         except (OSError, subprocess.TimeoutExpired) as error:
             reason = str(error)
         self.close()
@@ -173,9 +175,18 @@ def _to_group_offset(entry: Any) -> OffsetFetchEntry:
     return OffsetFetchEntry(entry.topic, entry.partition, entry.offset, entry.leader_epoch, metadata, entry.error)
 
 
+def _discard_native_output() -> None:
+    """Keep librdkafka's assertions out of the log, because the parent repeats the request. Tracebacks still appear."""
+    native_stderr = sys.stderr.fileno()
+    sys.stderr = os.fdopen(os.dup(native_stderr), "w")
+    with open(os.devnull, "wb") as null:
+        os.dup2(null.fileno(), native_stderr)
+
+
 def _serve() -> None:
     # A core dump would contain the Kafka credentials. RLIMIT_CORE does not apply to one that is piped to a program.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
+    _discard_native_output()
     logging.disable()  # the parent logs the same warnings about certificates, in the configured format
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the parent handles them
         signal.signal(number, signal.SIG_IGN)

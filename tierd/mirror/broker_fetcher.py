@@ -25,7 +25,7 @@ from tierd.kafka_client.source_cluster import (
 from tierd.mirror.fetch_limits import FetchLimits, LoopUsage
 from tierd.mirror.lane_policy import MIN_RESPONSE_BYTES, ResponseTiming, choose_response_bytes
 from tierd.mirror.overlap import trim_overlap
-from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
+from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.batch_walk import find_last_whole_batch
 from tierd.wire.errors import ErrorCode
@@ -324,7 +324,7 @@ class BrokerFetcher:
             if assignment.first_request > self._requests:
                 continue  # The response is for an earlier assignment.
             if fetched.error:
-                self.end(assignment, NotFetchable(describe_error(fetched.error)), fetched.error)
+                self.end(assignment, create_source_error(fetched.error), fetched.error)
             elif fetched.diverging_epoch is not None:
                 self.end(assignment, NotFetchable(f"broker {self.broker_id} reports a diverging leader epoch"))
             elif fetched.preferred_read_replica is not None and fetched.preferred_read_replica != self.broker_id:

@@ -12,7 +12,7 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.broker.common.ports import RemoteTier
 from tierd.kafka_client.source_cluster import FetchedPartition, OffsetKind
 from tierd.mirror.leader_queries import LeaderQueries
-from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
+from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error
 from tierd.mirror.record_match import DecodedBatch, decode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.view import LogSlice
@@ -54,7 +54,7 @@ class LeaderLog:
                 raise NotFetchable(f"offset {offset} has just expired in the source")
             self.ends_below_stored_log = True
         elif fetched.error:
-            raise NotFetchable(describe_error(fetched.error))
+            raise create_source_error(fetched.error)
         elif (fetched.high_watermark or 0) < self.partition.local.log.log_end:
             self.has_low_high_watermark = True
         return fetched
@@ -76,7 +76,7 @@ class LeaderLog:
         """Return the batch that `read_header` has found, with its records. Hold `leader.comparisons` while using it."""
         fetched = await self.leader.read(self.partition, offset, expected_bytes)
         if fetched.error:
-            raise NotFetchable(describe_error(fetched.error))
+            raise create_source_error(fetched.error)
         if not fetched.records:
             raise NotFetchable(describe_empty_response(offset))
         return decode_batch(fetched.records, f"the source's {self.partition.key}")

@@ -91,7 +91,7 @@ from tierd.mirror.batch_comparison import BatchComparison, RecordsUnavailable
 from tierd.mirror.compared_logs import BatchUnavailable, LeaderLog, StoredLog
 from tierd.mirror.divergence import DivergenceSearch
 from tierd.mirror.leader_queries import LeaderQueries
-from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
+from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.wire.errors import ErrorCode
 
@@ -275,7 +275,7 @@ class ContinuityCheck:
 
         fetched = await self.leader.probe(self.partition, tail.next_offset, 1, last_epoch=tail.leader_epoch)
         if fetched.error not in (ErrorCode.NONE, ErrorCode.OFFSET_OUT_OF_RANGE):
-            raise NotFetchable(describe_error(fetched.error))
+            raise create_source_error(fetched.error)
 
         # This is the leader's last epoch that is not above the tail's, with the offset at which it ends.
         epoch_end = fetched.diverging_epoch

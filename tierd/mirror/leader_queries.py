@@ -25,7 +25,7 @@ from tierd.kafka_client.source_cluster import (
     SourcePartition,
 )
 from tierd.mirror.fetch_limits import MAX_WAIT_MS, FetchLimits
-from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
+from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error
 from tierd.storage.format.batch_header import HEADER_BYTES
 
 _Query = TypeVar("_Query")
@@ -138,7 +138,7 @@ class LeaderQueries:
     async def list_offset(self, partition: MirroredPartition, kind: OffsetKind) -> int:
         result = await self._offsets[kind].query(partition.key, partition.metadata.leader_epoch)
         if result.error or result.offset is None:
-            raise NotFetchable(describe_error(result.error or -1))
+            raise create_source_error(result.error or -1)
         return result.offset
 
     async def probe(

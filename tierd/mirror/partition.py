@@ -17,10 +17,19 @@ class NotFetchable(TierdError):
     """A partition cannot be fetched at the moment. The message says why."""
 
 
-def describe_error(code: int) -> str:
+class AccessDenied(NotFetchable):
+    """The Kafka user lacks a permission on the topic."""
+
+
+def create_source_error(code: int) -> NotFetchable:
     if code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-        return "the source denies access; grant Read and Describe on the topic"
-    return f"the source responded with {error_name(code)}"
+        return AccessDenied("the source denies access; grant Read and Describe on the topic")
+    return NotFetchable(f"the source responded with {error_name(code)}")
+
+
+def may_be_routine(error: Exception) -> bool:
+    """Return whether routine work on the source can cause *error*, which then gets a grace period."""
+    return isinstance(error, NotFetchable) and not isinstance(error, AccessDenied)
 
 
 @dataclass(slots=True, eq=False)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from tierd.base.backoff import Backoff
 from tierd.base.errors import TierdError
+from tierd.base.grace_period import GracePeriod
 from tierd.base.ids import NO_ID
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
@@ -28,7 +29,7 @@ from tierd.mirror.archive_port import MirrorArchive
 from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Moved, Stalled
 from tierd.mirror.compared_logs import describe_empty_response
 from tierd.mirror.continuity import ContinuityCheck, Truncated
-from tierd.mirror.partition import MirroredPartition, NotFetchable
+from tierd.mirror.partition import MirroredPartition, NotFetchable, may_be_routine
 from tierd.mirror.resume_check import ResumeCheck
 from tierd.mirror.saved_state import SavedState
 from tierd.mirror.source import BACKOFF, Source
@@ -42,14 +43,12 @@ log = logging.getLogger(__name__)
 _RECOVERED_MS = 30_000
 """Failures are forgotten after this time in a session."""
 _TRANSIENT_FAILURES = 4
-"""A leader change causes no more than these. After more, failures are logged, a corrupt batch stops the partition, and
-the check no longer waits for an unavailable batch."""
+"""A leader change causes no more than these. After more, a corrupt batch stops the partition, the check no longer waits
+for an unavailable batch, and a failure without a grace period is logged."""
 _MAX_AWAITED_FAILURES = 8
 """`tierd copy` gives up after these, which take about 15 s."""
 _LASTING_STALLS = 2
 """These take 6 to 10 s."""
-_LEADER_CHANGE_MS = 10_000
-"""A shorter interruption does not degrade the health."""
 _REMOTE_BACKOFF = Backoff(1000, 10_000)
 _SPACE_POLL_MS = 1000
 
@@ -72,6 +71,12 @@ class PartitionTask:
     _session: _Session | None = field(default=None, init=False)
     _is_source_failure: bool = field(default=False, init=False)
     """Whether the last failure was not one of the local disk or of a batch."""
+    _grace: GracePeriod = field(init=False)
+    """Started while the failures may be due to routine work on the source."""
+    _progress_at_failure: tuple[int, int | None] | None = field(default=None, init=False)
+
+    def __post_init__(self) -> None:
+        self._grace = GracePeriod(self.broker.partitions.clock)
 
     def start(self) -> None:
         if (reason := self.state.stopped.get(str(self.partition.local.id))) is not None:
@@ -161,10 +166,7 @@ class PartitionTask:
         return local_log.first_open[0] if self.has_fetched(local_log.log_end) else None
 
     def _is_reconnecting(self) -> bool:
-        partition = self.partition
-        if not self._is_source_failure or partition.seen_ms is None or partition.stalls >= _LASTING_STALLS:
-            return False
-        return self.broker.partitions.clock.monotonic_ms() - partition.seen_ms < _LEADER_CHANGE_MS
+        return self._grace.is_running and self.partition.stalls < _LASTING_STALLS
 
     def has_fetched(self, offset: int) -> bool:
         """Return whether the log has the source's records below *offset*. Outside a session, they may have changed."""
@@ -340,6 +342,7 @@ class PartitionTask:
         reason = str(error)
         partition.failures += 1
         self._is_source_failure = isinstance(error, NotFetchable)
+        self._update_grace(error)
         is_lasting = partition.failures > _TRANSIENT_FAILURES
         if isinstance(error, UnsupportedBatch):
             self._stop(reason)
@@ -351,9 +354,18 @@ class PartitionTask:
             reason = await self._stop_truncated(error)
         if partition.is_stopped:
             return
-        if is_lasting and self.source.should_log(reason):
+        if is_lasting and not self._is_reconnecting() and self.source.should_log(reason):
             log.warning("cannot fetch: %s", reason, extra={"partition": str(partition.key)})
         partition.reason = reason
+
+    def _update_grace(self, error: Exception) -> None:
+        """Progress between two failures begins a new grace period. A session that achieves nothing does not."""
+        progress = self.partition.position, self.partition.complete_ms
+        if progress != self._progress_at_failure or not may_be_routine(error):
+            self._grace.reset()
+        self._progress_at_failure = progress
+        if may_be_routine(error):
+            self._grace.start()
 
     async def _stop_truncated(self, truncation: Truncated) -> str:
         """Stop the partition, and return the reason for the status.

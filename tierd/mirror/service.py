@@ -6,6 +6,7 @@ from collections.abc import Collection, Container, Iterator
 from contextlib import AbstractContextManager, suppress
 
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
+from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.manager import Topic
@@ -20,7 +21,7 @@ from tierd.mirror.archive_port import MirrorArchive
 from tierd.mirror.awaited_topics import AwaitedTopics
 from tierd.mirror.deleted_partition import list_abandoned_ends, record_unfetched
 from tierd.mirror.local_tail import LocalTail
-from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
+from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error, may_be_routine
 from tierd.mirror.partition_task import PartitionTask
 from tierd.mirror.resume_check import list_unknown_transactions
 from tierd.mirror.saved_state import PendingRefetch, SavedState
@@ -75,6 +76,8 @@ class Mirror:
         """The metadata of each topic whose local topic needs no change."""
         self._changing: dict[str, asyncio.Task[None]] = {}
         self._topic_errors: dict[str, str] = {}
+        self._logged_topic_errors: dict[str, str] = {}
+        self._topic_graces = GracePeriods[str](broker.partitions.clock)
         self._leader_queries: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
@@ -98,11 +101,13 @@ class Mirror:
             unreachable_since_ms=source.failing_since_ms,
             error=source.error,
             is_refused=source.is_refused,
+            is_reconnecting=source.is_reconnecting,
             fetched_bytes=source.limits.fetched_bytes,
             throttled_ms=source.limits.throttled_ms,
             partitions={part: task.progress(is_retiring=part.topic_id in retired) for part, task in self._iter_tasks()},
             source_topics=() if source.metadata is None else tuple(source.metadata.topics),
             topic_errors=dict(self._topic_errors),
+            changing_topics=frozenset(filter(self._topic_graces.is_running, self._topic_errors)),
             listed_ms=self._listed_ms,
             metadata_doubt=source.doubt,
         )
@@ -139,13 +144,16 @@ class Mirror:
 
     async def read_retention(self, topics: Collection[str]) -> dict[str, SourceRetention]:
         """Return the source's retention limits for the expiry warning, as far as any broker reveals them."""
+        failure = None
         for broker_id in () if self._source.metadata is None else self._source.metadata.brokers:
             try:
                 configs = await self._client.describe_configs(broker_id, topics, RETENTION_SETTINGS)
             except TierdError as error:
-                log.warning("cannot read the source's retention settings: %s", error)
+                failure = error
             else:
                 return {topic: SourceRetention.parse(config) for topic, config in configs.items()}
+        if failure is not None and not self._source.is_reconnecting:
+            log.warning("cannot read the source's retention settings: %s", failure)
         return {}
 
     async def _save_evidence(self) -> None:
@@ -252,21 +260,34 @@ class Mirror:
         for task in self._partitions.pop(name, {}).values():
             task.cancel()
         self._applied.pop(name, None)
-        self._topic_errors.pop(name, None)
+        self._clear_topic_error(name)
         self._missing_ms.pop(name, None)
 
     async def _change_topic(self, name: str) -> None:
         try:
             await self._reconcile_topic(name)
-            self._topic_errors.pop(name, None)
+            self._clear_topic_error(name)
         except (TierdError, OSError) as error:
-            if str(error) != self._topic_errors.get(name):
-                log.warning("cannot mirror the topic: %s", error, extra={"topic": name})
-            self._topic_errors[name] = str(error)
+            self._record_topic_error(name, error)
         finally:
             del self._changing[name]
         if not self._changing:
             self._advance_listed_ms()
+
+    def _record_topic_error(self, name: str, error: Exception) -> None:
+        self._topic_errors[name] = str(error)
+        if may_be_routine(error):
+            self._topic_graces.start(name)
+        else:
+            self._topic_graces.reset(name)
+        if not self._topic_graces.is_running(name) and str(error) != self._logged_topic_errors.get(name):
+            log.warning("cannot mirror the topic: %s", error, extra={"topic": name})
+            self._logged_topic_errors[name] = str(error)
+
+    def _clear_topic_error(self, name: str) -> None:
+        self._topic_errors.pop(name, None)
+        self._logged_topic_errors.pop(name, None)
+        self._topic_graces.reset(name)
 
     async def _reconcile_topic(self, name: str) -> None:
         local, listed, retired = self._broker.partitions.topic(name), self._get_listed(name), self._state.retired
@@ -321,7 +342,7 @@ class Mirror:
         """Create the local topic, or the partitions that *local* lacks."""
         retired = self._state.retired
         if listed.error or not listed.partitions:
-            raise NotFetchable(describe_error(listed.error))
+            raise create_source_error(listed.error)
         if sorted(listed.partitions) != list(range(len(listed.partitions))):
             raise NotFetchable("the source's metadata lacks some of its partitions")
         was_deleted = local is None and listed.topic_id in retired and name not in self._state.refetches

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from tierd.base.backoff import Backoff
 from tierd.base.errors import StartRefused, TierdError
+from tierd.base.grace_period import GracePeriod
 from tierd.broker.broker import Broker
 from tierd.kafka_client.source_cluster import (
     ClusterMetadata,
@@ -31,8 +32,6 @@ _LISTING_ATTEMPTS = 3
 """One finds a stale broker, the next gets the current brokers from another, and the last confirms those."""
 _MAX_FIRST_CHECK_MS = 10_000
 """If the bucket delays the first fetch for longer, the source may have deleted records since archiving began."""
-_MAX_UNCONFIRMED_MS = 30_000
-"""Kafka lists a dead broker for 9 s, or for 18 s with ZooKeeper. A census may then take several seconds."""
 _PROVISIONAL_CLUSTER_ID = "redpanda.initializing"
 """Every new Redpanda cluster reports this until it has chosen its id."""
 
@@ -56,12 +55,14 @@ class Source:
         """A wall clock time at which `metadata` was not out of date. None if the brokers have not confirmed it."""
         self.doubt: str | None = None
         """Why `metadata` may be out of date, once that has lasted for longer than a broker's failure explains."""
-        self._unconfirmed_since_ms: int | None = None
+        self._unconfirmed = GracePeriod(self._clock)
         self.is_first_contact = False
         """Whether no earlier run has seen the source, and this one did not have to wait for the bucket afterwards."""
         self._first_response_ms: int | None = None
         self.error: str | None = None
         self.failing_since_ms: int | None = None
+        self._failing = GracePeriod(self._clock)
+        self._logged_error: str | None = None
         self.is_refused = False
         self._census = BrokerCensus(client, self.tasks)
         self._lanes: dict[int, FetchLanes] = {}
@@ -81,7 +82,12 @@ class Source:
     @property
     def is_confirmed(self) -> bool:
         """Whether the brokers have confirmed the last metadata."""
-        return self.error is None and self._unconfirmed_since_ms is None
+        return self.error is None and not self._unconfirmed.is_started
+
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether a restart of the source explains `error`. It does not if the source has never responded."""
+        return self._failing.is_running and self.metadata is not None and not self.is_refused
 
     def get_leader(self, broker_id: int | None) -> LeaderQueries:
         if broker_id is None:
@@ -116,16 +122,10 @@ class Source:
                 await self._update_metadata()
             except (TierdError, OSError) as error:
                 failures += 1
-                self._unconfirmed_since_ms = None
-                self.doubt = None
-                self.is_refused |= isinstance(error, StartRefused | UnsupportedRequest)
-                if str(error) != self.error:
-                    log.warning("cannot fetch from the source: %s", error)
-                self.error, self.failing_since_ms = str(error), self.failing_since_ms or self._clock.now_ms()
+                self._record_failure(error)
             else:
-                if failures:
-                    log.info("the source is reachable again")
-                failures, self.error, self.failing_since_ms = 0, None, None
+                failures = 0
+                self._record_success()
             await on_refresh()
             refreshed.set()
             if failures:
@@ -135,6 +135,23 @@ class Source:
                 async with asyncio.timeout(self._broker.settings.mirror.refresh_ms / 1000):
                     await asyncio.sleep(_MIN_REFRESH_INTERVAL_S)
                     await self._is_wanted.wait()
+
+    def _record_failure(self, error: Exception) -> None:
+        self._unconfirmed.reset()
+        self.doubt = None
+        self.is_refused |= isinstance(error, StartRefused | UnsupportedRequest)
+        self.error = str(error)
+        self.failing_since_ms = self.failing_since_ms or self._clock.now_ms()
+        self._failing.start()
+        if not self.is_reconnecting and self.error != self._logged_error:
+            log.warning("cannot fetch from the source: %s", error)
+            self._logged_error = self.error
+
+    def _record_success(self) -> None:
+        if self.error is not None:
+            log.info("the source is reachable again")
+        self.error = self._logged_error = self.failing_since_ms = None
+        self._failing.reset()
 
     async def _update_metadata(self) -> None:
         """The census precedes the listing, because a stale broker may rejoin the cluster between the two."""
@@ -151,7 +168,7 @@ class Source:
                 continue
             if disagreement is None:
                 self.listed_ms = requested_ms
-                self._unconfirmed_since_ms = None
+                self._unconfirmed.reset()
                 self.doubt = None
                 return
             if not disagreement.differing:
@@ -160,10 +177,8 @@ class Source:
         self._note_unconfirmed(str(disagreement or "the list of brokers keeps changing"))
 
     def _note_unconfirmed(self, reason: str) -> None:
-        now_ms = self._clock.monotonic_ms()
-        if self._unconfirmed_since_ms is None:
-            self._unconfirmed_since_ms = now_ms
-        if now_ms - self._unconfirmed_since_ms < _MAX_UNCONFIRMED_MS:
+        self._unconfirmed.start()
+        if not self._unconfirmed.is_over:
             return
         self.doubt = (
             f"the source's metadata may be out of date: {reason}; check that all brokers are reachable, and connected "

@@ -1,6 +1,6 @@
 """How far a mirror has fetched from its source cluster. Plain values for status, metrics and recovery points."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -44,7 +44,7 @@ class PartitionProgress:
     unmarked_offset: int | None = None
     """The first offset of a transaction whose marker the source has lost, if no offset is free for another one."""
     is_reconnecting: bool = False
-    """Whether it waits for a reason that a leader change explains, and has not waited for longer than one takes."""
+    """Whether it waits for a reason that routine work on the source explains, within the grace period."""
 
     @property
     def lag_offsets(self) -> int | None:
@@ -64,6 +64,8 @@ class MirrorProgress:
     """Why the source is unreachable or refused."""
     is_refused: bool = False
     """The bootstrap servers belong to another cluster, or their protocol is too old."""
+    is_reconnecting: bool = False
+    """Whether a restart of the source explains `error`, within the grace period."""
     fetched_bytes: int = 0
     """The bytes of record batches received since startup."""
     throttled_ms: int = 0
@@ -77,3 +79,9 @@ class MirrorProgress:
     """Why the source may have other topics and leaders than those that are being fetched."""
     topic_errors: Mapping[str, str] = field(default_factory=dict)
     """By name, why a selected topic of the source cannot be mirrored."""
+    changing_topics: Collection[str] = ()
+    """Those of `topic_errors` that a creation or deletion in the source explains, within the grace period."""
+
+    @property
+    def lasting_topic_errors(self) -> dict[str, str]:
+        return {name: error for name, error in self.topic_errors.items() if name not in self.changing_topics}

@@ -199,6 +199,9 @@ class Summary:
         document = self.document
         for condition in self._list_conditions():
             self.problems[condition] = Cause([StatusFinding(None, condition)])
+        source_error = (document["source"] or {}).get("error")
+        if source_error and source_error not in self.problems:  # it is within its grace period
+            self.notes.append(source_error)
         self.notes += (note for note in _list_notes(document) if not self._is_announced(note))
         yield from _add_in_steps(self._add_partition, document["partitions"])
         yield from _add_in_steps(self._add_problem, document["problems"])

@@ -112,9 +112,10 @@ def describe_source(progress: MirrorProgress) -> SourceState:
     for part, item in progress.partitions.items():
         by_topic.setdefault(part.topic_id, []).append(item)
     followed = (item for item in progress.partitions.values() if item.state is not FetchState.RETIRING)
-    held = [f"{item.name}: {item.reason}" for item in followed if item.reason is not None]
-    held += (f"topic {name}: {reason}" for name, reason in progress.topic_errors.items())
-    problems = [progress.error, *held[:1], f"{len(held) - 1} more are not being fetched" if held[1:] else None]
+    held = [f"{item.name}: {item.reason}" for item in followed if item.reason is not None and not item.is_reconnecting]
+    held += (f"topic {name}: {reason}" for name, reason in progress.lasting_topic_errors.items())
+    error = None if progress.is_reconnecting else progress.error
+    problems = [error, *held[:1], f"{len(held) - 1} more are not being fetched" if held[1:] else None]
     return SourceState(
         cluster_id=progress.cluster_id,
         topics=tuple(_describe_topic(*item, progress.listed_ms) for item in by_topic.items()),

@@ -238,7 +238,7 @@ class WatchPipeline:
 
     def health_problems(self) -> list[str]:
         """Problems that degrade health, apart from unarchived partitions."""
-        return [*filter(None, [self.poller.error]), *self.pin_manager.health_problems()]
+        return [*filter(None, [self.poller.lasting_error]), *self.pin_manager.health_problems()]
 
     def notes(self) -> list[str]:
         """Return the `health_problems` and other status lines for the operator."""

@@ -15,6 +15,7 @@ from kit.fakes.metadata_client import OLD, Cluster
 from kit.harnesses.kafka_metadata import ArchivedMetadata
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.kafka_client.cluster_requests import NO_START_OFFSET, ErrorResponse, UnsupportedLogin
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest
@@ -83,6 +84,7 @@ class Fleet:
             policies=Mock(),
             delete_retention=Mock(),
             held=True,
+            clock=self.clocks[node],
             clock_guard=ClockGuard(self.clocks[node]),
             blocking=asyncio.to_thread,
             failures=self.failures,
@@ -225,6 +227,25 @@ def test_client_reconnects_after_a_failure(fleet):
     assert (fleet.archived.offsets("g"), fleet.nodes[1].notes()) == ({"t": 5}, [])
 
 
+@pytest.mark.parametrize("subject", ["cluster", "group", "listing", "acls"])
+def test_failure_that_a_restart_explains_is_reported_only_after_the_grace_period(fleet, subject, caplog):
+    fleet.step()
+    closed = RequestFailed("the connection was closed")
+    match subject:
+        case "cluster":
+            fleet.kafka.cluster_id = None
+        case "group":
+            fleet.kafka.unreadable["g"] = Unreadable.FAILED
+        case "listing":
+            fleet.kafka.listing_failures = [closed]
+        case "acls":
+            fleet.kafka.access["acls"] = closed
+    for is_reported in (False, True):
+        fleet.copy()
+        assert bool(fleet.nodes[1].notes()) == bool(caplog.records) == is_reported
+        fleet.clocks[1].advance(GRACE_MS)
+
+
 def test_unlisted_group_is_still_followed(fleet):
     fleet.step()
     fleet.kafka.unlisted, fleet.kafka.groups["g"]["t"] = {"g"}, 6
@@ -237,6 +258,8 @@ def test_unresponsive_coordinators_cost_one_batch(fleet):
     fleet.kafka.unreadable = dict.fromkeys(fleet.kafka.groups, Unreadable.FAILED)
     fleet.step()
     assert fleet.kafka.fetched == BATCH * fleet.kafka.polls
+    fleet.clocks[1].advance(GRACE_MS)
+    fleet.step()
     assert f"group g0\\x1b and {3 * BATCH - 1} more" in fleet.nodes[1].notes()[0]
 
 
@@ -530,9 +553,10 @@ def test_unreadable_acls_are_kept_as_stale(fleet):
     for failure, state in ((timeout, ReadState.FAILED), (denial, ReadState.DENIED), (timeout, ReadState.DENIED)):
         fleet.clocks[1].advance(1000)
         fleet.kafka.access["acls"] = failure
-        assert fleet.copy().outcome is CommandOutcome.DONE
+        result = fleet.copy()
+        assert (result.outcome, "ACLs are not archived" in result.detail) == (CommandOutcome.DONE, True)
         assert read_archived_access(fleet.bucket).file.acls == AccessTable(state, (ACL,), read_ms)
-        assert "ACLs are not archived" in fleet.nodes[1].notes()[0]
+        assert bool(fleet.nodes[1].notes()) == (state is ReadState.DENIED)
 
 
 def test_cluster_without_security_causes_no_notes_and_no_further_writes(fleet):

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import TierdError
+from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import PartitionId
 from tierd.base.text import printable
 from tierd.broker.partitions.manager import PartitionManager
@@ -65,6 +66,8 @@ class SourceMonitor:
         self._clock = partitions.clock
         self._read_retention = read_retention
         self._problems: list[Problem] | None = None
+        self._replaced = GracePeriods[str](self._clock)
+        """The topics that were created again, and whose old history is still being uploaded."""
         self._started_ms = self._clock.now_ms()
         saved = json.loads(partitions.registry.get(_LAG_KEY) or "{}")
         self._earlier_ms: dict[PartitionId, int] = {
@@ -236,6 +239,11 @@ class SourceMonitor:
         since = format_utc(progress.unreachable_since_ms)
         return f"cannot fetch from the source cluster since {since}: {printable(progress.error)}; retrying"
 
+    @property
+    def lasting_error(self) -> str | None:
+        """`error`, unless a restart of the source still explains it."""
+        return None if self.progress.is_reconnecting else self.error
+
     def describe_cluster(self) -> dict[str, object]:
         """Return `source` of `tierd status --json`."""
         progress = self.progress
@@ -258,10 +266,11 @@ class SourceMonitor:
         progress = self.progress
         if progress.metadata_doubt is not None:
             yield Problem(ProblemKind.NOT_FETCHED, progress.metadata_doubt, path="source")
-        for topic, error in progress.topic_errors.items():
+        for topic, error in progress.lasting_topic_errors.items():
             yield Problem(ProblemKind.NOT_FETCHED, f"not fetched: {printable(error)}", topic=topic)
         retiring = {row.name.topic for row in progress.partitions.values() if row.state is FetchState.RETIRING}
-        for topic in sorted(retiring.intersection(progress.source_topics)):
+        self._replaced.update(retiring.intersection(progress.source_topics))
+        for topic in sorted(filter(self._replaced.is_over, retiring)):
             yield Problem(ProblemKind.NOT_FETCHED, f"not fetched: {_AWAITS_UPLOAD}", topic=topic)
         for part, fetched in progress.partitions.items():
             is_stopped = fetched.state is FetchState.STOPPED

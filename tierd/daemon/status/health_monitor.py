@@ -137,8 +137,8 @@ class HealthMonitor:
         failing, degraded = list_refusal_conditions(
             self._broker.partitions, self._tierer, self._broker.settings, is_mirror=source is not None
         )
-        if source is not None and source.error:
-            degraded.insert(0, source.error)
+        if source is not None and source.lasting_error:
+            degraded.insert(0, source.lasting_error)
         if not any(directory.find_refusal() for directory in directories):
             degraded += _describe_full_state_directory(self._broker.settings.state_dir)
         degraded += [

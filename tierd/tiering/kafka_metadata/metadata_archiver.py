@@ -11,15 +11,18 @@ from functools import partial
 from typing import Protocol
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.grace_period import GracePeriod
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.text import printable
 from tierd.config.unmatched_patterns import describe_unmatched
 from tierd.kafka_client.admin import ClusterUnavailable
+from tierd.kafka_client.cluster_requests import AccessResponses
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.metadata.group_offset_files import GroupFile
-from tierd.remote.metadata.kafka_access import encode_kafka_access, parse_kafka_access
+from tierd.remote.metadata.kafka_access import KafkaAccessFile, encode_kafka_access, parse_kafka_access
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups, parse_kafka_groups
+from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.remote.metadata.kafka_topic_settings import (
     KafkaTopicFile,
     KafkaTopicSettings,
@@ -109,16 +112,22 @@ class MetadataArchiver:
         self._has_unstored_change = False
         self._denied: Sequence[str] = ()
         self._failed: Sequence[str] = ()
+        self._unlisted: Sequence[str] = ()
+        self._failing = GracePeriod(context.clock)
+        self._reported: Sequence[str] = ()
+        """The warnings of the last poll, except those that a broker's restart may still explain."""
         self._unread_access: Sequence[str] = ()
+        self._access_failing = GracePeriod(context.clock)
+        self._reported_access: Sequence[str] = ()
         self._unmatched: Sequence[str] = ()
         self._log_throttle = FailureLogThrottle()
 
     def notes(self) -> list[str]:
         """Return the warnings of the last poll, and the topic patterns that matched nothing in it."""
-        return [*self._list_warnings(), *self._unread_access, *self._unmatched]
+        return [*self._reported, *self._reported_access, *self._unmatched]
 
     def _list_warnings(self) -> list[str]:
-        return [*self._denied, *self._failed]
+        return [*self._denied, *self._unlisted, *self._failed]
 
     def close(self) -> None:
         self._reader.close()
@@ -239,9 +248,7 @@ class MetadataArchiver:
         loaded = await self._context.blocking(partial(self._access.load, reread=is_thorough))
         responses, requested_ms = await self._reader.read_access()
         file = await self._reader.run_in_thread(partial(merge_access, loaded.content, responses, requested_ms))
-        notes = list(describe_unread_access(file, responses, self._reader.section))
-        _log_new_notes(notes, self._unread_access)
-        self._unread_access = notes
+        self._set_access_warnings(file, responses)
         if loaded.is_damaged or is_write_due(loaded.content, file):
             await self._context.blocking(partial(self._access.write, loaded, file))
 
@@ -259,7 +266,7 @@ class MetadataArchiver:
         except ClusterUnavailable as error:
             self._set_warnings(self._denied, [f"cannot read {_SUBJECT}: {printable(str(error))}"])
             raise
-        self._set_warnings(poll.denied, poll.failed)
+        self._set_warnings(poll.denied, poll.failed, poll.unlisted)
         await self._check_patterns(poll.topic_names)
         await context.blocking(partial(self._refresh_histories, poll.seen.topics))
         new = await self._merge(old, poll.seen)
@@ -336,13 +343,23 @@ class MetadataArchiver:
         with bucket.transfers.group() as group:
             self._histories = current | dict(zip(changed, group.imap(read, changed), strict=True))
 
-    def _set_warnings(self, denied: Sequence[str], failed: Sequence[str]) -> None:
-        for resolved in set(self._list_warnings()) - {*denied, *failed}:
+    def _set_warnings(self, denied: Sequence[str], failed: Sequence[str], unlisted: Sequence[str] = ()) -> None:
+        self._denied, self._failed, self._unlisted = denied, failed, unlisted
+        self._failing.update(holds=bool(failed or unlisted))
+        reported = self._list_warnings() if self._failing.is_over else denied
+        for resolved in set(self._reported).difference(reported):
             self._log_throttle.well(resolved)
-        self._denied, self._failed = denied, failed
-        for warning in self._list_warnings():
+        self._reported = reported
+        for warning in reported:
             if (times := self._log_throttle.failed(warning)) is not None:
                 log.warning("%s", warning, extra={"times": times})
+
+    def _set_access_warnings(self, file: KafkaAccessFile, responses: AccessResponses) -> None:
+        self._unread_access = list(describe_unread_access(file, responses, self._reader.section))
+        self._access_failing.update(holds=any(table.state is ReadState.FAILED for table in file.tables.values()))
+        if not self._access_failing.is_running:
+            _log_new_notes(self._unread_access, self._reported_access)
+            self._reported_access = self._unread_access
 
     def _record_failure(self, error: Exception) -> None:
         if (times := self._log_throttle.failed(Operation.KAFKA_METADATA)) is not None:

@@ -48,6 +48,8 @@ class Poll:
     """A warning for each missing permission, and for whatever else another poll may never resolve."""
     failed: Sequence[str]
     """A warning for everything else that could not be read."""
+    unlisted: Sequence[str] = ()
+    """A warning if a broker has listed only its consumer groups. Unlike `failed`, it delays no command."""
 
 
 class MetadataReader:
@@ -148,10 +150,14 @@ class MetadataReader:
             ends_requested_ms=requested_ms,
         )
         denied = list(_describe_denied(listing, described, self._configs_denied, unread, self.section))
-        denied += _describe_unsupported(listing, unread)
+        denied += _describe_unsupported(unread)
         failed = list(_describe_failed(listing, described, configs, unread))
         self._has_failed = bool(failed)
-        return Poll(seen, listing.brokers, listing.topics.keys(), denied, failed)
+        unlisted = list(_describe_unlisted(listing))
+        if seen.inventory.listing is not ReadState.FAILED:  # another poll will not resolve it
+            denied += unlisted
+            unlisted = []
+        return Poll(seen, listing.brokers, listing.topics.keys(), denied, failed, unlisted)
 
     async def _describe_again(
         self, names: Collection[str], earlier: Mapping[str, TopicDescription]
@@ -295,10 +301,13 @@ def _describe_denied(
         yield f"settings are not archived: {lacks} the DescribeConfigs permission on {describe_names('topic', configs)}"
 
 
-def _describe_unsupported(listing: ClusterListing, groups: Mapping[str, Unreadable]) -> Iterator[str]:
+def _describe_unlisted(listing: ClusterListing) -> Iterator[str]:
     if listing.typed.failures and not listing.group_errors:
         reason = min(map(str, listing.typed.failures))
         yield f"Streams-protocol groups and share groups may be missing from the archive: {reason}"
+
+
+def _describe_unsupported(groups: Mapping[str, Unreadable]) -> Iterator[str]:
     for cause in (Unreadable.UNSUPPORTED, Unreadable.UNSUPPORTED_LOGIN):
         if names := _having(groups, cause):
             yield f"the offsets of {describe_names('group', names)} are not archived: {cause.state.explanation}"

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from tierd.base.clock import Clock
+from tierd.base.grace_period import GracePeriod
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.kafka_client.admin import ClusterUnavailable
@@ -149,6 +150,7 @@ class ClusterPoller:
     error: str | None = None
     """Why the last poll failed, or None."""
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    _failing: GracePeriod = field(init=False)
     _changes: Subscription = field(init=False)
     _active: dict[PartitionId, _ActiveSegment] = field(default_factory=dict)
     _checkpoints: list[bytes] | None = None
@@ -163,6 +165,13 @@ class ClusterPoller:
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
         self.end_offsets.on_change = self.broker.changes.mark
+        self._failing = GracePeriod(self.clock)
+
+    @property
+    def lasting_error(self) -> str | None:
+        """`error`, unless a restart of the cluster still explains it. It does not if no poll has ever succeeded."""
+        has_responded = self._replicas_at_refresh is not None
+        return None if has_responded and not self._failing.is_over else self.error
 
     @property
     def needs_metadata(self) -> bool:
@@ -185,10 +194,12 @@ class ClusterPoller:
             self.broker.set_topics(await self.run_in_thread(lambda: self.cluster.topics(on_disk, stale)))
         except ClusterUnavailable as error:
             self.error = f"cannot refresh partition leaders; using the last known ones: {error}"
-            if (times := self._log_throttle.failed("cluster")) is not None:
+            self._failing.start()
+            if self.lasting_error and (times := self._log_throttle.failed("cluster")) is not None:
                 log.warning("%s", self.error, extra={"times": times})
             return
         self.error, self._replicas_at_refresh, self.refreshed_ms = None, replicas.by_topic, started_ms
+        self._failing.reset()
         self._log_throttle.well("cluster")
         self.end_offsets.new_epochs -= {part for part, epoch in epochs.items() if known[part].leader_epoch == epoch}
 

@@ -16,6 +16,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.errors import TierdError
+from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import Span, intersect, uncovered
@@ -101,6 +102,7 @@ class LeadershipManager:
     displaced: DisplacedCopies = field(init=False)
     _view_builders: dict[PartitionId, UploadViewBuilder] = field(default_factory=dict)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    _blocked: GracePeriods[PartitionId] = field(init=False)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _changes: Subscription = field(init=False)
     _unacquired: set[PartitionId] = field(default_factory=set)
@@ -122,6 +124,7 @@ class LeadershipManager:
     """The monotonic time before which a failed slicing is not repeated."""
 
     def __post_init__(self) -> None:
+        self._blocked = GracePeriods(self.context.clock)
         self._changes = self.broker.changes.subscribe()
         self.displaced = DisplacedCopies(self.context, self.spawn)
         self.ownership.on_fenced = self.broker.changes.mark
@@ -495,6 +498,9 @@ class LeadershipManager:
     def _record_blocker(self, replica: Replica, error: Exception) -> None:
         is_transient = isinstance(error, ClaimLost | FileNotFoundError)
         self._set_blocker(replica.id, Blocker(str(error), is_transient, is_unavailability(error)))
+        self._blocked.start(replica.id)
+        if is_transient and self._blocked.is_running(replica.id):
+            return
         if (times := self._log_throttle.failed(replica.id)) is not None:
             log.warning("partition is not archived: %s", error, extra={"partition": str(replica.name), "times": times})
 
@@ -503,6 +509,7 @@ class LeadershipManager:
             return
         if blocker is None:
             del self.blockers[part]
+            self._blocked.reset(part)
         else:
             self.blockers[part] = blocker
         self.broker.changes.mark(part)

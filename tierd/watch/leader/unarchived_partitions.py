@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
+from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -20,9 +21,6 @@ from tierd.watch.leader.leadership import LeadershipManager
 from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.replicas import Replica
 from tierd.watch.pins.pin_manager import PinManager
-
-GRACE_MS = 30_000
-"""How long a state may last that is normal during topic creation, deletion or a leader election."""
 
 
 class _Finding(NamedTuple):

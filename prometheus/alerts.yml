@@ -41,6 +41,14 @@ groups:
           summary: "The mirror cannot fetch from its source cluster"
           runbook: docs/troubleshooting.md#tierdsourceunreachable
 
+      - alert: TierdKafkaLoginFailing
+        expr: tierd_problems{kind="login"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Kafka refuses tierd's credentials, so archiving stops at the next restart"
+          runbook: docs/troubleshooting.md#tierdkafkaloginfailing
+
       - alert: TierdSourceDataAtRisk
         expr: tierd_problems{kind=~"stopped|expiring"} > 0
         for: 2m
@@ -129,7 +137,7 @@ groups:
           runbook: docs/troubleshooting.md#tierddatadamaged
 
       - alert: TierdProblem
-        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing|stopped|expiring|wal"} > 0
+        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing|stopped|expiring|wal|login"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:

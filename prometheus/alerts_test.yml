@@ -54,6 +54,16 @@ tests:
         eval_time: 2h30m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: TierdKafkaLoginFailing
+    interval: 1m
+    input_series:
+      - {series: 'tierd_problems{kind="login",instance="bad"}', values: 0x10 1x200}
+      - {series: 'tierd_problems{kind="login",instance="good"}', values: 0x10 1 1 0x200}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdKafkaLoginFailing",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: TierdSourceDataAtRisk
     interval: 1m
     input_series:

@@ -12,6 +12,7 @@ from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
 from tierd.broker.handler_table import build_handlers
 from tierd.broker.maintenance.file_monitor import FileMonitor
+from tierd.broker.monitoring.login import LoginState
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.network.listeners import Listeners
@@ -63,6 +64,7 @@ class Broker:
         self.housekeeping_task: asyncio.Task[None] | None = None
         """Ends when the broker stops, or with an error that must terminate the daemon."""
         self.source: SourceMonitor | None = None
+        self.kafka_login: LoginState | None = None
         """In mirror mode, the daemon sets it before the broker starts."""
         self.serve_options: tuple[str, ...] = ()
         """The words with which `tierd serve` starts this daemon again. The daemon sets them."""

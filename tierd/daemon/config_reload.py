@@ -7,9 +7,9 @@ from dataclasses import asdict
 
 from tierd.base.errors import UsageError
 from tierd.broker.broker import Broker
-from tierd.config.load import SettingsError
 from tierd.config.model import Settings
 from tierd.config.reload import UNCHANGED, Change, apply_live_settings, find_changes
+from tierd.daemon.kafka_login import KafkaLoginMonitor
 from tierd.daemon.startup.assembly import tierer_options
 from tierd.tierer.client import TiererClient
 from tierd.web.control_socket import Progress, Request, Response
@@ -23,7 +23,14 @@ SettingsLoader = Callable[[], Settings]
 class ConfigReloader:
     """Applies changed settings to the broker and the tierer. Event loop thread only."""
 
-    def __init__(self, broker: Broker, tierer: TiererClient | None, load_settings: SettingsLoader) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        tierer: TiererClient | None,
+        load_settings: SettingsLoader,
+        login: KafkaLoginMonitor | None,
+    ) -> None:
+        self._login = login
         self._broker = broker
         self._tierer = tierer
         self._load_settings = load_settings
@@ -32,11 +39,13 @@ class ConfigReloader:
     async def reload(self) -> tuple[Change, ...]:
         """Load the settings again, apply those that can change without a restart, and return all differences.
 
-        Raise SettingsError if the new settings are invalid. Nothing is changed in that case.
+        Raise UsageError if the new settings or Kafka credentials are invalid. Nothing is changed in that case.
         """
         async with self._lock:
             current = self._broker.settings
             diff, settings = await asyncio.to_thread(lambda: _compare(current, self._load_settings()))
+            if self._login is not None and (credentials := await self._login.reload()) is not None:
+                diff += (credentials,)
             if settings != current:
                 self._broker.reconfigure(settings)
                 if self._tierer is not None:
@@ -54,14 +63,14 @@ class ConfigReloader:
             try:
                 if not await self.reload():
                     log.info("no settings changed")
-            except SettingsError as error:
+            except UsageError as error:
                 log.error("%s: %s", UNCHANGED, error)
 
     async def handle_request(self, request: Request, progress: Progress) -> Response:
         """Handle `tierd config reload`. The result is [{path, before, after, live}]."""
         try:
             return Response([asdict(change) for change in await self.reload()])
-        except SettingsError as error:
+        except UsageError as error:
             raise UsageError(f"{UNCHANGED}:\n{error}") from error
 
 

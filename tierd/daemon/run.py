@@ -20,6 +20,7 @@ from tierd.daemon.commands.table import create_handlers
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
 from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.erase.command import EraseCommand
+from tierd.daemon.kafka_login import KafkaLoginMonitor, create_login_monitor
 from tierd.daemon.mirroring import Mirroring, create_source_client
 from tierd.daemon.remote_binding import record_remote
 from tierd.daemon.split_group_warning import warn_of_split_groups
@@ -96,6 +97,7 @@ class _Daemon:
         self._exclusion_log = ExclusionLog()
         self._source = create_source_client(settings) if mode_of(settings).mirrors_cluster else None
         self._mirroring: Mirroring | None = None
+        self._login: KafkaLoginMonitor | None = None
         self._recovery: Recovery | None = None
 
     @property
@@ -165,7 +167,9 @@ class _Daemon:
         self._log_excluded_topics(broker)
         monitor = HealthMonitor(broker, tierer)
         OUTAGE_LOG_FILTER.is_outage = lambda: monitor.outage is not None
-        reloader = ConfigReloader(broker, tierer, self._load_settings)
+        if tierer is not None and mode_of(self._settings).has_source:
+            self._login = broker.kafka_login = create_login_monitor(broker, tierer, self._source)
+        reloader = ConfigReloader(broker, tierer, self._load_settings, self._login)
         erase = EraseCommand(broker, tierer, self._storage.disk)
         commands = create_handlers(broker, tierer, self._settings.state_dir, erase, self._mirroring)
         commands = with_auditing({**commands, "reload": reloader.handle_request}, broker.components.audit)
@@ -254,6 +258,8 @@ class _Daemon:
         if self._recovery is not None:
             tasks.append(asyncio.ensure_future(self._recovery.maintain_records()))
         tasks.append(asyncio.ensure_future(clock_monitor.run()))
+        if self._login is not None and self._login.is_needed:
+            tasks.append(asyncio.ensure_future(self._login.run()))
         if tierer is not None and mode_of(self._settings).follows_cluster:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
         fetching = None if self._mirroring is None else asyncio.ensure_future(self._mirroring.run())

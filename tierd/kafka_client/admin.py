@@ -6,6 +6,7 @@ Caching and retry policy belong to the callers.
 import logging
 import struct
 import threading
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from itertools import islice
@@ -75,6 +76,7 @@ class KafkaAdmin:
         """*properties* include `bootstrap.servers`. Errors name *source* as their origin. Raises UsageError."""
         self.properties, self.timeout_s, self._source = normalize_properties(properties), timeout_s, source
         self._tokens = create_token_cache(self.properties) if self.properties["bootstrap.servers"] else None
+        self._changed_properties: deque[Mapping[str, str]] = deque(maxlen=1)
         self._opening = threading.Lock()
         self.connection_error: KafkaError | None = None
         """The last connection failure of any client of this object. `poll` updates it."""
@@ -84,6 +86,7 @@ class KafkaAdmin:
         """The longest delay that a broker has imposed since the caller reset this. `poll` updates it."""
         self._client: AdminClient | None = None
         self._client_tls: TlsConfig | None = None
+        self._client_properties = self.properties
         self._client_servers = ""
         self._offset_client: OffsetQueryClient | None = None
         self._has_warned_of_fallback = False
@@ -95,14 +98,25 @@ class KafkaAdmin:
         destroyed one never end.
         """
         with self._opening:
+            self._apply_changed_properties()
             client = self._client
             if client is None:
                 return self._replace_client(self.properties["bootstrap.servers"])
-            if self._load_tls() is self._client_tls:
+            if self._load_tls() is self._client_tls and self.properties is self._client_properties:
                 return client
             renewed = self._replace_client(self._client_servers)
             _keep_alive(client, self.timeout_s + _RETIREMENT_S)
             return renewed
+
+    def change_properties(self, properties: Mapping[str, str]) -> None:
+        """Have later requests use new connections with these valid *properties*. This does not block."""
+        self._changed_properties.append(properties)
+
+    def _apply_changed_properties(self) -> None:
+        if self._changed_properties:
+            self.properties = normalize_properties(add_admin_defaults(self._changed_properties.pop()))
+            self._tokens = create_token_cache(self.properties)
+            self._offset_client = self.connection_error = None
 
     def reconnect(self, addresses: Iterable[str]) -> None:
         """Replace the connections. The new ones may also start at these brokers. Raises like `create_client`."""
@@ -113,6 +127,7 @@ class KafkaAdmin:
         tls = self._load_tls()
         client = self.create_client(AdminClient, {**self.properties, "bootstrap.servers": servers})
         self._client, self._client_tls, self._client_servers = client, tls, servers
+        self._client_properties = self.properties
         return client
 
     def _load_tls(self) -> TlsConfig | None:
@@ -225,6 +240,7 @@ class KafkaAdmin:
         from tierd.kafka_client.offset_query_client import OffsetQueryClient  # loads kio, which is slow
 
         with self._opening:
+            self._apply_changed_properties()
             try:
                 self._offset_client = self._offset_client or OffsetQueryClient(self.properties, self.timeout_s)
             except UsageError as error:  # not remembered, because a TLS file may be unreadable only for now
@@ -273,8 +289,12 @@ def _keep_alive(client: AdminClient, duration_s: float) -> None:
     timer.start()
 
 
+def add_admin_defaults(properties: Mapping[str, str]) -> dict[str, str]:
+    return {"client.id": "tierd", "log_level": "0", **properties}
+
+
 def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:
-    return KafkaAdmin({"client.id": "tierd", "log_level": "0", **properties}, timeout_s, "invalid client properties")
+    return KafkaAdmin(add_admin_defaults(properties), timeout_s, "invalid client properties")
 
 
 def describe_names(kind: str, names: Collection[str]) -> str:

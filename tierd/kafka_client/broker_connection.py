@@ -61,7 +61,6 @@ class BrokerConnection:
         self.cluster_id: str | None = None
         """The caller records here what the current socket has reported. A new socket clears it."""
         self._host, self._port, self._settings = host, port, settings
-        self._is_iam = settings.login is not None and settings.login.is_iam
         self._slots, self._connecting = asyncio.Semaphore(max_in_flight), asyncio.Lock()
         self._socket: BrokerSocket | None = None
         self._connect_failure: RequestFailed | None = None
@@ -70,6 +69,10 @@ class BrokerConnection:
         self._throttled_until_s = 0.0
         self._replace_at_s = math.inf
         self._is_closed = False
+
+    @property
+    def _is_iam(self) -> bool:
+        return self._settings.login is not None and self._settings.login.is_iam
 
     @property
     def is_connected(self) -> bool:
@@ -111,6 +114,11 @@ class BrokerConnection:
                 if isinstance(error, _FAILURES):
                     raise self._explain(error) from None
                 raise
+
+    def change_settings(self, settings: ConnectionSettings) -> None:
+        """Replace the socket before the next request, because its user may be about to lose its permissions."""
+        self._settings = settings
+        self._replace_at_s = 0.0
 
     def format_error(self, reason: str) -> str:
         return printable(f"broker {self._host}:{self._port}: {reason}", 800)
@@ -180,6 +188,7 @@ class BrokerConnection:
         self._require_open()
         current = self._socket = await self._open_socket()
         self.cluster_id = None
+        self._replace_at_s = math.inf
         try:
             self._require_open()
             current.versions = await fetch_versions(current)

@@ -92,6 +92,12 @@ class ClusterConnections:
     async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
         return await self._request_metadata(self._broker(broker_id), sorted(names), self._decode_some_topics)
 
+    def change_properties(self, properties: Mapping[str, str]) -> None:
+        """Log in again with *properties* before each connection's next request. Raises UsageError."""
+        self._settings = connection_settings(properties)
+        for connection in self._connections.values():
+            connection.change_settings(self._settings)
+
     def close(self) -> None:
         self._is_closed = True
         for connection in self._connections.values():

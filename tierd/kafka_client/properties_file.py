@@ -7,6 +7,7 @@ import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -46,8 +47,13 @@ def read_client_file(file: Path) -> dict[str, str]:
     if properties and not any(CLIENT_NAME.fullmatch(name) or _APPLICATION_NAME.fullmatch(name) for name in properties):
         raise UsageError(f"{shown} has no client property; it should have lines such as security.protocol=SSL")
     if "security.protocol" not in properties and (prefixed := next(filter(_PROTOCOL_NAME.search, properties), None)):
-        log.warning("%s: %s has no effect; remove the prefix from the TLS and SASL properties", shown, prefixed)
+        _warn_of_prefix_once(shown, prefixed)
     return properties
+
+
+@cache
+def _warn_of_prefix_once(file: str, name: str) -> None:
+    log.warning("%s: %s has no effect; remove the prefix from the TLS and SASL properties", file, name)
 
 
 def _is_unfinished(name: str, value: str, next_value: str) -> bool:

@@ -188,5 +188,8 @@ class SourceCluster(Protocol):
     async def close_lane(self, broker_id: int, lane: int) -> None:
         """End the session and the connection of a lane that has no call in progress. It never fails."""
 
+    def change_properties(self, properties: Mapping[str, str]) -> None:
+        """Log in again with these client properties before the next requests. Raises UsageError."""
+
     def close(self) -> None:
         """Close all connections at once. Calls in progress fail."""

@@ -28,6 +28,7 @@ class ProblemKind(StrEnum):
     UNIDENTIFIED = "unidentified"
     DISPLACED = "displaced"
     WAL = "wal"
+    LOGIN = "login"
     UNARCHIVED = "unarchived"
     """This kind and the next come from archiving failures, which the daemon adds."""
     FAILING = "failing"

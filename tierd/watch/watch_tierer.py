@@ -242,6 +242,10 @@ class WatchTierer(BaseTierer):
         repair = self._repair_topic_files, self.context.options.remote.refresh_interval_ms
         super().schedule((self._monitor, _MONITOR_INTERVAL_MS), repair, *extra_jobs)
 
+    def _change_client_properties(self, properties: Mapping[str, str]) -> None:
+        self.pipeline.poller.cluster.change_properties(properties)
+        self.kafka_metadata.change_client_properties(properties)
+
     async def _repair_topic_files(self) -> None:
         """Rewrite the corrupt topic files that the last scan of the bucket has found."""
         for key in map(self.context.bucket.keys.parse, self._inventory.unreadable):

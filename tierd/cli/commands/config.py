@@ -107,7 +107,8 @@ def show(options: CommandLineOptions, effective: bool, topic: str | None, with_s
 def reload(options: CommandLineOptions, as_json: bool) -> int:
     """Make the running daemon reload its configuration file, as SIGHUP does, and print what changed.
 
-    Changes that need a restart are listed. Exits with 2 if the file is invalid; no setting is changed in that case.
+    It also reads the file of Kafka client properties. Changes that need a restart are listed. Exits with 2 if a file is
+    invalid, or if Kafka refuses changed credentials; no setting is changed in that case.
     """
     try:
         socket = load(options).control_socket

@@ -433,7 +433,7 @@ async def assemble_read_only(
 
 
 def tierer_options(settings: Settings, running: TiererOptions | None = None) -> TiererOptions:
-    """A reload passes the *running* options, because the file of client properties is read only at startup."""
+    """A reload passes the *running* options, whose client properties only `KafkaLoginMonitor` changes."""
     mode, watch, mirror = mode_of(settings), running and running.watch, running and running.mirror
     return TiererOptions(
         remote=settings.remote,

@@ -6,7 +6,7 @@ are in use are not tested, because they depend on the moment and the user; `tier
 
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -82,7 +82,7 @@ def _list_checks(settings: Settings, registry: Registry | None) -> Iterator[_Che
         yield "tierd.audit.file", partial(_check_audit_file, settings.access.audit_file)
     yield "data", partial(_check_data_dirs, settings)
     if mode_of(settings).reads_broker_files:
-        yield "watch.client", partial(_check_kafka_client, settings)
+        yield "watch.client", partial(check_source_client, settings)
         yield "watch.log.dirs", partial(_check_log_dirs, settings)
     if mode_of(settings).mirrors_cluster:
         yield "mirror.client", partial(check_source_client, settings)
@@ -209,22 +209,24 @@ def _check_data_dirs(settings: Settings) -> None:
         cluster_id = cluster_id or (None if meta is None else meta.cluster_id)
 
 
-def _check_kafka_client(settings: Settings) -> None:
+def check_source_client(settings: Settings) -> None:
+    """Raise TierdError if the properties for connecting to the archived cluster are invalid. Nothing connects."""
+    check_client_properties(settings, load_source_properties(source_of(settings)))
+
+
+def check_client_properties(settings: Settings, properties: Mapping[str, str]) -> None:
+    """Raise UsageError unless the mode's clients accept *properties*. Nothing connects."""
+    if mode_of(settings).mirrors_cluster:
+        from tierd.kafka_client.connection_settings import connection_settings  # slow to import
+
+        connection_settings(properties)
+        if not settings.mirror.client.values:  # only these can name properties that concern librdkafka alone
+            return
     from tierd.watch.cluster.cluster_client import ClusterClient  # confluent-kafka is slow to import
 
     # Without bootstrap servers, the client validates its properties and connects nowhere.
     offline = {"bootstrap.servers": "", "metadata.broker.list": "", "log_level": "0"}
-    source = source_of(settings)
-    ClusterClient(load_source_properties(source) | offline, SystemClock())
-
-
-def check_source_client(settings: Settings) -> None:
-    """Raise TierdError if a mirror's client properties are invalid. Nothing connects."""
-    from tierd.kafka_client.connection_settings import connection_settings  # slow to import
-
-    connection_settings(load_source_properties(settings.mirror))
-    if settings.mirror.client.values:  # only these can name properties that concern librdkafka alone
-        _check_kafka_client(settings)
+    ClusterClient({**properties, **offline}, SystemClock())
 
 
 def _check_markers(settings: Settings, registry: Registry | None) -> None:

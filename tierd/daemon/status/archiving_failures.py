@@ -29,11 +29,13 @@ async def query_outage(tierer: TiererClient | None) -> Outage | None:
     return tierer.heartbeat.health.outage
 
 
-def list_notice_problems(tierer: TiererClient | None) -> list[Problem]:
-    """Return the open notices as of the last heartbeat."""
+def list_archive_problems(broker: Broker, tierer: TiererClient | None) -> list[Problem]:
+    """Return the problem of the Kafka login, and the open notices as of the last heartbeat."""
     if tierer is None:
         return []
-    return [Problem.of_notice(notice, tierer.options.remote) for notice in tierer.heartbeat.health.notices]
+    login = None if broker.kafka_login is None else broker.kafka_login.problem
+    notices = [Problem.of_notice(notice, tierer.options.remote) for notice in tierer.heartbeat.health.notices]
+    return [*filter(None, [login]), *notices]
 
 
 def export_failures(broker: Broker) -> list[Failure]:

@@ -12,7 +12,7 @@ from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
 from tierd.broker.monitoring.refused_writes import describe_throttling
 from tierd.broker.monitoring.status import build_status
 from tierd.config.modes import mode_of
-from tierd.daemon.status.archiving_failures import all_failures, list_notice_problems, query_outage
+from tierd.daemon.status.archiving_failures import all_failures, list_archive_problems, query_outage
 from tierd.daemon.status.excluded_topics import list_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.recovery_point import query_recovery
@@ -53,7 +53,7 @@ async def collect_status(
     if uploader is not None and conditions is None:
         of_broker["tierer_responding"] = False
     of_broker["problems"] += await _build_rows(
-        [*failure_problems, *list_notice_problems(tierer), *list_wal_problems(broker, tierer)],
+        [*failure_problems, *list_archive_problems(broker, tierer), *list_wal_problems(broker, tierer)],
         lambda problem: problem.row(outage),
     )
     failure_rows = await _build_rows(failures, lambda failure: build_failure_row(failure, outage))

@@ -17,7 +17,7 @@ from tierd.broker.monitoring.refused_writes import describe_throttling, list_ref
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
-from tierd.daemon.status.archiving_failures import all_failures, export_failures, list_notice_problems
+from tierd.daemon.status.archiving_failures import all_failures, export_failures, list_archive_problems
 from tierd.daemon.status.recovery_point import POLLED_MAX_AGE_MS, build_recovery_samples, query_recovery
 from tierd.daemon.status.wal import build_wal_row, build_wal_samples, list_wal_problems
 from tierd.remote.status.failures import Failure, Operation
@@ -128,7 +128,7 @@ class HealthMonitor:
 
     def _list_other_problems(self) -> Iterable[Problem]:
         of_source = () if self._broker.source is None else self._broker.source.list_problems()
-        return [*of_source, *list_notice_problems(self._tierer)]
+        return [*of_source, *list_archive_problems(self._broker, self._tierer)]
 
     def list_conditions(self) -> tuple[list[str], list[str]]:
         """Return the reasons for FAILING and for DEGRADED, except the problems and archiving failures."""

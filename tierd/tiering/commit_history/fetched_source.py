@@ -41,12 +41,21 @@ class FetchedOffsetsTopic:
         assert self._client is not None, "describe() creates it"
         return self._client
 
+    def change_properties(self, properties: Mapping[str, str]) -> None:
+        self._properties = properties
+        if self._client is not None:
+            self._client.change_properties(properties)
+
     def close(self) -> None:
         if self._client is not None:
             self._client.close()
 
     async def describe(self) -> OffsetsTopicState:
-        self._client = self._client or await asyncio.to_thread(_create_client, self._properties)
+        if self._client is None:
+            properties = self._properties
+            self._client = await asyncio.to_thread(_create_client, properties)
+            if self._properties is not properties:
+                self._client.change_properties(self._properties)
         metadata = await self._cluster.fetch_metadata([OFFSETS_TOPIC])
         if metadata.cluster_id != self._get_cluster_id():
             raise RequestFailed(f"another cluster responded: {metadata.cluster_id}")

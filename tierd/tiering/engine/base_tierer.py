@@ -6,7 +6,7 @@ tierer process, so tests can drive it directly.
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -149,9 +149,14 @@ class BaseTierer:
     def reconfigure(self, options: TiererOptions) -> None:
         """Apply reloaded settings. *options* differ from the current ones only in settings that can change at run
         time."""
-        self.context.options = options
+        before, self.context.options = self.context.options, options
         self.disk_space.limit_bytes = options.disk_evict_bytes
         self.dropper.limit_bytes = options.disk_drop_bytes
+        if options.client_properties != before.client_properties:
+            self._change_client_properties(options.client_properties)
+
+    def _change_client_properties(self, properties: Mapping[str, str]) -> None:
+        """Pass changed credentials to the mode's Kafka clients."""
 
     async def _verify_ownership(self) -> None:
         """Detect a takeover or an emptied bucket even while there is nothing to upload, because the broker accepts

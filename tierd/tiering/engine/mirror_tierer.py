@@ -57,6 +57,10 @@ class MirrorTierer(OwnTierer):
         return MetadataArchiver(self.context, reader, self)
 
     @cached_property
+    def _offsets_topic(self) -> FetchedOffsetsTopic:
+        return FetchedOffsetsTopic(self._options.client, lambda: self.cluster_id)
+
+    @cached_property
     def _wal_sections(self) -> MirrorWal:
         return MirrorWal(self.context, self.reporter, self.kafka_metadata)
 
@@ -82,6 +86,10 @@ class MirrorTierer(OwnTierer):
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         super().schedule((self.reporter.write_if_due, self.context.options.remote.head_interval_ms), *extra_jobs)
+
+    def _change_client_properties(self, properties: Mapping[str, str]) -> None:
+        self.kafka_metadata.change_client_properties(properties)
+        self._offsets_topic.change_properties(properties)
 
     async def _on_stopping(self) -> None:
         self.kafka_metadata.close()
@@ -113,7 +121,7 @@ class MirrorTierer(OwnTierer):
     async def archive_commits(self) -> None:
         """Run until cancelled."""
         await self._await_source()
-        await self.reporter.commits.run(FetchedOffsetsTopic(self._options.client, lambda: self.cluster_id))
+        await self.reporter.commits.run(self._offsets_topic)
 
     async def describe_source_in_wal(self) -> None:
         """Run until cancelled."""

@@ -129,6 +129,9 @@ class MetadataArchiver:
     def _list_warnings(self) -> list[str]:
         return [*self._denied, *self._unlisted, *self._failed]
 
+    def change_client_properties(self, properties: Mapping[str, str]) -> None:
+        self._reader.change_properties(properties)
+
     def close(self) -> None:
         self._reader.close()
 

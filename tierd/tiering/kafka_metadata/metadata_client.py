@@ -14,7 +14,7 @@ from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AclOperation, ClusterMetadata, ConfigEntry, ConfigSource
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
-from tierd.kafka_client.admin import DENIED, TIMEOUT_S, DescribedTopic, create_admin, omit_errors
+from tierd.kafka_client.admin import DENIED, TIMEOUT_S, DescribedTopic, add_admin_defaults, create_admin, omit_errors
 from tierd.kafka_client.cluster_requests import (
     AccessResponses,
     ClusterRequests,
@@ -100,6 +100,14 @@ class MetadataClient:
         self._offsets = GroupOffsetClient(self._admin.properties, timeout_s)
         self._requests = ClusterRequests(properties, timeout_s)
         self._has_warned_of_metadata = False
+
+    def change_properties(self, properties: Mapping[str, str]) -> None:
+        """Use these valid *properties* from the next call on. Any thread may call this, and it does not block."""
+        self._admin.change_properties(properties)
+        self._offsets = GroupOffsetClient(add_admin_defaults(properties), self._admin.timeout_s)
+        requests = ClusterRequests(properties, self._admin.timeout_s)
+        requests.cluster_id = self._requests.cluster_id
+        self._requests = requests
 
     def list_cluster(self, *, reconnect: bool) -> ClusterListing:
         """Raises ClusterUnavailable.

@@ -70,6 +70,9 @@ class MetadataReader:
         self._polls = 0
         self._thread = ThreadPoolExecutor(1, "kafka-metadata")
 
+    def change_properties(self, properties: Mapping[str, str]) -> None:
+        self._client.change_properties(properties)
+
     def close(self) -> None:
         self._is_closed = True
         self._thread.shutdown(wait=False, cancel_futures=True)

@@ -1,6 +1,7 @@
 """The options and startup messages of the tierer, the child process that accesses the bucket."""
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 
@@ -88,6 +89,17 @@ class TiererOptions:
     def has_source(self) -> bool:
         """Whether the topics are those of a Kafka cluster."""
         return self.watch is not None or self.mirror is not None
+
+    @property
+    def client_properties(self) -> Mapping[str, str]:
+        """The properties for connecting to that cluster."""
+        source = self.watch or self.mirror
+        return {} if source is None else source.client
+
+    def with_client_properties(self, properties: Mapping[str, str]) -> "TiererOptions":
+        watch = self.watch and replace(self.watch, client=properties)
+        mirror = self.mirror and replace(self.mirror, client=properties)
+        return replace(self, watch=watch, mirror=mirror)
 
     @property
     def settle_ms(self) -> int:

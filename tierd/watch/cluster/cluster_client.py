@@ -69,6 +69,11 @@ class ClusterClient:
         self._assignments: dict[str, _Assignment] = {}
         self._placements: dict[str, Mapping[int, Placement]] = {}
 
+    def change_properties(self, properties: Mapping[str, str]) -> None:
+        """Use these valid *properties* from the next call on. This does not block."""
+        self._admin.change_properties(properties)
+        self._peers.properties = self._placement_peers.properties = properties
+
     def topics(self, on_disk: Mapping[str, Uuid | None], stale: Collection[str] = ()) -> dict[str, ClusterTopic]:
         """Return the topics of *on_disk* that exist in the cluster. Raises ClusterUnavailable. Ids and settings are
         refreshed after TOPIC_DETAILS_TTL_MS, or at once if a topic is in *stale* or its id on disk differs."""

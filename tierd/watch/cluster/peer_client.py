@@ -17,17 +17,21 @@ _ATTEMPTS: Final = 3
 
 class PeerClient:
     def __init__(self, properties: Mapping[str, str], timeout_s: float) -> None:
-        self._properties = properties
+        self.properties = properties
+        """Any thread may replace them."""
         self._timeout_s = timeout_s
         self._admin: KafkaAdmin | None = None
+        self._admin_properties: Mapping[str, str] = {}
 
     def fetch_metadata(self, node: int | None, addresses: Mapping[int, str]) -> ClusterMetadata | None:
         """Return the metadata of a broker other than *node*, or None if none responds. *addresses* are by broker id."""
         servers = ",".join(address for broker, address in sorted(addresses.items()) if broker != node)
         if not servers:
             return None
-        if self._admin is None or self._admin.properties["bootstrap.servers"] != servers:
-            self._admin = create_admin({**self._properties, "bootstrap.servers": servers}, self._timeout_s)
+        wanted = {**self.properties, "bootstrap.servers": servers}
+        if self._admin is None or wanted != self._admin_properties:
+            self._admin = create_admin(wanted, self._timeout_s)
+            self._admin_properties = wanted
         for _ in range(_ATTEMPTS):
             try:
                 metadata = self._admin.fetch_metadata()

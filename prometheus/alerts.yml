@@ -80,8 +80,11 @@ groups:
           summary: "The operation {{ $labels.operation }} keeps failing"
           runbook: docs/troubleshooting.md#tierdarchivingfailing
 
+      # The failures must continue. Those of a long outage are left to TierdBucketUnreachable.
       - alert: TierdUploadErrors
-        expr: increase(tierd_upload_failures_total[30m]) > 10
+        expr: >-
+          increase(tierd_upload_failures_total[30m]) > 10 and increase(tierd_upload_failures_total[5m]) > 0
+          unless max_over_time(tierd_bucket_silent_seconds[6m]) > 300
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -104,12 +107,15 @@ groups:
           summary: "Over five minutes of records would be lost with the host, despite the write-ahead log"
           runbook: docs/troubleshooting.md#tierdwalbehind
 
+      # The fixed age also applies while the bucket is unreachable, or if the settings limit no age.
       - alert: TierdRecoveryPointOld
-        expr: time() - tierd_recovery_point_timestamp_seconds > 2 * 3600
+        expr: >-
+          max without (kind) (tierd_problems{kind="recovery point"}) > 0
+          or (time() - (tierd_recovery_point_timestamp_seconds > 0) > 2 * 3600)
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A consistent recovery would lose over two hours of records, or be refused"
+          summary: "A consistent recovery would be refused, or lose more records than expected"
           runbook: docs/troubleshooting.md#tierdrecoverypointold
 
       - alert: TierdArchiveLagHigh
@@ -137,7 +143,7 @@ groups:
           runbook: docs/troubleshooting.md#tierddatadamaged
 
       - alert: TierdProblem
-        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing|stopped|expiring|wal|login"} > 0
+        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing|stopped|expiring|wal|login|recovery point"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:

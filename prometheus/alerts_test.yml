@@ -1,5 +1,5 @@
-# Run with `promtool test rules alerts_test.yml`. In each test, the alert must fire for the instance "bad" and for no other,
-# and the instance "good" must never raise it.
+# Run with `promtool test rules alerts_test.yml`. In each test, the alert must fire for the instances in `exp_samples`, and
+# the others must never raise it.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -111,6 +111,10 @@ tests:
     input_series:
       - {series: 'tierd_upload_failures_total{instance="bad"}', values: 0x60 1+1x150}
       - {series: 'tierd_upload_failures_total{instance="good"}', values: 50x60 0x30 3x120}
+      - {series: 'tierd_upload_failures_total{instance="short outage"}', values: 0x60 20 40x150}
+      - {series: 'tierd_bucket_silent_seconds{instance="short outage"}', values: 0x60 60 120 0x150}
+      - {series: 'tierd_upload_failures_total{instance="long outage"}', values: 0x60 20+20x12 260x140}
+      - {series: 'tierd_bucket_silent_seconds{instance="long outage"}', values: 0x60 60+60x12 0x140}
     promql_expr_test:
       - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdUploadErrors",alertstate="firing"}[3h]))
         eval_time: 2h30m
@@ -141,12 +145,14 @@ tests:
   - name: TierdRecoveryPointOld
     interval: 1m
     input_series:
-      - {series: 'tierd_recovery_point_timestamp_seconds{instance="bad"}', values: 0x210}
+      - {series: 'tierd_recovery_point_timestamp_seconds{instance="bad"}', values: 1x210}
+      - {series: 'tierd_problems{kind="recovery point",instance="overdue"}', values: 0x10 1x200}
+      - {series: 'tierd_recovery_point_timestamp_seconds{instance="first interval"}', values: 0x60 3600+60x150}
       - {series: 'tierd_recovery_point_timestamp_seconds{instance="good"}', values: -3900+60x210}
     promql_expr_test:
       - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdRecoveryPointOld",alertstate="firing"}[3h]))
         eval_time: 2h30m
-        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+        exp_samples: [{labels: '{instance="bad"}', value: 1}, {labels: '{instance="overdue"}', value: 1}]
 
   - name: TierdArchiveLagHigh
     interval: 1m

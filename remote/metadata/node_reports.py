@@ -11,6 +11,7 @@ from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.watch import is_archived_by_name
 from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable
 from tierd.remote.metadata.commit_coverage import CommitCoverage
+from tierd.remote.metadata.expected_lag import ArchiveIntervals
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.metadata.stored_time import StoredDocument, is_future_time, read_stored_document
 from tierd.remote.metadata.wal_coverage import WalCoverage, drop_future_wal_points
@@ -163,6 +164,10 @@ class NodeReport:
     """None if the report is from a release that did not archive `__consumer_offsets`."""
     wal: WalCoverage | None = None
     """How far a mirror's write-ahead log reaches. The other fields describe only the segments."""
+    intervals: ArchiveIntervals | None = None
+    """None if the report is from a release that did not record them."""
+    has_problem: bool = False
+    """Whether `trouble` has more than notes."""
 
 
 NODE = DocumentCodec(NodeReport)

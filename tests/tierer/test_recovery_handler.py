@@ -1,10 +1,13 @@
 """The tierer limits the reads of the recovery point, and keeps the last one while the bucket fails or hangs."""
 
 import asyncio
+from dataclasses import replace
 
+from kit.fakes.clock import FakeClock
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.daemon.status.recovery_point import build_recovery_samples
+from tierd.remote.metadata.expected_lag import MARGIN_MS
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
 from tierd.tierer.messages import GetRecoveryStatus
 from tierd.tierer.recovery_handler import RecoveryHandler
@@ -34,3 +37,49 @@ async def query_during_outage():
 def test_refused_recovery_is_exported_as_time_zero():
     (sample,) = build_recovery_samples(RecoveryStatus(state=RecoveryState.REFUSED))
     assert sample.value == 0
+
+
+class Archive:
+    """Its recovery point is current until `time_ms` is set."""
+
+    def __init__(self):
+        self.clock, self.time_ms, self.reads = FakeClock(), None, 0
+        self.handler = RecoveryHandler(self.read, self.clock, self.advance)
+
+    async def read(self):
+        self.reads += 1
+        time_ms = self.time_ms or self.clock.now_ms()
+        return RecoveryStatus(state=RecoveryState.AVAILABLE, time_ms=time_ms, max_age_ms=MARGIN_MS + 5_000)
+
+    async def advance(self, status):
+        return replace(status, time_ms=self.clock.now_ms())
+
+    async def wait(self, minutes):
+        for _ in range(minutes):
+            self.clock.advance(60_000)
+            await self.handler.check()
+        return self.handler.problem
+
+
+def test_old_recovery_point_becomes_a_problem_without_any_query():
+    async def run():
+        archive = Archive()
+        assert (await archive.wait(60), archive.reads) == (None, 12)
+        archive.time_ms = archive.clock.now_ms()
+        assert await archive.wait(6) is None
+        assert (await archive.wait(1)).detail == "7m old, although the settings explain at most 5m 5s"
+        archive.time_ms = None
+        assert await archive.wait(1) is None
+
+    asyncio.run(run())
+
+
+def test_scrapes_between_two_reads_see_what_the_mirror_has_written():
+    async def run():
+        archive = Archive()
+        for _ in range(4):
+            status = await archive.handler.get(GetRecoveryStatus(60_000, 60_000), None)
+            assert (status.time_ms, archive.reads) == (archive.clock.now_ms(), 1)
+            archive.clock.advance(15_000)
+
+    asyncio.run(run())

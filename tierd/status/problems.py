@@ -29,6 +29,7 @@ class ProblemKind(StrEnum):
     DISPLACED = "displaced"
     WAL = "wal"
     LOGIN = "login"
+    RECOVERY_POINT = "recovery point"
     UNARCHIVED = "unarchived"
     """This kind and the next come from archiving failures, which the daemon adds."""
     FAILING = "failing"

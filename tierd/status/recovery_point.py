@@ -40,11 +40,17 @@ class RecoveryStatus:
     state: RecoveryState
     time_ms: int | None = None
     """If the recovery is refused, the point of the partition that is too far behind, or None if it has none."""
+    max_age_ms: int | None = None
+    """The largest age that the settings explain, or None if they set no limit or are unknown."""
+    awaited_since_ms: int | None = None
+    """If a partition has no point, since when a recovery has waited for that or another partition."""
     topic: str | None = None
     partition: int | None = None
     cause: str | None = None
     detail: str | None = None
     unarchived_topics: tuple[str, ...] = ()
+    deleted_topic_ids: tuple[str, ...] = ()
+    """The topics of the bucket that Kafka no longer has."""
     exact_offsets_ms: int | None = None
     """`time_ms`, or the slightly earlier time to which a recovery with transactions returns for exact group offsets."""
     offsets_problem: str | None = None
@@ -71,6 +77,8 @@ class RecoveryText:
     figure: str
     meaning: str
     details: tuple[str, ...] = ()
+    is_doubtful: bool = False
+    """Whether there is no recovery point to rely on, even if that is not a problem yet."""
 
     def __str__(self) -> str:
         return f"Recovery point: {self.figure} ({self.meaning})"
@@ -82,9 +90,11 @@ def describe_recovery(row: Row, lag_ms: int | None = None) -> RecoveryText:
         case RecoveryState.AVAILABLE:
             time = format_timestamp(row["time_ms"])
             meaning = f"{time}, when the bucket was last read" if row["error"] else time
-            return RecoveryText(f"{age(row['age_ms'])} ago", meaning, tuple(_list_details(row)))
+            is_old = row.get("max_age_ms") is not None and row["age_ms"] > row["max_age_ms"]
+            return RecoveryText(f"{age(row['age_ms'])} ago", meaning, tuple(_list_details(row)), is_doubtful=is_old)
         case RecoveryState.REFUSED:
-            return RecoveryText("none", "a consistent recovery of all topics is refused", tuple(_list_details(row)))
+            meaning = "a consistent recovery of all topics is refused"
+            return RecoveryText("none", meaning, tuple(_list_details(row)), is_doubtful=True)
         case RecoveryState.PER_PARTITION if lag_ms == 0:
             return RecoveryText("now", "nothing is waiting for upload")
         case RecoveryState.PER_PARTITION:
@@ -92,7 +102,7 @@ def describe_recovery(row: Row, lag_ms: int | None = None) -> RecoveryText:
             return RecoveryText(figure, "each partition returns to its last upload")
         case RecoveryState.EMPTY:
             return RecoveryText("none", "no topic is archived")
-    return RecoveryText("unknown", row["error"])
+    return RecoveryText("unknown", row["error"], is_doubtful=True)
 
 
 def _list_details(row: Row) -> Iterator[str]:
@@ -100,12 +110,17 @@ def _list_details(row: Row) -> Iterator[str]:
         yield "held back only by the interval between node reports"
     elif row["cause"] == HoldCause.WAL_INTERVAL and row["state"] == RecoveryState.AVAILABLE:
         yield "includes the write-ahead log"
-    elif row["topic"] is not None:
-        yield f"{_describe_partition(row)}: {row['detail']}"
+    elif (hold := describe_hold(row)) is not None:
+        yield hold
     if topics := row["unarchived_topics"]:
         others = f" and {counted(len(topics) - 1, 'more topic')}" if topics[1:] else ""
         yield f"incomplete: nothing is archived of {topics[0]}{others}"
     yield f"group offsets: {_describe_groups(row)}"
+
+
+def describe_hold(row: Row) -> str | None:
+    """Name the partition that holds `recovery_point` back, and the cause."""
+    return None if row["topic"] is None else f"{_describe_partition(row)}: {row['detail']}"
 
 
 def _describe_partition(row: Row) -> str:

@@ -155,6 +155,11 @@ class Summary:
         return Verdict.UNKNOWN if status == Verdict.OK and self._is_tierer_unresponsive else Verdict(status)
 
     @property
+    def has_problem(self) -> bool:
+        """Whether `tierd status --check` fails."""
+        return self.verdict is not Verdict.OK or bool(self.problems)
+
+    @property
     def _is_tierer_unresponsive(self) -> bool:
         return self.document["tierer_responding"] is False
 

@@ -25,6 +25,7 @@ from tierd.remote.status.views import ArchivedTopic, Claim, RemotePartition, Rem
 from tierd.remote.wrappers.latency import Latencies
 from tierd.status.deleted_records import DeletedRecords
 from tierd.status.outage import Outage
+from tierd.status.problems import Problem
 from tierd.status.recovery_point import RecoveryStatus
 from tierd.storage.view import AbortedTxn, ComparedSegment, FollowedPartition, LogSeed, PartitionView, TimestampOffset
 from tierd.tiering.admin.why import Explanation
@@ -83,6 +84,8 @@ class Health:
     """Watch mode: the forecast for each file system that has a log directory."""
     notices: tuple[OpenNotice, ...] = ()
     """Watch mode: the displaced records of the whole bucket that are not acknowledged."""
+    recovery_problem: Problem | None = None
+    """Mirror and watch mode: why the recovery point of the whole archive needs attention."""
     outage: Outage | None = None
     failures: tuple[str, ...] = ()
     """A summary of the archiving failures that `outage` does not explain, of bounded size."""

@@ -51,6 +51,7 @@ _PROBLEMS_DOC = (
     "`displaced`: Kafka has truncated archived records, and that is not acknowledged. "
     "`wal`: the write-ahead log is failing or stalled. "
     "`login`: Kafka refuses new connections, or the changed client properties. "
+    "`recovery point`: it is absent, or older than the settings explain. "
     "In mirror mode, `not fetched`: a topic or partition cannot be fetched at present. `stopped`: fetching has ended "
     "until an operator acts. `expiring`: offsets may expire in the source before they are fetched."
 )

@@ -1,6 +1,7 @@
 """The recovery point of `tierd status --remote` agrees with `restore --consistent`, and names its cause."""
 
 import json
+import os
 from contextlib import closing
 from dataclasses import replace
 
@@ -15,6 +16,7 @@ from tierd.base.ids import PartitionId
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.commit_files import LOG_START, CommitPoint
+from tierd.remote.metadata.expected_lag import ArchiveIntervals
 from tierd.remote.metadata.node_reports import ArchivedEnds, ReportedWait, StoppedTopic, put_node, read_node
 from tierd.remote.store_factory import Bucket
 
@@ -136,3 +138,51 @@ def test_damaged_archive_is_not_empty(archive, tmp_path, evidence):
             catalog.set_copied_to(part, 1)
         status = RecoveryReader(Bucket(archive.store, archive.keys, archive.url), catalog, SystemClock()).read(())
     assert status.state == ("empty" if evidence is None else "unknown")
+
+
+def report_intervals(archive, records_ms, **changes):
+    intervals = ArchiveIntervals(records_ms=records_ms, groups_ms=MINUTE_MS)
+    report(archive, 1, {"orders": POINT_MS + MINUTE_MS}, intervals=intervals)
+    report(archive, 2, {"sums": POINT_MS}, intervals=intervals, **changes)
+
+
+@pytest.fixture
+def check(archive, capsys):
+    def check():
+        """Return the exit code of --check, and the problems."""
+        assert tierd(capsys, "status", "--remote", archive.url).code == 0
+        done = tierd(capsys, "status", "--remote", archive.url, "--check", "--json")
+        return done.code, [(row["kind"], row["topic"]) for row in json.loads(done.out)["problems"]]
+
+    return check
+
+
+@pytest.mark.parametrize(("records_ms", "is_problem"), [(MINUTE_MS, True), (600 * MINUTE_MS, False), (None, False)])
+def test_point_that_is_older_than_the_settings_explain_is_a_problem(archive, check, records_ms, is_problem):
+    report_intervals(archive, records_ms)
+    assert check() == ((1, [("recovery point", "sums")]) if is_problem else (0, []))
+
+
+def test_absent_point_is_a_problem_only_after_the_first_interval(archive, check, compare, tmp_path):
+    report_intervals(archive, 600 * MINUTE_MS)
+    archive.add_topic("other", created_ms=1)
+    assert (compare()["state"], check()) == ("refused", (0, []))
+    file = tmp_path / "bucket" / archive.keys.topic_file("other", archive.logs["other"].topic_id)
+    os.utime(file, (POINT_MS / 1000 - 86_400,) * 2)
+    assert check() == (1, [("recovery point", "other")])
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"), [({"trouble": "a note"}, 0), ({"has_problem": True}, 1), ({"written_ms": POINT_MS}, 1)]
+)
+def test_check_fails_for_a_node_that_has_a_problem_or_is_stale(archive, check, changes, code):
+    report_intervals(archive, 600 * MINUTE_MS, **changes)
+    assert check() == (code, [])
+
+
+def test_later_report_advances_the_last_read(archive, tmp_path):
+    with closing(Catalog.open(tmp_path / "catalog.sqlite")) as catalog:
+        reader = RecoveryReader(Bucket(archive.store, archive.keys, archive.url), catalog, SystemClock())
+        status = reader.read(())
+        report(archive, 1, {"orders": POINT_MS + 9_000, "sums": POINT_MS + 5_000})
+        assert reader.advance(status, read_node(archive.store, archive.keys, 1)).time_ms == POINT_MS + 5_000

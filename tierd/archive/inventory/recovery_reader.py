@@ -1,6 +1,6 @@
 """Reads the recovery point of a whole archive from its metadata objects, without listing segments. Blocking."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -40,6 +40,10 @@ class RecoveryReader:
         self._catalog = catalog
         self._clock = clock
         self._counts = SnapshotCounts(bucket)
+        self._written_ms: dict[str, int] = {}
+        """When each topic file was last written, by key."""
+        self._assess: Callable[[Sequence[NodeReport]], RecoveryStatus] | None = None
+        """Assesses other reports with the topics of the last read."""
         self._files = DocumentCache(lambda key: TOPIC.get(bucket.store, key)[0])
 
     def read(self, scanned: Iterable[ArchivedTopic]) -> RecoveryStatus:
@@ -63,11 +67,27 @@ class RecoveryReader:
         reported = find_latest_times(point for report in reports for point in report.recovery_points or ())
         counts = count_partitions({} if settings is None else settings.by_id(), reported)
         topics = [replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0))) for topic in topics]
-        status = assess_recovery(
-            topics, reports, settings, self._clock.now_ms(), self._counts.find_times_before_addition
-        )
+
+        def assess(reports: Sequence[NodeReport]) -> RecoveryStatus:
+            search_snapshots = self._counts.find_times_before_addition
+            return assess_recovery(
+                topics, reports, settings, self._clock.now_ms(), search_snapshots, self._find_changed_ms
+            )
+
+        self._assess = assess
+        status = assess(reports)
         snapshots = list_snapshots(store, keys, KafkaSeries.GROUPS)
         return replace(status, group_snapshot_ms=snapshots[-1].modified_ms if snapshots else None)
+
+    def advance(self, status: RecoveryStatus, report: NodeReport) -> RecoveryStatus:
+        """Update *status*, the result of the last `read`, with a later *report* of the bucket's only writer."""
+        later = status if self._assess is None else self._assess([report])
+        is_later = later.state is RecoveryState.AVAILABLE and (later.time_ms or 0) > (status.time_ms or 0)
+        return replace(later, group_snapshot_ms=status.group_snapshot_ms) if is_later else status
+
+    def _find_changed_ms(self, topic: RecoveredTopic) -> int:
+        """Return when the archive has begun to expect a topic's partitions. Adding one rewrites the topic file."""
+        return self._written_ms.get(self._bucket.keys.topic_file(topic.original_name, topic.topic_id), topic.created_ms)
 
     def _follows_cluster(self, reports: Sequence[NodeReport]) -> bool:
         """Return whether the archive is that of a Kafka cluster, whose writers should publish recovery points."""
@@ -106,6 +126,7 @@ class RecoveryReader:
     def _read_topic_files(self) -> list[TopicFile]:
         store, keys = self._bucket.store, self._bucket.keys
         listed = [info for info in store.list(keys.topics_folder) if isinstance(keys.parse(info.key), TopicFileKey)]
+        self._written_ms = {info.key: info.modified_ms for info in listed}
         with self._bucket.transfers.group() as group:
             files = self._files.refresh(listed, group)
         return [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]

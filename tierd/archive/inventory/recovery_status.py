@@ -1,12 +1,13 @@
 """Says what a consistent recovery of all topics would do now, and what holds it back. No I/O."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from tierd.archive.inventory.recovery_time import TimeSearch, find_recovery_time, name_partitions
 from tierd.archive.inventory.topic_history import RecoveredTopic
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, find_covered_ms
+from tierd.remote.metadata.expected_lag import find_max_record_lag_ms
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, is_stale
 from tierd.remote.status.views import WaitReason
@@ -20,13 +21,26 @@ def assess_recovery(
     settings: KafkaTopicFile | None,
     now_ms: int,
     search_snapshots: TimeSearch,
+    find_changed_ms: Callable[[RecoveredTopic], int],
 ) -> RecoveryStatus:
+    """*find_changed_ms* returns since when a topic's partitions have been expected to get recovery points."""
     found = find_recovery_time(topics, reports, settings, search_snapshots=search_snapshots)
+    current = [report for report in reports if not is_stale(report, now_ms)]
+    refused = RecoveryStatus(
+        state=RecoveryState.REFUSED,
+        max_age_ms=find_max_record_lag_ms(report.intervals for report in current or reports),
+        deleted_topic_ids=() if found is None else tuple(sorted(map(str, found.deleted_topic_ids))),
+    )
     if without_point := name_partitions(topics) if found is None else found.without_point:
-        return _with_cause(RecoveryStatus(state=RecoveryState.REFUSED), without_point, reports, now_ms)
+        awaited_ids = {part.topic_id for part in without_point}
+        longest = min((topic for topic in topics if topic.topic_id in awaited_ids), key=find_changed_ms)
+        since_ms = find_changed_ms(longest) if found is None else min(find_changed_ms(longest), found.time_ms)
+        names = {part: name for part, name in without_point.items() if part.topic_id == longest.topic_id}
+        return _with_cause(replace(refused, awaited_since_ms=since_ms), names, reports, now_ms)
     if found is None:
         return RecoveryStatus(state=RecoveryState.EMPTY)
-    status = RecoveryStatus(
+    status = replace(
+        refused,
         state=RecoveryState.REFUSED if found.stale else RecoveryState.AVAILABLE,
         time_ms=found.time_ms,
         unarchived_topics=found.unarchived_topics,

@@ -64,6 +64,7 @@ class RecoveryTime:
     oldest: PartitionPoint
     newest_ms: int
     has_live_topics: bool
+    deleted_topic_ids: frozenset[Uuid]
     without_point: Mapping[PartitionId, TopicPartition]
     """The partitions that may have had records by then, but have no point. They rule out a consistent recovery."""
     stale: Sequence[TopicPartition]
@@ -122,6 +123,7 @@ def find_recovery_time(
         oldest=oldest,
         newest_ms=newest_ms,
         has_live_topics=bool(live),
+        deleted_topic_ids=frozenset(topic.topic_id for topic in deleted),
         without_point={part: name for part, name in name_partitions(incomplete).items() if part not in point_times},
         stale=[point.name for point in points if point.time_ms < newest_ms - MAX_LAG_MS],
         ended_topics=tuple(topic.name for topic in ended),

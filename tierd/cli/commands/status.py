@@ -37,22 +37,29 @@ _TOPIC_LISTS = ("partitions", "deleted_topics", "deleted_records", "excluded_top
 @topic_option
 @click.option("--partitions", "show_partitions", is_flag=True, help="Show every partition, and every problem in full.")
 @click.option("--internal", "show_internal", is_flag=True, help="Also show Kafka's internal topics.")
+@click.option("--check", is_flag=True, help="Exit with 1 unless the verdict is OK and there is no problem.")
 @remote_option
 @set_option
 @json_option
 def status(
-    options: CommandLineOptions, topics: tuple[str, ...], show_partitions: bool, show_internal: bool, as_json: bool
+    options: CommandLineOptions,
+    topics: tuple[str, ...],
+    show_partitions: bool,
+    show_internal: bool,
+    check: bool,
+    as_json: bool,
 ) -> int:
     """Show a verdict, the recovery point, each topic's sizes and archive lag, and the current problems.
 
     The recovery point is the time to which a consistent recovery from the bucket would return now.
 
-    The daemon does not have to be running. The exit code is 0 whatever the verdict. End offsets are exclusive. Unknown
-    values are shown as - (null in JSON). --topic shows the partitions of the selected topics. Without it, --json has
-    every partition.
+    The daemon does not have to be running. Without --check, the exit code is 0 whatever the verdict. End offsets are
+    exclusive. Unknown values are shown as - (null in JSON). --topic shows the partitions of the selected topics.
+    Without it, --json has every partition.
 
     With --remote, show the mirror or the watch mode nodes of that bucket, their archive lag, and the problems that the
-    bucket records. This works on any machine with read access to the bucket.
+    bucket records. This works on any machine with read access to the bucket. --check then also fails for a node
+    that reports a problem, or has stopped reporting.
     """
     if options.remote is not None:
         if topics or show_partitions or show_internal:
@@ -60,10 +67,11 @@ def status(
                 "--remote shows only nodes and problems; to list the topics in a bucket, run `tierd ls --remote URL`"
             )
         with loading_modules():
-            from tierd.cli.commands.status_remote import print_remote_status, read_remote_status
+            from tierd.cli.commands.status_remote import has_remote_problem, print_remote_status, read_remote_status
 
-        print_document(read_remote_status(options), as_json, print_remote_status)
-        return 0
+        remote_status = read_remote_status(options)
+        print_document(remote_status, as_json, print_remote_status)
+        return int(check and has_remote_problem(remote_status))
     settings = load(options)
     try:
         document = send_request(settings.control_socket, "status").result
@@ -75,7 +83,7 @@ def status(
     selected = _select_topics(document, names) if names else document
     if as_json:
         print_json(selected)
-        return 0
+        return int(check and summarize(document).has_problem)
     layout = Layout(width=_find_width(), show_internal=show_internal, topics=names)
     format_text = format_details if topics or show_partitions else format_overview
     summary = summarize(document)
@@ -83,7 +91,7 @@ def status(
     if _may_be_damaged(summary.document):
         with suppress(StartRefused, OSError):  # the registry is unreadable, so the bucket is unknown
             print_damage_advice(add_stored_remote(settings))
-    return 0
+    return int(check and summary.has_problem)
 
 
 def _may_be_damaged(document: Mapping[str, Any]) -> bool:

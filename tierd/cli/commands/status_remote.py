@@ -28,6 +28,7 @@ from tierd.status.deleted_records import summarize_deleted_records
 from tierd.status.document import WalRow
 from tierd.status.problems import Problem
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus, describe_recovery
+from tierd.status.recovery_problem import find_recovery_problem
 from tierd.status.summary import describe_unverified
 from tierd.status.text import sanitize
 from tierd.status.wal import add_wal_details
@@ -56,6 +57,7 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
         problems, unverified = scan_recorded_problems(inventory, settings.remote)
         recovery = _read_recovery(inventory, clock)
         wal, wal_problems = _read_wal(bucket, clock)
+    recovery_problems = filter(None, [find_recovery_problem(recovery, clock.now_ms())])
     return {
         "recovery_point": recovery.row(clock.now_ms()),
         "wal": wal,
@@ -64,7 +66,7 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
         "kafka_cluster": None if archive is None else archive.kafka_cluster,
         "fleet": build_fleet_rows(reports, clock.now_ms()),
         "unreadable_nodes": build_unreadable_rows(unreadable),
-        "problems": [problem.row() for problem in (*problems, *wal_problems)],
+        "problems": [problem.row() for problem in (*problems, *wal_problems, *recovery_problems)],
         "deleted_records": list(map(asdict, list_from_scan(inventory))),
         "unverified": [item.row() for item in unverified],
     }
@@ -86,6 +88,14 @@ def _read_wal(bucket: Bucket, clock: Clock) -> tuple[WalRow | None, list[Problem
     return build_remote_row(tail, clock.now_ms()), list_tail_problems(tail)
 
 
+def has_remote_problem(document: Mapping[str, Any]) -> bool:
+    """Return whether `--check` fails. The last report of a promoted mirror does not count."""
+    if document["problems"] or document["unreadable_nodes"]:
+        return True
+    nodes = () if document["recovery_point"]["state"] == RecoveryState.PER_PARTITION else document["fleet"]
+    return any(node["stale"] or node["has_problem"] for node in nodes if not node["superseded"])
+
+
 def describe_unused_bucket(url: str) -> str:
     return f"no tierd has written to {url}: {advise_on_empty_location(url)}"
 
@@ -96,17 +106,18 @@ def print_remote_status(document: Mapping[str, Any]) -> None:
     kind = "mirror" if any(node["mirror"] for node in document["fleet"]) else "watch mode node"
     click.echo(f"{document['url']}: {counted(nodes, kind)}{source}")
     recovery = add_wal_details(describe_recovery(document["recovery_point"]), document["wal"])
-    for line in (*format_recovery(recovery), *format_fleet(document)):
+    for line in format_recovery(recovery):
+        click.echo(line)
+    if document["problems"]:
+        lines = (sanitize(f"  {problem['where']}: {problem['detail']}") for problem in document["problems"])
+        click.echo("\n".join(["", "Problems:", *lines, ""]))
+    for line in format_fleet(document):
         click.echo(line)
     if not nodes:
         click.echo(
             "only watch mode and mirror mode write node reports; run `tierd status` without --remote on the daemon's "
             "host, or `tierd verify --remote URL` to list the archived offsets"
         )
-    if document["problems"]:
-        click.echo("\nProblems:")
-    for problem in document["problems"]:
-        click.echo(sanitize(f"  {problem['where']}: {problem['detail']}"))
     notes = [*describe_unverified(document["unverified"]), *summarize_deleted_records(document["deleted_records"])]
     if notes:
         click.echo("\nNotes:")

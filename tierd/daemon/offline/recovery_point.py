@@ -18,6 +18,7 @@ from tierd.config.modes import Mode, describe_mode
 from tierd.daemon.remote_binding import with_stored_remote
 from tierd.status.document import TIERER_WAIT_S, StatusDocument
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
+from tierd.status.recovery_problem import find_recovery_problem
 from tierd.status.wal_report import create_wal_row
 from tierd.tiering.admin.deleted_records import list_from_scan
 
@@ -33,6 +34,9 @@ def add_bucket_status(document: StatusDocument, settings: Settings, clock: Clock
 
     recovery = read_offline_recovery(settings, describe_mode(document["mode"]), clock, add_deleted_records)
     document["recovery_point"] = recovery.row(clock.now_ms())
+    is_judged = describe_mode(document["mode"]).has_source and recovery.state is not RecoveryState.UNKNOWN
+    if is_judged and (problem := find_recovery_problem(recovery, clock.now_ms())) is not None:
+        document["problems"].append(problem.row())
     interval_ms = settings.remote.wal_interval_ms
     if interval_ms is not None and describe_mode(document["mode"]).owns_logs:
         _add_wal_status(document, with_stored_remote(settings), interval_ms, clock)

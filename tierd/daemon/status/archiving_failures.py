@@ -30,12 +30,14 @@ async def query_outage(tierer: TiererClient | None) -> Outage | None:
 
 
 def list_archive_problems(broker: Broker, tierer: TiererClient | None) -> list[Problem]:
-    """Return the problem of the Kafka login, and the open notices as of the last heartbeat."""
+    """Return the problems of the Kafka login and, as of the last heartbeat, of the recovery point and open notices."""
     if tierer is None:
         return []
     login = None if broker.kafka_login is None else broker.kafka_login.problem
-    notices = [Problem.of_notice(notice, tierer.options.remote) for notice in tierer.heartbeat.health.notices]
-    return [*filter(None, [login]), *notices]
+    health = tierer.heartbeat.health
+    recovery = None if health.outage is not None else health.recovery_problem  # an outage is reported in its place
+    notices = [Problem.of_notice(notice, tierer.options.remote) for notice in health.notices]
+    return [*filter(None, [login, recovery]), *notices]
 
 
 def export_failures(broker: Broker) -> list[Failure]:

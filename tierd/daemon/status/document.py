@@ -50,6 +50,8 @@ async def collect_status(
         fleet,
         query_recovery(tierer, mode_of(broker.settings), recovery_max_age_ms),
     )
+    if tierer is not None and mode_of(broker.settings).has_source:
+        await tierer.heartbeat.refresh()  # the query of the recovery point may have ended its problem
     if uploader is not None and conditions is None:
         of_broker["tierer_responding"] = False
     of_broker["problems"] += await _build_rows(

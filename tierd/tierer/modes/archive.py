@@ -45,5 +45,5 @@ def serve_inventory(
     # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)
     register_poller_handlers(process, poller)
-    serve_recovery_status(process, inventory.bucket, inventory.catalog, list_scanned=lambda: poller.topics)
+    serve_recovery_status(process, options, inventory.bucket, inventory.catalog, list_scanned=lambda: poller.topics)
     return reader, poller

@@ -44,7 +44,14 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
         register_wal_handlers(process.rpc, tierer.wal, tierer.scheduler)
     if isinstance(tierer, MirrorTierer):
         register_mirror_handlers(process, tierer)
-        serve_recovery_status(process, resources.bucket, resources.catalog, list_scanned=lambda: ())
+        serve_recovery_status(
+            process,
+            options,
+            resources.bucket,
+            resources.catalog,
+            list_scanned=lambda: (),
+            describe_own=tierer.describe_stored_report,
+        )
     process.spawn(ScheduledIndexer(tierer.context).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache, tierer.wal_eraser)

@@ -11,8 +11,10 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.base.ids import PartitionId
 from tierd.config.state_files import CACHE
+from tierd.remote.metadata.node_reports import NodeReport
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
+from tierd.status.recovery_point import RecoveryStatus
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
 from tierd.tierer.recovery_handler import RecoveryHandler
@@ -46,12 +48,30 @@ def register_erase_handlers(process: TiererProcess, eraser: "OwnEraser | WatchEr
 
 
 def serve_recovery_status(
-    process: TiererProcess, bucket: Bucket, catalog: Catalog, *, list_scanned: Callable[[], Sequence[ArchivedTopic]]
+    process: TiererProcess,
+    options: TiererOptions,
+    bucket: Bucket,
+    catalog: Catalog,
+    *,
+    list_scanned: Callable[[], Sequence[ArchivedTopic]],
+    describe_own: Callable[[], NodeReport | None] = lambda: None,
 ) -> None:
+    """*describe_own* returns the stored node report, if this process is the only one that writes the bucket."""
     reader = RecoveryReader(bucket, catalog, process.clock)
-    handler = RecoveryHandler(lambda: bucket.transfers.run(partial(reader.read, list_scanned())), process.clock)
+
+    async def read() -> RecoveryStatus:
+        return await bucket.transfers.run(partial(reader.read, list_scanned()))
+
+    async def advance(status: RecoveryStatus) -> RecoveryStatus:
+        report = describe_own()
+        return status if report is None else await asyncio.to_thread(reader.advance, status, report)
+
+    handler = RecoveryHandler(read, process.clock, advance)
     process.cleanup.callback(handler.close)
     process.rpc.register(m.GetRecoveryStatus.handled_by(handler.get))
+    if options.has_source:  # the bucket of archive mode may have ended long ago
+        process.health_hooks.append(lambda health: replace(health, recovery_problem=handler.problem))
+        process.spawn(handler.run())
 
 
 def open_reader(

@@ -7,7 +7,7 @@ from tierd.remote.metadata.node_reports import STALE_AFTER_MS, NodeReport, find_
 
 _COPIED_KEYS = (
     *("node", "host", "tierd", "written_ms", "partitions", "waiting_segments", "waiting_bytes", "oldest_waiting_ms"),
-    *("only_here_bytes", "trouble", "unarchived_since_ms", "mirror"),
+    *("only_here_bytes", "trouble", "unarchived_since_ms", "mirror", "has_problem"),
 )
 
 

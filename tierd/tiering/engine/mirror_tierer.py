@@ -10,11 +10,13 @@ from dataclasses import replace
 from functools import cached_property
 
 from tierd.archive.catalog.topic_state import TopicState
+from tierd.archive.wal.mirror_section_reader import add_coverage, apply_wal_points
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.archive_id import ARCHIVE
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.remote.metadata.node_reports import NodeReport
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.tiering.commit_history.fetched_source import FetchedOffsetsTopic
@@ -97,6 +99,12 @@ class MirrorTierer(OwnTierer):
 
     def notes(self) -> list[str]:
         return [*self.kafka_metadata.notes(), *self.reporter.commits.notes(), *super().notes()]
+
+    def describe_stored_report(self) -> NodeReport | None:
+        """Return the node report as a recovery would see it after this process's writes, or None before the first."""
+        if (report := self.reporter.written) is None or self.wal is None:
+            return report
+        return apply_wal_points(add_coverage(report, self._wal_sections.logged_coverage))
 
     async def bind_source_cluster(self, cluster_id: str) -> bool:
         """Record the source in the bucket, and return whether this run is the first to do so.

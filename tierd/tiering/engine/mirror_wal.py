@@ -19,7 +19,7 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
-from tierd.remote.metadata.wal_coverage import WalPoint
+from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.wal.cut import Cut, WalSection
 from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
@@ -81,6 +81,11 @@ class MirrorWal:
             tasks.create_task(self._reporter.write())  # readers add the sections to a stored report
             tasks.create_task(self._metadata.run_between_snapshots())
             tasks.create_task(self._record_samples())
+
+    @property
+    def logged_coverage(self) -> WalCoverage | None:
+        """The recovery points in the newest object that this process has stored."""
+        return None if self._logged.sections is None else self._logged.sections.coverage
 
     def source_changed(self, source: SourceState) -> None:
         clock = self._context.clock

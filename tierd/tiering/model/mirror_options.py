@@ -16,6 +16,7 @@ class MirrorOptions:
     exclude: tuple[str, ...]
     client: Mapping[str, str]
     """The properties for connecting to the source."""
+    refresh_ms: int = 0
 
     def is_selected(self, topic: str) -> bool:
         return is_archived_by_name(topic, self.include, self.exclude)
@@ -23,7 +24,7 @@ class MirrorOptions:
 
 def mirror_options(mirror: Mirror) -> MirrorOptions:
     client = load_source_properties(mirror)
-    return MirrorOptions(include=mirror.include, exclude=mirror.exclude, client=client)
+    return MirrorOptions(include=mirror.include, exclude=mirror.exclude, client=client, refresh_ms=mirror.refresh_ms)
 
 
 @dataclass(frozen=True, slots=True)

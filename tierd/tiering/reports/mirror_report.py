@@ -138,5 +138,8 @@ class MirrorReportWriter(NodeReportWriter):
         has_lag = any(self._iter_unarchived_since({}))
         return len(self.context.views), self._scheduler.totals.segments, has_lag, self._describe_problems()
 
+    def _has_problem(self) -> bool:
+        return self._describe_problems() is not None
+
     def _describe_problems(self) -> str | None:
         return "; ".join([*self.source.problems, *self._summarize_failures()]) or None

@@ -9,6 +9,7 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.metadata.coverage_report import group_archived_ends, ungroup_archived_ends
+from tierd.remote.metadata.expected_lag import ArchiveIntervals
 from tierd.remote.metadata.node_reports import NodeReport, ReportedSelection, find_latest_times, put_node, read_node
 from tierd.remote.status.failures import Operation, summarize
 from tierd.tiering.commit_history.commit_archiver import CommitArchiver
@@ -24,6 +25,8 @@ class NodeReportWriter(ABC):
     def __init__(self, context: TiererContext) -> None:
         self.context = context
         self.commits = CommitArchiver(context)
+        self.written: NodeReport | None = None
+        """The last report that this process has stored."""
         self._last_attempt: tuple[int, object] = (0, None)
         """The monotonic time of the last write, and the summary of what it reported."""
         self._log_throttle = FailureLogThrottle()
@@ -47,6 +50,10 @@ class NodeReportWriter(ABC):
     @abstractmethod
     def _summarize(self) -> object:
         """Return a cheap value that changes when the report should be written soon."""
+
+    @abstractmethod
+    def _has_problem(self) -> bool:
+        """Return whether the report's `trouble` needs a person."""
 
     def _list_untiered(self) -> tuple[str, ...]:
         """Return the names of the topics that have `remote.storage.enable=false`."""
@@ -76,6 +83,7 @@ class NodeReportWriter(ABC):
                     self._inherit(previous)
                 self._has_read_previous = True
             report = self._add_selection(await self._add_archived_ends(await self._collect()))
+            report = replace(report, intervals=self._find_intervals(), has_problem=self._has_problem())
             report = replace(report, commit_history=await self.commits.flush(is_thorough=is_thorough))
             await context.blocking(lambda: put_node(bucket.store, bucket.keys, report))
         except TierdError as error:
@@ -84,6 +92,7 @@ class NodeReportWriter(ABC):
             context.failures.failed(Operation.NODE_REPORT, error)
             self._last_attempt = now_ms, None  # retry after the shorter interval
             return False
+        self.written = report
         self._log_throttle.well(Operation.NODE_REPORT)
         context.failures.succeeded(Operation.NODE_REPORT)
         return True
@@ -133,6 +142,26 @@ class NodeReportWriter(ABC):
             limited=tuple(sorted(self._limited)),
         )
         return replace(report, selection=selection)
+
+    def _find_intervals(self) -> ArchiveIntervals:
+        options = self.context.options
+        remote, upload_ms = options.remote, self._find_upload_interval_ms()
+        poll_ms = options.watch.rescan_ms if options.watch else options.mirror.refresh_ms if options.mirror else 0
+        records_ms = None if upload_ms is None else upload_ms + poll_ms + remote.head_interval_ms
+        return ArchiveIntervals(records_ms=records_ms, groups_ms=remote.groups_interval_ms)
+
+    def _find_upload_interval_ms(self) -> int | None:
+        """Return the longest wait of a record for its upload. The default counts too, because new topics get it."""
+        options = self.context.options
+        if options.mirror is not None and options.remote.wal_interval_ms is not None:
+            return options.remote.wal_interval_ms
+        tiered = (view.settings for view in self.context.views.values() if view.settings.remote_storage_enable)
+        longest_ms = 0
+        for settings in (options.topics.resolve_watched(""), *tiered):
+            if settings.archive_roll_ms is None:
+                return None
+            longest_ms = max(longest_ms, settings.archive_roll_ms + settings.tierd_copy_lag_ms)
+        return longest_ms
 
     def _summarize_failures(self) -> list[str]:
         failures = self.context.list_unexplained_failures()

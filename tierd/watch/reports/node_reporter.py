@@ -141,5 +141,8 @@ class NodeReporter(NodeReportWriter):
         counts = len(self.pipeline.leadership.ownership.terms), self.scheduler.totals.segments
         return counts, self._describe_problems(), self.stopped.exclusions.refresh()
 
+    def _has_problem(self) -> bool:
+        return bool(self._summarize_failures() or self.pipeline.health_problems())
+
     def _describe_problems(self) -> str | None:
         return "; ".join([*self.disk_warnings(), *self._summarize_failures(), *self.pipeline.notes()]) or None

@@ -1,6 +1,8 @@
 """Scripted runs for selections that a seed rarely combines with a loss or a wrong clock."""
 
+from functools import partial
 from itertools import product
+from unittest.mock import patch
 
 from simulation import mirror_cases, own_cases, readers
 from simulation.group_commits import GroupCommits
@@ -11,6 +13,8 @@ from simulation.reads.frozen_archive import FrozenArchive, Missing, Report
 from simulation.reads.replay import Replay
 from simulation.reads.selection import Selection
 from simulation.target import clients
+
+_SCHEMA_LOG_REPLAYS = 15
 
 
 def _freeze(case):
@@ -72,6 +76,21 @@ def replayed_state_follows_a_lost_segment_and_is_deleted(rng, root):
     clients.connect()
     commits = GroupCommits(rng, case.nodes, None)
     Replay(first, rng, commits, lambda: later, search=(first.topics[0], selection)).check_rerun()
+
+
+def schema_log_is_replayed_once_through_kills_and_late_requests(rng, root):
+    """Its records are sent outside of the transactions, so a run may find some that no checkpoint counts."""
+    case = own_cases.Case(rng, root)
+    archives = []
+    for _ in range(3):
+        case.archive(case.a)
+        archives.append(_freeze(case))
+    clients.connect()
+    commits = GroupCommits(rng, case.nodes, None)
+    first, *later = archives
+    with patch.object(clients, "is_schema_log", return_value=True):
+        for _ in range(_SCHEMA_LOG_REPLAYS):
+            Replay(first, rng, commits, partial(next, iter(later), later[-1])).check()
 
 
 CASES = {

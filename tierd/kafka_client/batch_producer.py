@@ -11,6 +11,7 @@ It uses the transaction protocol of KIP-98, which every Kafka since 0.11 accepts
 - Only the requests of one connection stay in order, so a partition changes its lane only with nothing in flight.
 - A commit names only the producer's epoch, so one without a response could arrive late and commit half of the next
   transaction. The producer then continues with a new epoch (KIP-360).
+- Between transactions, a leader accepts the producer's batches without the transactional flag, by the same sequences.
 """
 
 import asyncio
@@ -121,11 +122,13 @@ class BatchProducer(Producer[Buffer]):
         timeout_ms: int,
         brokers: Mapping[int, ProduceLanes],
         number: int,
+        plain_topic: str | None = None,
     ) -> None:
         """The producers of a *client* have consecutive numbers, and share *brokers*, which must accept any id."""
         super().__init__()
         self._client, self._transactional_id, self._timeout_ms = client, transactional_id, timeout_ms
         self._brokers, self._number = brokers, number
+        self._plain_topic = plain_topic
         self._producer_id = self._epoch = -1
         self._failed_requests = 0
         self._coordinator: TransactionCoordinator | None = None
@@ -146,6 +149,15 @@ class BatchProducer(Producer[Buffer]):
     async def fence(self, topic: str) -> None:
         if self._transactional_id is not None:
             await self._start_epoch()
+
+    async def fence_partition(self, topic: str, partition: int) -> None:
+        if self._transactional_id is None:
+            return
+        part = self._find_partition(topic, partition)
+        await self._add_partitions([part])
+        self._added.add(part)
+        await self._end_transaction(is_commit=False)
+        await self._start_epoch()  # the coordinator responds only once the marker is written
 
     async def find_leaders(self, topics: Sequence[str]) -> None:
         self._client.topics.update(topics)
@@ -189,7 +201,8 @@ class BatchProducer(Producer[Buffer]):
         header.base_offset, header.leader_epoch, header.base_sequence, header.attributes = 0, -1, -1, header.codec
         header.producer_id, header.producer_epoch = self._producer_id, self._epoch
         if self._transactional_id is not None:
-            header.attributes |= TRANSACTIONAL
+            if part.topic != self._plain_topic:
+                header.attributes |= TRANSACTIONAL
             header.base_sequence = part.next_sequence
             part.next_sequence = (part.next_sequence + header.count) % _SEQUENCES
         # Getting the GIL back would take longer than the CRC.
@@ -259,7 +272,7 @@ class BatchProducer(Producer[Buffer]):
         lane.ready[part] = None
 
     def _must_add(self, part: _Partition) -> bool:
-        return self._transactional_id is not None and part not in self._added
+        return self._transactional_id is not None and part.topic != self._plain_topic and part not in self._added
 
     def _block(self, part: _Partition) -> None:
         if not self._blocked:
@@ -383,7 +396,7 @@ class BatchProducer(Producer[Buffer]):
             await self._call_coordinator(
                 lambda coordinator: coordinator.end_transaction(self._producer_id, self._epoch, is_commit=is_commit)
             )
-            for part in self._added:
+            for part in self._partitions.values():
                 part.has_acks = part.is_in_doubt = False
             self._added.clear()
 

@@ -18,7 +18,9 @@ from tierd.storage.format.record_columns import RecordColumns
 _POLL_S: Final = 0.005
 
 
-def producer_properties(transactional_id: str | None, timeout_ms: int, max_batch_bytes: int) -> dict[str, str]:
+def producer_properties(
+    transactional_id: str | None, timeout_ms: int, max_batch_bytes: int, *, is_idempotent: bool = False
+) -> dict[str, str]:
     """Return the properties that the client of a `LibrdkafkaProducer` needs."""
     properties = {  # the topic limits the record size, and the caller limits the queue
         "message.max.bytes": "1000000000",
@@ -27,7 +29,8 @@ def producer_properties(transactional_id: str | None, timeout_ms: int, max_batch
         "batch.size": str(max(1, max_batch_bytes)),
     }
     if transactional_id is None:
-        return properties | {"max.in.flight": "1", "message.timeout.ms": "0"}
+        idempotence = {"enable.idempotence": "true"} if is_idempotent else {}
+        return properties | idempotence | {"max.in.flight": "1", "message.timeout.ms": "0"}
     return properties | {"transactional.id": transactional_id, "transaction.timeout.ms": str(timeout_ms)}
 
 

@@ -26,6 +26,7 @@ class Producer(ABC, Generic[Payload]):
 
     With a transactional id, each record is written once, and the first `send` after a commit begins a transaction.
     Without one, the producer is not idempotent, so a retry may duplicate records.
+    The records of a *plain topic* are written once, but are part of no transaction, so no marker follows them.
 
     Methods raise KafkaException, after which only `close` may be called. They retry transient errors until they are
     cancelled, so the caller must limit their time.
@@ -51,6 +52,9 @@ class Producer(ABC, Generic[Payload]):
     @abstractmethod
     async def find_leaders(self, topics: Sequence[str]) -> None:
         """Announce the topics that `send` will be called for."""
+
+    async def fence_partition(self, topic: str, partition: int) -> None:
+        """Make the leader reject the plain records of fenced producers too, with a marker. No transaction is open."""
 
     def prepare(self, topic: str, partition: int) -> None:
         """Announce a `send` before the next commit, so that the partition can join the transaction in advance."""

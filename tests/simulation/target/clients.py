@@ -1,11 +1,12 @@
 """Connects `tierd replay` to a `TargetCluster`, in place of librdkafka and the producer's sockets."""
 
 import asyncio
+import zlib
 from concurrent.futures import Future
 from functools import partial
 from types import SimpleNamespace
 
-from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Uuid
+from confluent_kafka import TIMESTAMP_CREATE_TIME, IsolationLevel, KafkaError, KafkaException, Uuid
 from confluent_kafka.admin import ConfigResource, ConfigSource, OffsetSpec
 
 from simulation.kafka.formats import Batch, Record
@@ -17,7 +18,7 @@ from tierd.kafka_client.produce_codec import ProduceResult
 from tierd.kafka_client.producer_client import ProducerClient
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.kafka_client.transaction_coordinator import CoordinatorResult
-from tierd.tools.replay import target_records, target_requests, writer
+from tierd.tools.replay import planner, schema_logs, target_records, target_requests, writer
 
 _MAX_LATE_S = 3
 
@@ -34,6 +35,18 @@ def connect():
     target_records.Producer = _PlainProducer
     target_requests.ClusterRequests = _Requests
     writer.ProducerClient = _ProducerClient
+    schema_logs.classify_record = lambda *_: schema_logs.SchemaLogKind.HISTORY
+    planner.find_schema_logs = _find_schema_logs
+
+
+def is_schema_log(topic_id):
+    """The workloads write no schemas, so the records of half of the topics count as those of a schema history."""
+    return zlib.crc32(str(topic_id).encode()) % 2 == 0
+
+
+def _find_schema_logs(archive, plans):
+    chosen = {name: plan for name, plan in plans.items() if is_schema_log(archive.topic(name).topic_id)}
+    return schema_logs.find_schema_logs(archive, chosen)
 
 
 class _Client:
@@ -158,6 +171,7 @@ class _Message:
         self.topic = lambda: name.topic
         self.partition = lambda: name.partition
         self.offset = lambda: record.offset
+        self.timestamp = lambda: (TIMESTAMP_CREATE_TIME, record.timestamp_ms)
         self.key = lambda: record.key
         self.value = lambda: record.value
         self.error = lambda: error

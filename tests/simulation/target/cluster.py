@@ -48,10 +48,16 @@ class Partition:
     end: int = 0
     batches: list = field(default_factory=list)
     """Each with its transaction, or None."""
+    epochs: dict = field(default_factory=dict)
+    """By producer id, the newest epoch that a batch or a marker has shown to the leader."""
 
     @property
     def last_stable(self):
         return next((batch.base for batch, owner in self.batches if owner and self in owner.partitions), self.end)
+
+    @property
+    def ends_with_marker(self):
+        return self.end > (self.batches[-1][0].stop if self.batches else 0)
 
     def read_committed(self, stop=math.inf):
         batches = (batch for batch, owner in self.batches if batch.base < stop and (not owner or owner.is_committed))
@@ -128,18 +134,21 @@ class TargetCluster:
     def end_transaction(self, transactional_id, producer_id, epoch, *, commit):
         if error := self._authorize(transactional_id, producer_id, epoch):
             return error
-        transaction = self._producers[transactional_id].transaction
+        producer = self._producers[transactional_id]
+        transaction = producer.transaction
         if transaction.is_committed is None and transaction.partitions:
-            self._decide(transaction, commit=commit)
+            self._decide(producer, transaction, commit=commit)
         return Error.NONE if transaction.is_committed == commit else Error.INVALID_TXN_STATE
 
     def produce(self, transactional_id, name, number, raw):
         """Return an error and the base offset."""
         partition = self.topics[name].partitions[number]
         (batch,) = decode_batches(raw)
-        if not batch.is_transactional:
+        if batch.producer_id < 0:
             return Error.NONE, partition.append(batch)
-        if self._authorize(transactional_id, batch.producer_id, batch.producer_epoch):
+        if batch.producer_epoch < partition.epochs.get(batch.producer_id, -1):
+            return Error.INVALID_PRODUCER_EPOCH, -1
+        if batch.is_transactional and self._authorize(transactional_id, batch.producer_id, batch.producer_epoch):
             return Error.INVALID_PRODUCER_EPOCH, -1
         writer = batch.producer_id, batch.producer_epoch
         earlier = [other for other, _ in partition.batches if (other.producer_id, other.producer_epoch) == writer]
@@ -148,9 +157,10 @@ class TargetCluster:
                 return Error.NONE, other.base
         if earlier and batch.sequence != earlier[-1].sequence + len(earlier[-1].records):
             return Error.OUT_OF_ORDER_SEQUENCE_NUMBER, -1
-        transaction = self._producers[transactional_id].transaction
-        if partition not in transaction.partitions or transaction.is_committed is not None:
+        transaction = self._producers[transactional_id].transaction if batch.is_transactional else None
+        if transaction and (partition not in transaction.partitions or transaction.is_committed is not None):
             return Error.INVALID_TXN_STATE, -1
+        partition.epochs[batch.producer_id] = batch.producer_epoch
         return Error.NONE, partition.append(batch, transaction)
 
     def _authorize(self, transactional_id, producer_id, epoch):
@@ -163,13 +173,15 @@ class TargetCluster:
         if transaction.is_committed is None:
             producer.epoch += 1
             producer.previous_epoch = None
-            self._decide(transaction, commit=False)
+            self._decide(producer, transaction, commit=False)
 
-    def _decide(self, transaction, *, commit):
+    def _decide(self, producer, transaction, *, commit):
         """The markers follow the response, each after a delay of its own."""
+        epoch = producer.epoch
 
         def write_marker(partition):
             partition.end += 1
+            partition.epochs[producer.id] = max(epoch, partition.epochs.get(producer.id, -1))
             del transaction.partitions[partition]
 
         transaction.is_committed = commit

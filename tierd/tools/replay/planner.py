@@ -21,6 +21,7 @@ from tierd.base.errors import TierdError, UsageError
 from tierd.base.text import printable
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.request import ReplayResult
+from tierd.tools.replay.schema_logs import find_schema_logs
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.source_policy import check_names
 from tierd.tools.replay.source_resolver import resolve_sources
@@ -76,6 +77,7 @@ class ReplayPlanner:
         results[:] = [result for result in results if result.topic not in renamed or result.topic != result.target]
 
         topics = self._plan_reads(_results_without_error(results))
+        self._mark_schema_logs(topics)
         targets = existing | self._plan_missing(topics, existing)
         self._progress_topic = unless_error(targets[progress_name])
         for topic in topics:
@@ -119,6 +121,12 @@ class ReplayPlanner:
         self._check_groups(topics, where=sources[0].name if len(sources) == 1 else "these topics")
         return topics
 
+    def _mark_schema_logs(self, topics: Sequence[TopicReplay]) -> None:
+        plans = {topic.result.topic: plan for topic in topics if (plan := topic.only_plan) is not None}
+        kinds = find_schema_logs(self._context.archive, plans)
+        for topic in topics:
+            topic.schema_log = kinds.get(topic.result.topic)
+
     def _load_metadata(self, sources: Sequence[ArchivedTopic]) -> SourceMetadata:
         """Return the archived settings and group offsets. With `--consistent`, first apply the cut to the sources."""
         context = self._context
@@ -159,7 +167,7 @@ class ReplayPlanner:
 
     def fence(self, topics: Sequence[TopicReplay]) -> None:
         """Open the writers, which ends the earlier runs and their transactions. Raises TargetError."""
-        writers = [self._writer.open(topic.key, topic.target) for topic in topics]
+        writers = [self._writer.open(item.key, item.target, is_plain=item.schema_log is not None) for item in topics]
         for topic, writer in zip(topics, writers, strict=True):
             topic.writer = writer
             writer.await_fence()

@@ -59,6 +59,8 @@ The filters change
 Records cannot be read from the archive
     Their partition stops before them, unless `--skip-missing` is set or the archive records them as lost for good (an
     *accepted gap*). If it continues, the checkpoint lists them, and every later run reports them again.
+The topic must not end with a commit marker
+    Its records are sent outside of the transactions, and a later run compares them (`plain_records.py`).
 
 `--at-least-once` allows duplicates. It uses no transactions and fences nothing. A checkpoint is still written only
 after its records are acknowledged, so none is lost.
@@ -195,6 +197,8 @@ class Progress:
     The first checkpoint and the first one of each summary have it."""
     after_unknown: bool = False
     """Whether records were sent after committed ones that no checkpoint describes, which they may repeat."""
+    has_plain_records: bool = False
+    """Whether records may have been sent outside of the transactions, and so before their checkpoint."""
 
     @property
     def records(self) -> int:
@@ -222,6 +226,7 @@ class Progress:
         self.unevaluated += later.unevaluated
         self.bounds = self.bounds or later.bounds
         self.after_unknown |= later.after_unknown
+        self.has_plain_records |= later.has_plain_records
 
     def replace_with(self, summary: Iterable["Progress"]) -> None:
         """Continue with the checkpoints of a *summary* that has been stored."""
@@ -259,6 +264,14 @@ class TargetHistory:
     @property
     def is_restarted(self) -> bool:
         return self.restart_record is not None
+
+    def find_span_ends(self) -> dict[int, int]:
+        """Return the offset after the last span of any replay by partition, but at least the log start offset."""
+        ends = dict(self.start_offsets)
+        for progress in self.replays.values():
+            for span in progress.spans:
+                ends[span.partition] = max(ends.get(span.partition, 0), span.target_stop)
+        return ends
 
 
 # --- encoding --------------------------------------------------------------------------------------------------------
@@ -312,6 +325,8 @@ def encode_checkpoint(
         document["bounds"] = asdict(step.bounds)
     if step.after_unknown:
         document["after_unknown"] = True
+    if step.has_plain_records:
+        document["plain"] = True
     if step.left_out:
         document |= {"version": _EXTENDED_VERSION, "left_out": sorted(step.left_out)}
     if summary is not None:
@@ -491,6 +506,7 @@ def _parse_step(document: dict[str, Any]) -> Progress:
         unevaluated=int(document.get("unevaluated", 0)),
         bounds=_parse_bounds(document["bounds"]) if "bounds" in document else None,
         after_unknown=bool(document.get("after_unknown")),
+        has_plain_records=bool(document.get("plain")),
     )
 
 

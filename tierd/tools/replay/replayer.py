@@ -112,7 +112,7 @@ class Replayer:
                     topic.result.error = error
 
     def _send_all(self, *, is_serial: bool) -> None:
-        """A record may refer to a schema, so `_schemas` ends before any other topic begins."""
+        """A record may refer to a schema, so a registry's topic ends before any other topic begins."""
         topics = sorted(without_error(self._topics), key=_has_schemas, reverse=True)
         if is_serial:
             for topic in topics:
@@ -135,8 +135,11 @@ class Replayer:
         for topic in topics:
             with topic.result.catch():
                 topic.prepare(partial(self._on_progress, self._topics))
+        for topic in without_error(topics):
+            with topic.result.catch():
+                topic.begin(self._writer)
         topics = without_error(topics)
-        readers = [(topic.reader, topic.begin(self._writer)) for topic in topics]
+        readers = [(topic.reader, topic.rules) for topic in topics]
         read = InterleavedRead(readers, skip_missing=self._request.skip_missing)
         with closing(read.events()) as events:
             for index, event in events:
@@ -159,6 +162,9 @@ class Replayer:
         for topic in topics:
             with topic.result.catch():
                 topic.wait()
+        for topic in without_error(topics):
+            with topic.result.catch():
+                topic.check_log_end()
 
     def _set_offsets(self, topics: Sequence[TopicReplay]) -> None:
         request, cluster = self._request, self._context.cluster

@@ -69,6 +69,8 @@ class ReplayResult:
     groups: list[GroupResult] = field(default_factory=list)
     not_covered: Sequence[NotCovered] = ()
     unverified: Sequence[UnverifiedRange] = ()
+    final_marker: int | None = None
+    """The offset of the transaction marker with which the target of a schema log ends."""
 
     @property
     def unaccepted(self) -> list[MissingRecords]:

@@ -67,10 +67,7 @@ def find_unknown_starts(history: TargetHistory, end_offsets: Mapping[int, int]) 
 
     Usually only the span's commit marker follows, but a run with `--at-least-once` writes none.
     """
-    starts = dict(history.start_offsets)
-    for progress in history.replays.values():
-        for span in progress.spans:
-            starts[span.partition] = max(starts.get(span.partition, 0), span.target_stop)
+    starts = history.find_span_ends()
     return {partition: start for partition, start in starts.items() if end_offsets.get(partition, 0) > start}
 
 

@@ -34,24 +34,36 @@ class _Change(NamedTuple):
     is_ignored: bool
 
 
+def is_registry_key(raw: bytes | None) -> bool:
+    return bool(_parse_key(raw))
+
+
 def remove_sequence_numbers(
     batches: Iterable[PreparedBatch], rules: BatchRules, warn: Callable[[str], None]
 ) -> Iterator[PreparedBatch]:
-    """Make Redpanda's records independent of their offsets, which a replay changes. Other batches stay as they are."""
+    """Apply `rewrite_records`. The batches that it does not change stay as they are."""
     for batch in batches:
-        keys = [_parse_key(raw) for raw in batch.records.keys]
-        if not any("seq" in key for key in keys):
+        records = rewrite_records(batch.records, warn)
+        if records is batch.records:
             yield batch
+        else:
+            yield from BatchBuilder(batch.partition, rules).rebuild(records, batch.codec)
+
+
+def rewrite_records(records: RecordColumns, warn: Callable[[str], None]) -> RecordColumns:
+    """Make Redpanda's records independent of their offsets, which a replay changes. Others are returned as they are."""
+    keys = [_parse_key(raw) for raw in records.keys]
+    if not any("seq" in key for key in keys):
+        return records
+    warn("the keys of Redpanda's schema registry lose `seq` and `node`, so that it accepts them at new offsets")
+    kept = RecordColumns()
+    for key, offset, time_ms, raw_key, value, headers in zip(keys, *records.columns, strict=True):
+        if is_out_of_sequence(key, value, offset):
+            warn("records that the schema registry had ignored, because `seq` is not their offset, are left out")
             continue
-        warn("the keys of Redpanda's schema registry lose `seq` and `node`, so that it accepts them at new offsets")
-        kept = RecordColumns()
-        for key, offset, time_ms, raw_key, value, headers in zip(keys, *batch.records.columns, strict=True):
-            if is_out_of_sequence(key, value, offset):
-                warn("records that the schema registry had ignored, because `seq` is not their offset, are left out")
-                continue
-            new_key = encode_without_sequence(key) if "seq" in key else raw_key
-            kept.append(Record(offset, time_ms, new_key, value, headers))
-        yield from BatchBuilder(batch.partition, rules).rebuild(kept, batch.codec)
+        new_key = encode_without_sequence(key) if "seq" in key else raw_key
+        kept.append(Record(offset, time_ms, new_key, value, headers))
+    return kept
 
 
 def check_schema_ids(archived: Iterable[RegistryRecord], existing: Iterable[RegistryRecord], target: str) -> None:

@@ -27,6 +27,7 @@ from tierd.base.errors import StartRefused
 from tierd.base.text import list_some
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay import rerun_checks
+from tierd.tools.replay.plain_records import PLAIN_PARTITION
 from tierd.tools.replay.progress import ProgressRecord, ReplayKey, TargetHistory, encode_restart, parse_history
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
 from tierd.tools.replay.target_policy import TargetTopic, check_progress_topic
@@ -164,7 +165,9 @@ class HistoryLoader:
         starts: dict[tuple[str, int], int] = {}
         for key, history in resumed.items():
             for partition, start in rerun_checks.find_unknown_starts(history, states[key].ends).items():
-                starts[key.target, partition] = start
+                is_compared_later = partition == PLAIN_PARTITION and history.replays[key].has_plain_records
+                if not is_compared_later:
+                    starts[key.target, partition] = start
         resumed_states = {key.target: states[key] for key in resumed}
         found = self._find_with_records_from(resumed_states, starts)
         if found and not self.is_fenced:

@@ -10,6 +10,7 @@ from types import MappingProxyType
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from tierd.kafka_client.admin import describe_names, require
+from tierd.storage.format.records import Record
 from tierd.tools.replay.progress import ProgressRecord, target_of
 from tierd.tools.replay.target_cluster import POLL_S, TRANSIENT, TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
@@ -59,6 +60,20 @@ def find_with_records_from(
 def read_records(cluster: TargetCluster, topic: TargetTopic) -> list[tuple[int, bytes | None, bytes | None]]:
     """Return the offset, key and value of each committed record of a small topic."""
     return [(message.offset() or 0, message.key(), message.value()) for message in _read_committed(cluster, [topic])]
+
+
+def read_partition(cluster: TargetCluster, topic: TargetTopic, partition: int, start: int) -> list[Record]:
+    """Return the committed records of a small partition from offset *start* on, without their headers."""
+    messages = _read_committed(cluster, [topic], {(topic.name, partition): start})
+    return [Record(item.offset() or 0, item.timestamp()[1], item.key(), item.value()) for item in messages]
+
+
+def find_final_marker(cluster: TargetCluster, topic: TargetTopic, partition: int) -> int | None:
+    """Return the last offset of a partition that is not empty, unless it is that of a committed record."""
+    last_offset = cluster.end_offsets([topic])[topic.name][partition] - 1
+    if last_offset < cluster.start_offsets([topic])[topic.name][partition]:
+        return None
+    return None if read_partition(cluster, topic, partition, last_offset) else last_offset
 
 
 def read_progress(

@@ -12,7 +12,7 @@ The reader reports the offsets that it cannot read as `MissingRecords`. What fol
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -23,23 +23,27 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.earlier_skips import reassess_skipped
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
+from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
 from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.replay import schema_records, target_policy
 from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult, TopicOffsets, translate_offsets
 from tierd.tools.replay.offset_translation import SourceOffset, Translation, cut_points
+from tierd.tools.replay.plain_records import PLAIN_PARTITION, UncountedRecords, match_uncounted
 from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
 from tierd.tools.replay.record_checker import RecordChecker
 from tierd.tools.replay.request import ReplayRequest, ReplayResult
-from tierd.tools.replay.rerun_checks import concurrency_warnings
+from tierd.tools.replay.rerun_checks import concurrency_warnings, describe_unknown_records
+from tierd.tools.replay.schema_logs import SchemaLogKind, describe_final_marker
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
-from tierd.tools.replay.target_records import read_records
+from tierd.tools.replay.target_records import find_final_marker, read_partition, read_records
 from tierd.tools.replay.topic_writer import TopicWriter
 from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.access_policy import ArchivedAccess
@@ -72,7 +76,8 @@ class ReplayContext:
 class TopicReplay:
     """The state of one topic during a run. The methods raise TierdError, and are called in this order:
 
-    `check_target`, `resume`, `prepare`, `begin`, `send` for each event, `end_read`, `end`, `wait`, `translate_offsets`.
+    `check_target`, `resume`, `prepare`, `begin`, `send` for each event, `end_read`, `end`, `wait`, `check_log_end`,
+    `translate_offsets`.
     """
 
     def __init__(self, context: ReplayContext, result: ReplayResult, metadata: SourceMetadata) -> None:
@@ -106,6 +111,8 @@ class TopicReplay:
         resumed = ((entry.group, entry.partition, entry.offset) for entry in self.offsets)
         self._purges = ReplayPurges((plan.log for plan in self._all_plans), resumed)
         self._cuts = cut_points(self.offsets)
+        self.schema_log: SchemaLogKind | None = None
+        """Set by the planner."""
 
         # What the target has. Set by `check_target` and `resume`.
         self.target: TargetTopic
@@ -116,12 +123,14 @@ class TopicReplay:
         self._starts: Mapping[int, int] = {}
         """Where this run begins in each partition that it does not read from the start."""
         self._left_out: Collection[LeftOut] = ()
+        self._uncounted = UncountedRecords()
 
         # What this run has done.
         self.writer: TopicWriter | None = None
         """None in a dry run."""
         self._checker: RecordChecker
-        self._rules: BatchRules
+        self.rules: BatchRules
+        """For the batches that `send` gets."""
         self._extended: set[int] = set()
         """The partitions that get records in this run."""
         self._stops: dict[int, int] = {}
@@ -155,8 +164,13 @@ class TopicReplay:
         return dict(sorted(starts, reverse=True))  # the lowest offset of a partition comes last, and wins
 
     @property
+    def only_plan(self) -> ReadPlan | None:
+        """The plan for the whole selection, if the topic has one partition."""
+        return self._all_plans[0] if len(self.source.partitions) == 1 and self._all_plans else None
+
+    @property
     def has_schemas(self) -> bool:
-        return self.source.original_name == SCHEMAS_TOPIC
+        return self.schema_log is SchemaLogKind.REGISTRY or self.source.original_name == SCHEMAS_TOPIC
 
     def check_target(self, target: TargetTopic) -> None:
         self.target = target
@@ -193,6 +207,7 @@ class TopicReplay:
         self._check_left_out_transactions()
         self._report_earlier_runs()
         self._plan_remaining_read()
+        self._match_uncounted()
         self.check_oldest_records()
 
     def _check_passed_offsets(self) -> None:
@@ -233,10 +248,37 @@ class TopicReplay:
         self._starts = after_purges | progress.positions  # a begun partition continues without a hole
         if not progress.checkpoints and not self._starts:
             return  # the first reader has the whole selection
+        self.reader = self._read_remaining()
+
+    def _read_remaining(self, partitions: tuple[int, ...] | None = None) -> RecordReader:
         selection = self._request.selection
         if selection.limit is not None:
-            selection = replace(selection, limit=max(0, selection.limit - progress.records))
-        self.reader = self._read(selection, self._starts, progress)
+            selection = replace(selection, limit=max(0, selection.limit - self._progress.records))
+        return self._read(
+            replace(selection, partitions=partitions or selection.partitions), self._starts, self._progress
+        )
+
+    def _match_uncounted(self) -> None:
+        """Find the plain records that earlier runs have stored after their last checkpoint."""
+        if not self._progress.has_plain_records:
+            return
+        start = self.history.find_span_ends().get(PLAIN_PARTITION, 0)
+        stored = read_partition(self._context.cluster, self.target, PLAIN_PARTITION, start)
+        reader = self._read_remaining((PLAIN_PARTITION,))
+        reader.stop_counting()
+        reader.prepare()
+        with closing(reader.events(skip_missing=self._request.skip_missing)) as events:
+            self._uncounted = match_uncounted(stored, self._list_records(events), self.target.name)
+        if self._uncounted.has_unknown:
+            self.history.has_unknown_records = True
+            self._context.warn(describe_unknown_records([self.target.name]))
+
+    def _list_records(self, events: Iterator[Event]) -> Iterator[RecordColumns]:
+        """Yield the records of *events* as they are sent."""
+        for block in (event for event in events if isinstance(event, RecordBlock)):
+            yield (
+                schema_records.rewrite_records(block.records, self._context.warn) if self.has_schemas else block.records
+            )
 
     def check_oldest_records(self) -> None:
         """Refuse before anything is written if a partition starts with records that are too old for the target."""
@@ -278,12 +320,15 @@ class TopicReplay:
         self.reader.prepare(on_progress)
         self.is_scanning = False
 
-    def begin(self, writer: Writer) -> BatchRules:
-        """Start writing, and return the rules for the batches that `send` gets."""
+    def begin(self, writer: Writer) -> None:
+        """Start writing, and set `rules`."""
         self._checker = self._new_checker()
         for notice in self.reader.notices():
             self._context.warn(notice)
         if self.writer is not None:
+            if self._uncounted.has_unsent:
+                self.writer.fence_partition(PLAIN_PARTITION)
+                self._match_uncounted()  # an earlier run may have written until now
             self.writer.begin(
                 self.target,
                 self._progress,
@@ -297,14 +342,13 @@ class TopicReplay:
             # records.
             for partition, start in self._starts.items():
                 self.writer.advance(partition, start, ())
-        self._rules = self._checker.batch_rules(
+        self.rules = self._checker.batch_rules(
             encodes=writer.librdkafka_property is None,
             max_batch_bytes=writer.max_batch_bytes,
             records_per_s=None if self._request.dry_run else self._request.records_per_s,
             bytes_per_s=None if self._request.dry_run else self._request.bytes_per_s,
             cuts=self._cuts,
         )
-        return self._rules
 
     def send(self, event: Event) -> None:
         """Pass the next event of the reader to the writer. In a dry run, only check and count its records."""
@@ -338,11 +382,14 @@ class TopicReplay:
         result = self.result
         batches = block.batches
         if self.has_schemas:
-            batches = schema_records.remove_sequence_numbers(batches, self._rules, self._context.warn)
-        for batch in batches:
+            batches = schema_records.remove_sequence_numbers(batches, self.rules, self._context.warn)
+        parts = (part for batch in batches for part in self._uncounted.split(batch, self.rules, self.target.name))
+        for batch, stored_at in parts:
             altered = self._checker.check(batch)
-            if self.writer is not None:
+            if self.writer is not None and stored_at is None:
                 self.writer.write(batch, altered)
+            elif self.writer is not None and stored_at is not None:
+                self.writer.count_stored(batch, altered, stored_at)
             self._extended.add(block.partition)
             result.records += batch.count
             result.size_bytes += batch.size_bytes
@@ -396,6 +443,15 @@ class TopicReplay:
         if isinstance(result.error, StartRefused) and self._progress.records:
             replayed = counted(self._progress.records, "record is", "records are")
             raise StartRefused(f"{result.error}. So far, {replayed} replayed; the same command resumes")
+
+    def check_log_end(self) -> None:
+        """Find out whether a schema log ends with a marker, as after a replay by an earlier release."""
+        will_grow = self._request.dry_run and bool(self._extended)
+        if self.schema_log is None or self.target.is_planned or will_grow:
+            return
+        self.result.final_marker = find_final_marker(self._context.cluster, self.target, PLAIN_PARTITION)
+        if self.result.final_marker is not None:
+            self._context.warn(describe_final_marker(self.target.name, self.result.final_marker))
 
     def _assess_purges(self) -> None:
         """Report the purged ranges that a group still needs as losses, although the read has passed them."""

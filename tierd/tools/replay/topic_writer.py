@@ -115,12 +115,15 @@ class TopicWriter:
     failed. A writer that is ended without `begin` has only fenced.
     """
 
-    def __init__(self, context: WriterContext, key: ReplayKey, target: TargetTopic, producer: Producer[Any]) -> None:
-        """Start fencing the earlier runs of this replay."""
+    def __init__(
+        self, context: WriterContext, key: ReplayKey, target: TargetTopic, producer: Producer[Any], *, is_plain: bool
+    ) -> None:
+        """Start fencing the earlier runs of this replay. *is_plain*: the *producer* sends plain records to *target*."""
         self._context = context
         self._key = key
         self._target = target
         self._producer = producer
+        self._is_plain = is_plain
 
         # Set by `begin`, and then used only on the event loop.
         self._progress = Progress()
@@ -151,6 +154,15 @@ class TopicWriter:
     def await_fence(self) -> None:
         """Wait until the earlier runs are fenced, and their last transaction is committed or aborted."""
         self._fenced.result()
+
+    def fence_partition(self, partition: int) -> None:
+        """Wait until the leader rejects the plain records of earlier runs. Call it before `begin`."""
+        loop = self._context.loop
+        fencing = self._await_with_timeout(self._producer.fence_partition(self._target.name, partition))
+        try:
+            asyncio.run_coroutine_threadsafe(fencing, loop).result()
+        except KafkaException as error:
+            raise self._explain(error.args[0]) from None
 
     def begin(
         self,
@@ -192,17 +204,16 @@ class TopicWriter:
             memory_bytes = batch.size_bytes + _CLIENT_RECORD_BYTES * batch.count
         self._raise_failure()
         self._context.window.acquire(self, memory_bytes, batch.count, batch.size_bytes)
-        span = Span(
-            partition=batch.partition,
-            source_start=batch.source_start,
-            source_stop=batch.source_stop,
-            target_start=_UNACKNOWLEDGED,
-            target_stop=_UNACKNOWLEDGED,
-            records=batch.count,
-            size_bytes=batch.size_bytes,
-        )
+        span = _to_span(batch, _UNACKNOWLEDGED, _UNACKNOWLEDGED)
         send = partial(self._send, span, payload, memory_bytes, altered)
         self._put(_Change(batch.partition, send, memory_bytes))
+        self._queued_positions[batch.partition] = batch.source_stop
+
+    def count_stored(self, batch: PreparedBatch, altered: Counter[str], target_start: int) -> None:
+        """Like `write`, for records that an earlier run has stored from offset *target_start* on."""
+        self._raise_failure()
+        span = _to_span(batch, target_start, target_start + batch.count)
+        self._put(_Change(batch.partition, partial(self._count_stored, span, altered)))
         self._queued_positions[batch.partition] = batch.source_stop
 
     def advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
@@ -287,7 +298,8 @@ class TopicWriter:
     async def _write_until_end(self) -> None:
         await self._await_with_timeout(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
         await self._delete_progress_records(self._stale_keys)
-        if self._context.at_least_once and not self._progress.checkpoints:
+        self._step.has_plain_records = self._is_plain and not self._progress.has_plain_records
+        if self._step.has_plain_records or (self._context.at_least_once and not self._progress.checkpoints):
             await self._commit_step()  # so that the next run recognizes the records as those of this replay
         has_ended = False
         while not has_ended:
@@ -326,6 +338,13 @@ class TopicWriter:
         self._step.after_unknown = self._after_unknown
         on_ack = partial(self._on_ack, span_index, memory_bytes)
         self._producer.send(self._target.name, span.partition, payload, on_ack)
+
+    def _count_stored(self, span: Span, altered: Counter[str]) -> None:
+        """The span is joined to no other, because a marker may be between them."""
+        self._step.spans.append(span)
+        self._step.positions[span.partition] = span.source_stop
+        self._step.altered.update(altered)
+        self._step.after_unknown = self._after_unknown
 
     def _on_ack(self, span_index: int, memory_bytes: int, start: int, stop: int) -> None:
         """Record that a batch has the target offsets [start, stop). The batches of a span are acknowledged in order."""
@@ -421,3 +440,15 @@ class TopicWriter:
         elif code in _CODEC_ERRORS and self._context.sends_batches:
             text += "; if the target refuses the archived compression, add -X compression.type=none"
         return TargetError(f"{text}; the same command resumes after the last commit", code)
+
+
+def _to_span(batch: PreparedBatch, target_start: int, target_stop: int) -> Span:
+    return Span(
+        partition=batch.partition,
+        source_start=batch.source_start,
+        source_stop=batch.source_stop,
+        target_start=target_start,
+        target_stop=target_stop,
+        records=batch.count,
+        size_bytes=batch.size_bytes,
+    )

@@ -85,11 +85,15 @@ class Writer:
             if self._client is not None:
                 self._client.close()
 
-    def open(self, key: ReplayKey, target: TargetTopic) -> TopicWriter:
-        """Start fencing the earlier runs of a replay. *target* may be a topic that is only planned."""
+    def open(self, key: ReplayKey, target: TargetTopic, *, is_plain: bool = False) -> TopicWriter:
+        """Start fencing the earlier runs of a replay. *target* may be a topic that is only planned.
+
+        With *is_plain*, its records are sent outside of the transactions.
+        """
         transactional_id = None if self._context.at_least_once else key.transactional_id
-        producer = self._create_producer(len(self._topics), transactional_id, target.max_batch_bytes)
-        self._topics.append(TopicWriter(self._context, key, target, producer))
+        plain_topic = target.name if is_plain else None
+        producer = self._create_producer(len(self._topics), transactional_id, target.max_batch_bytes, plain_topic)
+        self._topics.append(TopicWriter(self._context, key, target, producer, is_plain=is_plain))
         return self._topics[-1]
 
     def check(self, keys: Sequence[ReplayKey]) -> None:
@@ -131,11 +135,16 @@ class Writer:
                 return f"the cluster has {counted(brokers, 'broker')} but {_FACTOR}={factor}; change either, or "
         return None
 
-    def _create_producer(self, number: int, transactional_id: str | None, max_message_bytes: int) -> Producer[Any]:
+    def _create_producer(
+        self, number: int, transactional_id: str | None, max_message_bytes: int, plain_topic: str | None = None
+    ) -> Producer[Any]:
         if self._client is not None:
-            return BatchProducer(self._client, transactional_id, self._timeout_ms, self._brokers, number)
+            return BatchProducer(self._client, transactional_id, self._timeout_ms, self._brokers, number, plain_topic)
+        is_idempotent = transactional_id is not None
+        if plain_topic is not None:
+            transactional_id = None  # librdkafka would send every record in a transaction
         batch_bytes = min(self.max_batch_bytes or _LIBRDKAFKA_BATCH_BYTES, max_message_bytes)
-        required = producer_properties(transactional_id, self._timeout_ms, batch_bytes)
+        required = producer_properties(transactional_id, self._timeout_ms, batch_bytes, is_idempotent=is_idempotent)
         client = self._cluster.new_client(confluent_kafka.Producer, {}, required)
         timeout_s = max(self._context.timeout_s, 2 * self._cluster.timeout_s) + 1
         return LibrdkafkaProducer(client, timeout_s, is_transactional=transactional_id is not None)

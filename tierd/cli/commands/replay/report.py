@@ -248,6 +248,7 @@ def _topic_document(request: ReplayRequest, result: ReplayResult) -> dict[str, A
         "until_ms": request.selection.until_ms,
         **_totals([result]),
         "altered": {kind.value: result.altered[kind] for kind in ALTERATIONS},
+        "final_marker": result.final_marker,
         "undecodable": result.undecodable,
         "unevaluated": result.unevaluated + result.earlier_unevaluated,
         "missing": [asdict(missing) for missing in result.missing],

@@ -246,9 +246,11 @@ def test_topic_that_became_compacted_keeps_its_history(broker, tmp_path, capsys)
     result = run_replay(capsys, mirror.remote, broker.address, "users", "table", "--topic-prefix", "dr-")
     assert [cluster.settings(name)["cleanup.policy"] for name in ("dr-users", "dr-table")] == ["delete", "compact"]
     assert result["records"] == 6
-    policy, limits = [note for note in result["notes"] if "kafka-configs.sh" in note]
-    assert policy.endswith("--topic dr-users --add-config cleanup.policy=compact")
-    assert "--delete-config message.timestamp.before.max.ms,message.timestamp.after.max.ms" in limits
+    words = "users", "table", "--topic-prefix", "dr-", "--apply-settings", "all"
+    users = run_replay(capsys, mirror.remote, broker.address, *words)["topics"][1]
+    limits = dict.fromkeys(("message.timestamp.before.max.ms", "message.timestamp.after.max.ms"))
+    assert users["applied"] == {"cleanup.policy": "compact", **limits}
+    until("the copy has the policy", lambda: cluster.settings("dr-users")["cleanup.policy"] == "compact")
     words = ("--remote", mirror.remote, "--to", tmp_path / "restored", "--dry-run", "--json")
     rows = json.loads(tierd(capsys, "restore", *words).out)["topics"]
     skipped = {row["topic"]: [item["name"] for item in row["not_applied"]] for row in rows}

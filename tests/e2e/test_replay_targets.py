@@ -84,25 +84,46 @@ def test_settings_are_applied_or_named(run, replay, source, target, topic):
     source.configure({"compression.type": "lz4", "retention.ms": "1000"})
     output = run().err
     assert "not applied: compression.type=lz4 (the topic already exists with another value)" in output
-    assert f"--alter --topic {topic} --add-config compression.type=lz4\n" in output
-    assert f"--alter --topic {topic} --add-config retention.ms=1000\n" in output
+    run("--apply-settings", "safe")
+    assert [target.settings(topic)[name] for name in ("compression.type", "retention.ms")] == ["lz4", "-1"]
 
 
-def test_timestamp_settings_have_their_own_commands(run, source, topic):
+def test_postponed_settings_are_applied_in_two_steps_without_records(replay, source, target, topic):
     source.fill(1)
     stamped = {"message.timestamp.type": "LogAppendTime", "message.timestamp.before.max.ms": "5"}
-    source.configure({"retention.ms": "1000", **stamped})
+    source.configure({"retention.ms": str(10**13), **stamped})
+    assert "first replay the records" in replay("--apply-settings", "safe", code=4)["error"]
     for _ in range(2):  # a resumed run repeats them
-        commands = dict(re.findall(rf"to apply (.*): kafka-configs.sh .* --topic {topic} (.*)", run().err))
-        assert commands == {
-            "after the last replay, before producers start": (
-                "--add-config message.timestamp.before.max.ms=5,message.timestamp.type=LogAppendTime"
-            ),
-            "after the last replay": "--add-config retention.ms=1000",
-            "the cluster's timestamp limits after the last replay, before producers start": (
-                "--delete-config message.timestamp.after.max.ms"
-            ),
-        }
+        commands = [command for step in replay()["next_steps"] for command in step["commands"]]
+        assert [command.split()[-1] for command in commands] == ["safe", "all"]
+    source.fill(1)
+
+    def apply(*words):
+        (row,) = replay("--apply-settings", *words)["topics"]
+        return row["applied"], [item["name"] for item in row["not_applied"]]
+
+    safe = {"message.timestamp.after.max.ms": None, **stamped}, ["retention.ms"]
+    assert apply("safe", "--dry-run") == apply("safe") == safe
+    assert target.settings(topic).items() >= stamped.items()
+    assert [apply("all"), apply("all")] == [({"retention.ms": str(10**13)}, []), ({}, [])]
+    assert len(target.read(topic)[0]) == 1
+
+
+def test_setting_that_the_cluster_refuses_does_not_hold_back_the_others(replay, source, target, topic, monkeypatch):
+    source.fill(1)
+    source.configure({"retention.ms": str(10**13), "retention.bytes": str(10**13)})
+    replay()
+    alter = TargetCluster.alter_settings
+
+    def refuse_size_limit(cluster, changes, *, validate_only):
+        if "retention.bytes" in changes.get(topic, ()):
+            return {topic: KafkaError(KafkaError.POLICY_VIOLATION, "not permitted")}
+        return alter(cluster, changes, validate_only=validate_only)
+
+    monkeypatch.setattr(TargetCluster, "alter_settings", refuse_size_limit)
+    (row,) = replay("--apply-settings", "all")["topics"]
+    assert [item["name"] for item in row["not_applied"]] == ["retention.bytes"]
+    assert target.settings(topic)["retention.ms"] == str(10**13)
 
 
 def test_kafka_settings_apply_until_a_mirror_is_promoted(replay, source, monkeypatch):

@@ -97,7 +97,7 @@ def test_all_topics_get_their_records_and_offsets_and_resume_a_run_of_one(replay
         assert unread(target.read(name), target.committed("g", name)) == unread(source.records, {0: 1, 1: 2})
     lines = replay.text("a", "b", "--group", "g").out.splitlines()
     assert lines[1].split() == ["a", f"{replay.prefix}a", "0", "0", "B", "complete"]
-    assert lines[3:] == [
+    assert lines[3:5] == [
         "replayed 0 records (0 B) into 2 topics, after 14 in earlier runs",
         "group g: 4 offsets already set",
     ]
@@ -260,7 +260,7 @@ def test_terminal_shows_one_bar_for_all_topics(replay, monkeypatch):
     assert "100%" in output
     assert "?" not in output.replace("\x1b[?", "")
     assert output.count("\x1b[2Knote: ") == output.count("note: ") - 1  # the bar is erased; one note follows it
-    assert f"--alter --topic {replay.prefix}a --add-config retention.ms=1000\n" in output
+    assert f"topic {replay.prefix}a: not applied: retention.ms=1000 (it would delete replayed records)\n" in output
 
 
 def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay):
@@ -274,7 +274,7 @@ def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay
     done = replay.text("--all", "--groups", "--dry-run")
     assert "'absent' is left out, because its records were not archived" in done.err
     assert "topic topic-1 was deleted in its cluster" in done.err
-    assert done.err.count("for topic in ") == 2
+    assert done.err.count("not applied") == 2
     assert len(done.err.splitlines()) < 15
     assert done.out.splitlines()[-4:-2] == ["and 10 more topics (--json lists all)", "would create 40 topics"]
     assert done.out.splitlines()[1].endswith(" ready")

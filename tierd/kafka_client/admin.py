@@ -16,6 +16,7 @@ import confluent_kafka
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import (
     AdminClient,
+    AlterConfigOpType,
     ClusterMetadata,
     ConfigEntry,
     ConfigResource,
@@ -221,6 +222,22 @@ class KafkaAdmin:
         responses = client.describe_configs(resources, request_timeout=self.timeout_s)
         return {resource.name: attempt(response.result) for resource, response in responses.items()}
 
+    def alter_configs(
+        self, changes: Mapping[str, Mapping[str, str | None]], *, validate_only: bool
+    ) -> dict[str, KafkaError | None]:
+        """Change some settings of each topic, and leave the others. A value of None removes the topic's own one."""
+
+        def to_resource(topic: str) -> ConfigResource:
+            entries = [_to_config_change(name, value) for name, value in changes[topic].items()]
+            return ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=entries)
+
+        resources = list(map(to_resource, changes))
+        client = self.open()
+        responses = client.incremental_alter_configs(
+            resources, validate_only=validate_only, request_timeout=self.timeout_s
+        )
+        return {resource.name: attempt(response.result) for resource, response in responses.items()}
+
     def list_offsets(
         self,
         partitions: Collection[TopicPartition],
@@ -300,6 +317,11 @@ def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:
 def describe_names(kind: str, names: Collection[str]) -> str:
     """Name the first of several topics or groups, and count the others."""
     return f"{kind} {printable(min(names))}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+
+
+def _to_config_change(name: str, value: str | None) -> ConfigEntry:
+    operation = AlterConfigOpType.DELETE if value is None else AlterConfigOpType.SET
+    return ConfigEntry(name, value, incremental_operation=operation)
 
 
 def attempt(function: Callable[..., T], *arguments: object) -> T | KafkaError:

@@ -1,5 +1,7 @@
 """Adds ACLs, quotas, users and share groups to a `WatchArchive`."""
 
+from dataclasses import replace
+
 from kit.builders.watch_archive import START_MS, WatchArchive
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_access import AccessTable, KafkaAccessFile, encode_kafka_access
@@ -26,8 +28,9 @@ ACCESS = KafkaAccessFile(
 )
 
 
-def put_access(archive: WatchArchive) -> None:
-    archive.put(archive.keys.kafka_snapshot(KafkaSeries.ACCESS, 1), encode_kafka_access(ACCESS))
+def put_access(archive: WatchArchive, acls=ACLS, quotas=QUOTAS) -> None:
+    file = replace(ACCESS, acls=replace(ACCESS.acls, rows=acls), quotas=replace(ACCESS.quotas, rows=quotas))
+    archive.put(archive.keys.kafka_snapshot(KafkaSeries.ACCESS, 1), encode_kafka_access(file))
 
 
 def put_share_group(archive: WatchArchive, **starts: int) -> None:

@@ -12,7 +12,13 @@ from tierd.tools.replay import target_policy
 from tierd.tools.replay.target_creation import plan_topics
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_replicas import replica_warnings
-from tierd.tools.replay.target_settings import describe_not_applied, find_not_applied, plan_target_settings
+from tierd.tools.replay.target_settings import (
+    SettingsScope,
+    describe_not_applied,
+    find_not_applied,
+    plan_changes,
+    plan_target_settings,
+)
 from tierd.tools.restore.topic_settings import SkippedSetting
 
 DIFFERENCE = "message.timestamp.difference.max.ms"
@@ -117,7 +123,7 @@ def test_refused_settings_are_dropped_in_few_requests_for_all_topics(message, ma
         assert archived.requested.keys() - target.requested.keys() == {DIFFERENCE, "flush.ms"}
     (skipped,) = find_not_applied(archived, target)
     assert skipped.reason == f"the cluster refuses it, so its default applies: {message.format('flush.ms')}"
-    assert len(list(describe_not_applied({"copy": [skipped]}, "kafka:9092"))) == 1
+    assert len(list(describe_not_applied({"copy": [skipped]}))) == 1
 
 
 def test_default_that_replaces_a_refused_retention_is_known_before_the_topic_exists():
@@ -135,32 +141,32 @@ def test_topic_that_is_refused_with_any_settings_takes_two_requests():
     assert cluster.requests == 2
 
 
-def test_existing_target_is_compared_by_value_and_the_command_applies_the_rest():
+def test_existing_target_is_compared_by_value_and_gets_the_rest_later():
     policy = {"cleanup.policy": "compact,delete"}
     archived = archive(policy | {"retention.ms": "5", "remote.storage.enable": "true", "preallocate": "true"}, policy)
     target = TargetTopic(
         "copy", "id", 1, {**archived.values, "cleanup.policy": "compact, delete", "preallocate": "TRUE"}
     )
     assert find_not_applied(archived, target) == []
-    skipped = find_not_applied(archived, replace(target, settings={"preallocate": "true"}))
-    assert list(describe_not_applied({"copy": skipped}, "kafka:9092")) == [
+    target = replace(target, settings={"preallocate": "true"})
+    assert list(describe_not_applied({"copy": find_not_applied(archived, target)})) == [
         "topic copy: not applied: cleanup.policy=delete,compact (the topic already exists with another value)",
         "topic copy: not applied: remote.storage.enable=true (it configures Kafka's tiered storage)",
         "topic copy: not applied: retention.ms=5 (it would delete replayed records)",
-        "to apply now: kafka-configs.sh --bootstrap-server kafka:9092 --alter --topic copy --add-config "
-        "'cleanup.policy=[delete,compact]'",
-        "to apply after the last replay: kafka-configs.sh --bootstrap-server kafka:9092 --alter --topic copy "
-        "--add-config retention.ms=5",
     ]
+    assert plan_changes(archived, target, SettingsScope.SAFE) == {}
+    assert plan_changes(archived, target, SettingsScope.ALL) == {
+        "cleanup.policy": "delete,compact",
+        "retention.ms": "5",
+    }
 
 
-def test_every_topic_is_in_a_command_and_equal_settings_share_one():
+def test_every_topic_is_named_and_equal_settings_share_a_line():
     names = [f"topic-{number}" for number in range(300)]
     lacking = {name: [SkippedSetting("retention.ms", "5", "why")] for name in names}
-    lines = list(describe_not_applied(lacking | {"complete": []}, "kafka:9092"))
-    loops = [re.search(r"for topic in (.*); do kafka-configs.sh .* --topic \$topic .*; done$", line) for line in lines]
-    assert [name for loop in loops[1::2] for name in loop[1].split()] == names
-    assert (len(lines), max(map(len, lines)) < 1500) == (6, True)
+    lines = list(describe_not_applied(lacking | {"complete": []}))
+    assert re.findall(r"topic-\d+", " ".join(lines)) == names
+    assert (len(lines), max(map(len, lines)) < 1500) == (3, True)
 
 
 def test_batch_must_fit_into_a_segment():

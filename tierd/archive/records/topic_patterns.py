@@ -17,12 +17,16 @@ def match_topics(
     excluded: Sequence[str],
     warn: Callable[[str], None],
     is_reserved: Callable[[str], bool] = lambda _: False,
+    *,
+    with_namesakes: bool = False,
 ) -> list[ArchivedTopic]:
     """Return the topics that match *wanted*, or all if that is empty: `_schemas` first, and the others by name.
 
     One scan covers them all. No pattern matches a topic whose original name *is_reserved*. *warn* receives a note for
     each matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or wanted pattern
     matches nothing, StartRefused if the archive has no topics, and RemoteUnavailable.
+
+    *with_namesakes* also selects and excludes the earlier topics of a name.
     """
     names = [text for text in wanted if not is_pattern(text)]
     patterns = [text for text in wanted if is_pattern(text)] if wanted else ["*"]
@@ -33,7 +37,7 @@ def match_topics(
     for name, topic in contents.readable.items():
         if is_reserved(topic.original_name) and name not in chosen:
             omitted[name] = f"topic {name!r} is left out, because its name is reserved"
-        elif matches_any(name, patterns):
+        elif matches_any(name, patterns) or (with_namesakes and matches_any(topic.original_name, wanted)):
             chosen[name] = topic
     # The read of a topic notes its deleted predecessors.
     noted = {name for name, topic in contents.recoverable.items() if topic.original_name in chosen}
@@ -46,7 +50,10 @@ def match_topics(
     if unknown := find_unmatched(patterns, chosen):
         raise TopicNotArchived(f"{bucket.url} has no topic that matches {unknown[0]!r}; `tierd ls` lists its topics")
     _check_excluded(excluded, {*contents.readable, *omitted}, warn)
-    if not (kept := [topic for name, topic in chosen.items() if not matches_any(name, excluded)]):
+    kept = [topic for name, topic in chosen.items() if not matches_any(name, excluded)]
+    if with_namesakes:
+        kept = [topic for topic in kept if not matches_any(topic.original_name, excluded)]
+    if not kept:
         raise UsageError("--exclude-topic leaves no topic")
     return sorted(kept, key=lambda topic: (topic.name != SCHEMAS_TOPIC, topic.name))
 

@@ -58,6 +58,9 @@ topic_option = click.option(
     callback=flatten,
     help="Select matching topics; may be repeated.",
 )
+live_only_option = click.option(
+    "--live-only", is_flag=True, help="With --consistent, recover only the topics that existed at the cut."
+)
 include_deleted_option = click.option(
     "--include-deleted", is_flag=True, help="Include deleted topics and records whose objects still exist."
 )

@@ -19,11 +19,12 @@ Records cannot be taken back from a target. If an earlier run has sent records a
 partition does not continue, and the cut is reported as not guaranteed.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
+from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import UNREADABLE, MissingRecords
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog, load_partition_log
@@ -37,13 +38,13 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import open_transactions
 from tierd.tools.replay.progress import Progress
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
-from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
+from tierd.tools.restore.cut.consistent.cut_planner import ConsistentCut, CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.log_scanner import read_producers_after
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, plan_topics
-from tierd.tools.restore.topic_selection import TopicSelection
+from tierd.tools.restore.topic_selection import TopicSelection, omit_topics
 
 
 class LeftOut(NamedTuple):
@@ -55,7 +56,10 @@ class LeftOut(NamedTuple):
 
 
 class ReplayCut:
-    """Look up the topics in `archive`, which replaces the given reader. Then call `apply` once."""
+    """Look up the topics in `archive`, which replaces the given reader. Then call `apply` once.
+
+    With `--live-only`, `select_live` precedes it.
+    """
 
     def __init__(
         self,
@@ -96,6 +100,9 @@ class ReplayCut:
             cuts=self._cuts,
         )
         """It is new, so its first listing follows the node reports. After `apply`, its reads end at the cut."""
+        self.live_ids: set[Uuid] = set()
+        """Set by `select_live`, even if it then refuses the cut."""
+        self._live_cut: ConsistentCut | None = None
         self.time: ConsistentTime
         self.metadata: ArchivedMetadata
         """The settings, and the group offsets at the cut."""
@@ -124,17 +131,39 @@ class ReplayCut:
         numbers = range(len(topic.partitions))
         return {number: self._cuts[PartitionId(topic.topic_id, number)].stop for number in numbers}
 
+    def select_live(self, topics: Sequence[ArchivedTopic], selected_earlier: Container[str]) -> None:
+        """Set `live_ids` to those of *topics* that existed at the cut, and plan it. Raises as `CutPlanner.plan` does.
+
+        The topics with the ids *selected_earlier* stay too, unless another one had their name at the cut.
+        """
+        contents, selection = self._list_topics(topics)
+
+        def omit(absent_ids: frozenset[Uuid]) -> RestorePlan:
+            taken = {topic.original_name for topic in topics if topic.topic_id not in absent_ids}
+            earlier = (topic for topic in topics if str(topic.topic_id) in selected_earlier)
+            kept_ids = {topic.topic_id for topic in earlier if topic.original_name not in taken}
+            live = omit_topics(selection, absent_ids - kept_ids)
+            self.live_ids = {topic.topic_id for topic in live.topics}
+            return plan_topics(contents, self._request, live)
+
+        self._live_cut = self._planner.plan_live(plan_topics(contents, self._request, selection), omit)
+
     def apply(self, topics: Sequence[ArchivedTopic]) -> None:
         """Make all later reads of *topics* end at the cut. Raises as `CutPlanner.plan` does."""
-        contents = self.archive.contents(topic.name for topic in topics)
-        # The caller's lookups may have needed several scans. The ends must be of the one that has the segments.
-        listed = [self.archive.topic(topic.name) for topic in topics]
-        cut = self._planner.plan(plan_topics(contents, self._request, TopicSelection(listed, frozenset())))
+        cut = self._live_cut
+        if cut is None or not self.live_ids.issuperset(topic.topic_id for topic in topics):
+            contents, selection = self._list_topics(topics)
+            cut = self._planner.plan(plan_topics(contents, self._request, selection))
         self.time = cut.time
         self.metadata = cut.metadata
         self._install_cuts(cut.plan)
         for planned in cut.plan.topics:
             self._stop_before_open(planned.topic)
+
+    def _list_topics(self, topics: Sequence[ArchivedTopic]) -> tuple[ArchiveContents, TopicSelection]:
+        """The caller's lookups may have needed several scans. The ends must be of the one that has the segments."""
+        contents = self.archive.contents(topic.name for topic in topics)
+        return contents, TopicSelection([self.archive.topic(topic.name) for topic in topics], frozenset())
 
     def _install_cuts(self, plan: RestorePlan) -> None:
         """End the reads where the truncated *plan* ends, and make them skip the transactions that are open there."""
@@ -204,6 +233,14 @@ class ReplayCut:
     def record_approximate(self, groups: Iterable[str]) -> None:
         """Name the *groups* whose offsets could not be translated exactly."""
         self.time = self.time.with_inexact(groups, InexactReason.TRANSLATION, None)
+
+    def may_move(self, *, omits_topics: bool, skips_missing: bool) -> bool:
+        """Return whether a run with these changes may find another cut in the same archive."""
+        return omits_topics or (skips_missing and self.time.fallback_from_ms is not None)
+
+    def list_interleaved_topics(self) -> set[str]:
+        """Return the topics whose targets cannot be continued to another cut."""
+        return {name.rpartition("-")[0] for name in self._interleaved}
 
     def notes(self) -> Iterator[str]:
         if self._interleaved:

@@ -7,39 +7,41 @@ These are steps 1 to 4 of a run, and their order is part of that rule:
 2. `fence` ends the earlier runs. It precedes the read, or one of them could commit records after its checkpoints were
    read, and this run would send them again.
 3. `load_progress` reads the checkpoints, and decides for each target whether the run may write.
-4. `create` creates the missing topics and stores the restart records. It comes last, so that a run which the
-   earlier steps refuse has written nothing.
+4. `create` creates the missing topics and stores the restart and selection records. It comes last, so that a run
+   which the earlier steps refuse has written nothing.
 
-A dry run, or one in which a topic has failed step 1, skips the fence and writes nothing. It still reads the progress.
-An error of one topic is stored in its result, so that all refusals can be reported at once. Others are raised.
+A dry run, or one that has failed step 1, skips the fence and writes nothing. It still reads the progress.
+The checks continue after a refusal, so that all can be reported at once. That of one topic is stored in its result, and
+the others in `refusals`. Usage errors and outages are raised.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
-from tierd.base.errors import TierdError, UsageError
+from tierd.base.errors import StartRefused, TierdError, UsageError
 from tierd.base.text import printable
+from tierd.config.topic_names import find_name_error
 from tierd.remote.status.views import ArchivedTopic
+from tierd.tools.replay.live_topics import read_selected_ids
+from tierd.tools.replay.progress import encode_selected
 from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.schema_logs import find_schema_logs
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.source_policy import check_names
 from tierd.tools.replay.source_resolver import resolve_sources
-from tierd.tools.replay.target_cluster import unless_error
+from tierd.tools.replay.target_cluster import UNREACHABLE, TargetError, unless_error
 from tierd.tools.replay.target_creation import create_topics, plan_topics
 from tierd.tools.replay.target_history import HistoryLoader
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_records import ProgressAppender
 from tierd.tools.replay.target_replicas import replica_warnings
-from tierd.tools.replay.target_settings import (
-    PROGRESS_SETTINGS,
-    describe_lifted_limits,
-    describe_not_applied,
-    find_lifted_limits,
-    find_not_applied,
-)
+from tierd.tools.replay.target_settings import PROGRESS_SETTINGS, describe_not_applied, find_not_applied, find_postponed
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
+from tierd.tools.restore.archived_metadata import read_metadata
+from tierd.tools.restore.refusals import Refusals
 
 
 def without_error(topics: Iterable[TopicReplay]) -> list[TopicReplay]:
@@ -59,32 +61,82 @@ class ReplayPlanner:
         self._request = context.request
         self._writer = writer
         self._progress_topic: TargetTopic
+        self._is_cut_refused = False
+        self.refusals = Refusals()
+        """Those that belong to no topic."""
+        self.existing: dict[str, TargetTopic] = {}
+        """Those of the targets and the progress topic that exist."""
+        self.topics: list[TopicReplay] = []
+        """All whose source is found, even if their target is refused."""
         self.metadata: SourceMetadata
-        """Set if `plan` returns any topic."""
+        """Set if there are `topics`."""
 
     def plan(self, results: list[ReplayResult]) -> list[TopicReplay]:
-        """Return the topics that pass the checks which need no progress. *results* loses those that another resumes."""
-        progress_name = self._request.progress_topic
-        check_names(results, progress_name)
+        """Return the topics that pass the checks which need no progress. *results* changes as in `plan_sources`."""
+        topics = self.plan_sources(results, reads_records=True)
+        if not topics:
+            return []
+        self._mark_schema_logs(topics)
+        targets = self.existing | self._plan_missing(topics, self.existing)
+        self._progress_topic = unless_error(targets[self._request.progress_topic])
+        for topic in topics:
+            with topic.result.catch():
+                topic.check_target(unless_error(targets[topic.key.target]))
+        with self.collect_refusal():
+            self._writer.check([topic.key for topic in without_error(topics)])
+        return without_error(topics)
+
+    def plan_sources(self, results: list[ReplayResult], *, reads_records: bool) -> list[TopicReplay]:
+        """Set and return `topics`. *results* loses those that `--live-only` omits, and those that another resumes.
+
+        Without *reads_records*, a source may be its own target.
+        """
+        if self._request.live_only:
+            self._select_live(results)
+        check_names(results, self._request.progress_topic)
         named = _results_without_error(results)
         if not named:
             return []
         cluster_id = self._cluster.connect()
-        existing = self._describe_existing(named)
-        resolve_sources(self._context, _results_without_error(named), existing, cluster_id)
+        self.existing = self._describe_existing(named)
+        described = _results_without_error(named)
+        resolve_sources(self._context, described, self.existing, cluster_id, refuses_identical=reads_records)
         # If `orders` now resumes the earlier topic `orders.ID`, a pattern's own match of that topic is dropped.
         renamed = {result.topic for result in named if result.topic != result.target}
         results[:] = [result for result in results if result.topic not in renamed or result.topic != result.target]
+        self.topics = self._plan_reads(_results_without_error(results))
+        return self.topics
 
-        topics = self._plan_reads(_results_without_error(results))
-        self._mark_schema_logs(topics)
-        targets = existing | self._plan_missing(topics, existing)
-        self._progress_topic = unless_error(targets[progress_name])
-        for topic in topics:
-            with topic.result.catch():
-                topic.check_target(unless_error(targets[topic.key.target]))
-        self._writer.check([topic.key for topic in without_error(topics)])
-        return without_error(topics)
+    @contextmanager
+    def collect_refusal(self) -> Iterator[None]:
+        """Add a refusal or a failed request of the block to `refusals`. Raise them if the cluster is unreachable."""
+        try:
+            with self.refusals.collect():
+                yield
+        except TargetError as error:
+            self.refusals.errors.append(error)
+            if error.code in UNREACHABLE:
+                self.refusals.raise_all()
+
+    def _select_live(self, results: list[ReplayResult]) -> None:
+        cut = self._context.cut
+        assert cut is not None
+        self._cluster.connect()
+        targets = {result.target for result in results if find_name_error(result.target) is None}
+        selected_earlier = read_selected_ids(self._cluster, self._request.progress_topic, targets)
+        sources = {result.topic: self._context.archive.topic(result.topic) for result in results}
+        self._run_cut_step(partial(cut.select_live, list(sources.values()), selected_earlier))
+        results[:] = [result for result in results if sources[result.topic].topic_id in cut.live_ids]
+
+    def _run_cut_step(self, step: Callable[[], None]) -> None:
+        """If the cut is refused, the remaining checks take the whole logs."""
+        if self._is_cut_refused:
+            return
+        try:
+            step()
+        except StartRefused as error:
+            self.refusals.errors.append(error)
+            self._is_cut_refused = True
 
     def _describe_existing(self, results: Sequence[ReplayResult]) -> dict[str, TargetTopic]:
         """Return those of the targets and the progress topic that exist."""
@@ -115,7 +167,8 @@ class ReplayPlanner:
         self.metadata = self._load_metadata(sources)
         if len(sources) > 1:
             self._warn_of_deleted(sources)
-        topics = [TopicReplay(context, result, self.metadata) for result in results]
+        topic_context = replace(context, cut=None) if self._is_cut_refused else context
+        topics = [TopicReplay(topic_context, result, self.metadata) for result in results]
         for line in (*self.metadata.notes, *self.metadata.selected_inventory.describe_unarchived()):
             context.warn(line)
         self._check_groups(topics, where=sources[0].name if len(sources) == 1 else "these topics")
@@ -131,12 +184,15 @@ class ReplayPlanner:
         """Return the archived settings and group offsets. With `--consistent`, first apply the cut to the sources."""
         context = self._context
         cut = context.cut
+        until_ms = self._request.selection.until_ms
+        if cut is not None:
+            self._run_cut_step(partial(cut.apply, sources))
         if cut is None:
             assert context.metadata is not None
-            until_ms = self._request.selection.until_ms
             archived = context.metadata.result()
+        elif self._is_cut_refused:
+            archived = read_metadata(context.archive.inventory.bucket, until_ms)
         else:
-            cut.apply(sources)
             for note in cut.notes():
                 context.warn(note)
             until_ms = cut.groups_ms
@@ -194,10 +250,12 @@ class ReplayPlanner:
         histories = loader.load(targets, namesakes=lambda key: archive.namesakes(source_names[key]))
         for topic in topics:
             with topic.result.catch():
-                topic.resume(unless_error(histories[topic.key]))
+                history = unless_error(histories[topic.key])
+                if not self._is_cut_refused:  # where a topic resumes depends on the cut
+                    topic.resume(history)
 
     def create(self, topics: Sequence[TopicReplay]) -> None:
-        """Create the missing topics and store the restart records, unless this is a dry run. Name what targets lack."""
+        """Create the missing topics and store their first records, unless this is a dry run. Name what targets lack."""
         needed = [self._progress_topic, *(topic.target for topic in topics)]
         planned = [topic for topic in needed if topic.is_planned]
         if self._request.dry_run:
@@ -205,14 +263,20 @@ class ReplayPlanner:
         else:
             created = create_topics(self._cluster, planned)
             self._progress_topic = created.get(self._progress_topic.name, self._progress_topic)
-            self._store_restart_records(topics)
         for topic in topics:
             _record_target(topic, created.get(topic.result.target))
+        if not self._request.dry_run:
+            self._store_records(topics)
         self._warn_of_differences(topics)
 
-    def _store_restart_records(self, topics: Sequence[TopicReplay]) -> None:
-        """They must precede the new checkpoints in the progress topic, or they would make those stale too."""
+    def _store_records(self, topics: Sequence[TopicReplay]) -> None:
+        """Restart records must precede all new records in the progress topic, or they would make those stale too."""
         records = [topic.history.restart_record for topic in topics if topic.history.restart_record is not None]
+        for topic in topics:
+            if self._request.live_only and topic.history.selected_id != topic.key.topic_id:
+                record_key, value = encode_selected(topic.key, topic.target.topic_id)
+                records.append((record_key, value))
+                topic.history.stale_keys = [key for key in topic.history.stale_keys if key != record_key]
         ProgressAppender(self._cluster, self._progress_topic.name).append(records)
 
     def _warn_of_differences(self, topics: Sequence[TopicReplay]) -> None:
@@ -220,11 +284,7 @@ class ReplayPlanner:
         factors = [(topic.target, topic.settings.replicas) for topic in topics]
         for line in replica_warnings(factors, self._progress_topic, len(self._cluster.broker_ids)):
             self._context.warn(line)
-        lacking = {topic.result.target: topic.result.not_applied for topic in topics}
-        for line in describe_not_applied(lacking, self._cluster.servers):
-            self._context.warn(line)
-        lifted = {topic.result.target: find_lifted_limits(topic.settings, topic.target) for topic in topics}
-        for line in describe_lifted_limits(lifted, self._cluster.servers):
+        for line in describe_not_applied({topic.result.target: topic.result.not_applied for topic in topics}):
             self._context.warn(line)
 
 
@@ -237,5 +297,6 @@ def _record_target(topic: TopicReplay, created: TargetTopic | None) -> None:
             topic.check_target(created)
             topic.check_oldest_records()
     result.not_applied = find_not_applied(topic.settings, topic.target)
+    result.postponed = find_postponed(topic.settings, topic.target)
     result.replicas = topic.target.replicas
     result.archived_replicas = topic.settings.replicas

@@ -71,7 +71,8 @@ The progress topic
 Each checkpoint has the next number of its replay, and with it a new key, so compaction removes only deleted ones. To
 bound their size, a run can replace them with a *summary* (`span_joining.py`). That is a series of further checkpoints
 which takes effect when its last one is committed. A *restart record* makes all earlier records about a target stale,
-for `--restart`. Further records say which group offsets a replay has set.
+for `--restart`. Further records say which group offsets a replay has set, and which topics `--live-only` has
+selected (`live_topics.py`).
 
 This module encodes and sums these records, without I/O. remote/LAYOUT.md, "Replay checkpoints", specifies the format.
 """
@@ -100,6 +101,7 @@ SKIPPED_ENTRIES = 5
 _HEADER_ENTRIES = 10
 """The size of the fields that every checkpoint has."""
 _OFFSETS_PREFIX = b"offsets:"
+_SELECTED_PREFIX = b"selected:"
 _RESTART_PREFIX = b"restart:"
 """No topic name has a colon, so a release that knows only checkpoints ignores these records."""
 
@@ -250,6 +252,8 @@ class TargetHistory:
     """The records for deleted topics of the same name, and those from before a restart or a summary."""
     own_offsets: dict[tuple[str, str], OwnOffsets] = field(default_factory=dict)
     """By the id of the archived topic and the group."""
+    selected_id: str | None = None
+    """The id of the archived topic that a run with `--live-only` has selected for this target."""
     restart_offsets: Mapping[int, int] | None = None
     """The target's end offsets at the last restart."""
     restart_record: ProgressRecord | None = None
@@ -279,13 +283,21 @@ class TargetHistory:
 
 def target_of(record_key: bytes) -> str:
     """Return the name of the target that a record of the progress topic is about."""
-    prefixed_name, _, _ = record_key.partition(b"/")
-    return prefixed_name.removeprefix(_OFFSETS_PREFIX).removeprefix(_RESTART_PREFIX).decode(errors="replace")
+    name, _, _ = record_key.partition(b"/")
+    for prefix in (_OFFSETS_PREFIX, _SELECTED_PREFIX, _RESTART_PREFIX):
+        name = name.removeprefix(prefix)
+    return name.decode(errors="replace")
 
 
 def encode_own_offsets(key: ReplayKey, target_id: str | None, group: str, offsets: OwnOffsets) -> ProgressRecord:
     record_key = _OFFSETS_PREFIX + f"{key.target}/{target_id or ''}/{_digest([key.topic_id, group])}".encode()
     return record_key, _encode(target_id=target_id, topic_id=key.topic_id, group=group, offsets=sorted(offsets.items()))
+
+
+def encode_selected(key: ReplayKey, target_id: str | None) -> ProgressRecord:
+    """Return the record that makes later runs with `--live-only` keep the source."""
+    record_key = _SELECTED_PREFIX + f"{key.target}/{target_id or ''}".encode()
+    return record_key, _encode(target_id=target_id, topic_id=key.topic_id)
 
 
 def encode_restart(target: str, target_id: str | None, ends: Mapping[int, int]) -> ProgressRecord:
@@ -396,6 +408,8 @@ def parse_history(
                 history.stale_keys.append(record_key)
             elif record_key.startswith(_OFFSETS_PREFIX):
                 history.own_offsets[document["topic_id"], document["group"]] = _parse_own_offsets(document)
+            elif record_key.startswith(_SELECTED_PREFIX):
+                history.selected_id = document["topic_id"]
             elif is_recreated_without_id:
                 history.stale_keys.append(record_key)
             else:
@@ -407,6 +421,12 @@ def parse_history(
         summarized = (checkpoint for checkpoint in by_number.values() if checkpoint.number < progress.first_checkpoint)
         history.stale_keys += [checkpoint.record_key for checkpoint in summarized]
     return history
+
+
+def parse_selected(records: Iterable[ProgressRecord], target: str, target_id: str | None) -> str | None:
+    """Return `TargetHistory.selected_id`, whatever the state of the checkpoints is. Raises StartRefused."""
+    relevant = ((key, value) for key, value in records if key.startswith((_SELECTED_PREFIX, _RESTART_PREFIX)))
+    return parse_history(relevant, target, target_id, is_unwritten=False).selected_id
 
 
 def _split_at_last_restart(records: Iterable[ProgressRecord]) -> tuple[dict[bytes, bytes], list[bytes]]:

@@ -12,9 +12,11 @@ from tierd.tools.replay.group_offsets import TargetOffsetCommitter
 from tierd.tools.replay.pacing import RateLimit
 from tierd.tools.replay.planner import ReplayPlanner, without_error
 from tierd.tools.replay.request import AccessResult, ReplayResult
+from tierd.tools.replay.settings_applier import SettingsApplier, TargetChange
 from tierd.tools.replay.target_access import TargetAccess
 from tierd.tools.replay.target_groups import TargetGroups
 from tierd.tools.replay.target_records import ProgressAppender
+from tierd.tools.replay.target_settings import SettingsScope
 from tierd.tools.replay.target_share_groups import TargetShareGroups
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
@@ -43,8 +45,13 @@ class Replayer:
         """What the archive knows about the selected groups. The run must have passed its checks."""
         return self._planner.metadata.selected_inventory
 
+    @property
+    def refusals(self) -> Sequence[TierdError]:
+        """Those that belong to no topic."""
+        return self._planner.refusals.errors
+
     def run(self, results: list[ReplayResult]) -> bool:
-        """Fill in *results*. Return False if a topic has failed a check, in which case nothing was written.
+        """Fill in *results*. Return False if one is refused or there are `refusals`. Nothing was written then.
 
         Raises TierdError only before anything is sent. Later errors are in the results.
         """
@@ -59,9 +66,8 @@ class Replayer:
             )
         with self._writer:
             topics = self._topics = planner.plan(results)
-            if not topics:
-                return False
-            is_fenced = len(topics) == len(results) and not self._request.dry_run
+            has_passed = len(topics) == len(results) and not self.refusals
+            is_fenced = has_passed and not self._request.dry_run
             # A librdkafka producer has its own threads and connections, so only one is open at a time.
             is_serial = is_fenced and needed is not None and len(topics) > 1
             if is_serial:
@@ -69,21 +75,34 @@ class Replayer:
                     self._writer.open(topic.key, topic.target).wait()  # fences, and closes the producer again
             elif is_fenced:
                 planner.fence(topics)
-            planner.load_progress(topics, is_fenced=is_fenced)
-            if any(result.error for result in results):
-                return False
+            if topics:
+                with planner.collect_refusal():
+                    planner.load_progress(topics, is_fenced=is_fenced)
             access = self._check_access()
+            if self.refusals or any(result.error for result in results):
+                return False
             planner.create(topics)
             self._replay(is_serial=is_serial)
         if access is not None:
             self.access = access.apply()
         return True
 
+    def apply_settings(self, results: list[ReplayResult], scope: SettingsScope) -> list[TargetChange] | None:
+        """In place of `run`, change only the settings of the targets. Return None where that returns False."""
+        with self._writer:
+            applier = SettingsApplier(self._context, self._planner, scope)
+            applier.check(results)
+        if self.refusals or any(result.error for result in results):
+            return None
+        applier.apply()
+        return applier.targets
+
     def rehearse(self, results: list[ReplayResult], needed: NeededObjects) -> None:
         """In place of `run`, add what it would read. Raises the first error of a topic that fails its checks."""
         with self._writer:
             if topics := self._planner.plan(results):
                 self._planner.load_progress(topics, is_fenced=False)
+        self._planner.refusals.raise_all()
         for result in results:
             if result.error is not None and not isinstance(result.error, Archived):
                 raise result.error
@@ -95,10 +114,13 @@ class Replayer:
 
     def _check_access(self) -> TargetAccess | None:
         """Without `--acls`, only say what the archive has."""
-        if self._request.acls:
-            return TargetAccess(self._context, self._topics, self._planner.metadata.list_groups())
-        for line in summarize_access(self._context.access.result()):
-            self._context.warn(line)
+        planner = self._planner
+        if not self._request.acls:
+            for line in summarize_access(self._context.access.result()):
+                self._context.warn(line)
+        elif planner.topics:
+            with planner.collect_refusal():
+                return TargetAccess(self._context, planner.topics, planner.metadata.list_groups())
         return None
 
     def _replay(self, *, is_serial: bool) -> None:

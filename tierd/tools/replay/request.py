@@ -12,6 +12,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_settings import SettingsScope
 from tierd.tools.restore.access_policy import AccessPlan
 from tierd.tools.restore.topic_settings import SkippedSetting
 
@@ -36,6 +37,7 @@ class ReplayRequest:
     replicas: int | None
     """The replication factor of new topics. None for the archived one."""
     acls: bool
+    live_only: bool
 
 
 @dataclass(slots=True)
@@ -50,6 +52,8 @@ class ReplayResult:
     created: TargetTopic | None = None
     is_restarted: bool = False
     not_applied: Sequence[SkippedSetting] = ()
+    postponed: Sequence[SettingsScope] = ()
+    """The values of `--apply-settings` that would change the target."""
     replicas: int | None = None
     archived_replicas: int | None = None
     earlier_records: int = 0

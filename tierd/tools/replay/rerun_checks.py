@@ -15,7 +15,6 @@ which of them apply.
 """
 
 import os
-import shlex
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import starmap
@@ -24,6 +23,7 @@ from typing import NamedTuple
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import format_iso
 from tierd.base.errors import StartRefused
+from tierd.base.shell_command import ShellCommand, quote
 from tierd.base.text import counted, list_some, printable
 from tierd.config.times import describe_as_of
 from tierd.remote.status.views import ArchivedTopic
@@ -158,7 +158,8 @@ def explain_not_empty(
         )
     for topic in namesakes:
         if any(other.topic_id == str(topic.topic_id) for other in replays):
-            text += f". To resume the replay of another topic of that name, use `tierd replay {topic.name}`"
+            command = ShellCommand("tierd replay", (topic.name,))
+            text += f". To resume the replay of another topic of that name, use `{command}`"
             text += ", with --include-deleted if that was deleted"
     return StartRefused(text)
 
@@ -186,8 +187,8 @@ def format_selection(selection: Selection) -> str:
         "from-offset": selection.from_offset,
         "to-offset": selection.to_offset,
         "key-base64": None if selection.key is None else _format_key(selection.key),
-        "grep": None if selection.grep is None else shlex.quote(selection.grep),
-        "where": None if selection.where is None else shlex.quote(selection.where),
+        "grep": None if selection.grep is None else quote(selection.grep),
+        "where": None if selection.where is None else quote(selection.where),
         "limit": selection.limit,
         "isolation": None if selection.read_committed else "read_uncommitted",
         "max-lateness": None if selection.max_lateness_ms is None else f"{selection.max_lateness_ms}ms",
@@ -207,8 +208,8 @@ def _format_key(key: bytes) -> str:
 
 def _format_header(name: bytes, value: bytes) -> str:
     if os.fsdecode(value).isprintable():
-        return f"--header {shlex.quote(os.fsdecode(name + b'=' + value))}"
-    return f"--header-base64 {shlex.quote(os.fsdecode(name + b'=' + b64encode(value)))}"
+        return f"--header {quote(os.fsdecode(name + b'=' + value))}"
+    return f"--header-base64 {quote(os.fsdecode(name + b'=' + b64encode(value)))}"
 
 
 def _format_time(time_ms: int | None) -> str | None:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused, UsageError
+from tierd.base.shell_command import ShellCommand
 from tierd.base.text import printable
 from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import is_internal
@@ -85,9 +86,11 @@ def explain_self_replay(target: str, older: Collection[ArchivedTopic], deleted_i
         f"the source is the target topic {target} itself, so the replay would duplicate its records; "
         "--to-topic or --topic-prefix names another target"
     )
-    commands = [
-        f"`tierd replay {topic.name}{' --include-deleted' if topic.topic_id in deleted_ids else ''}`" for topic in older
-    ]
+    commands = [f"`{_build_replay_command(topic, is_deleted=topic.topic_id in deleted_ids)}`" for topic in older]
     if commands:
         text += f". To replay an earlier topic of that name, use {' or '.join(commands)} with the same other options"
     return StartRefused(text)
+
+
+def _build_replay_command(topic: ArchivedTopic, *, is_deleted: bool) -> ShellCommand:
+    return ShellCommand("tierd replay", (topic.name,)).with_options({"--include-deleted": is_deleted})

@@ -1,6 +1,7 @@
 """Finds the archived topics that `tierd replay` reads, none of which may be a topic that it writes. Blocking."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 from tierd.base.errors import StartRefused
 from tierd.remote.metadata.archive_id import read_archive
@@ -16,9 +17,15 @@ from tierd.tools.replay.topic_replay import ReplayContext
 
 
 def resolve_sources(
-    context: ReplayContext, results: Sequence[ReplayResult], existing: Mapping[str, TargetTopic], cluster_id: str
+    context: ReplayContext,
+    results: Sequence[ReplayResult],
+    existing: Mapping[str, TargetTopic],
+    cluster_id: str,
+    *,
+    refuses_identical: bool,
 ) -> None:
-    """Where a source is a target, replace it with the source of earlier runs, or set the result's error.
+    """Where a source is a target, replace it with the source of earlier runs. Otherwise, with *refuses_identical*, set
+    the result's error.
 
     *existing* has the targets and the progress topic, if they exist. Raises TargetError and RemoteUnavailable.
     """
@@ -54,7 +61,7 @@ def resolve_sources(
 
     for result in results:
         if (source := suspects.get(result.topic)) is not None:
-            with result.catch():
+            with result.catch() if refuses_identical else suppress(StartRefused):
                 resolve(result, source, existing[source.original_name])
 
 

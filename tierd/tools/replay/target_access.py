@@ -1,29 +1,33 @@
 """`tierd replay --acls`: describes the target cluster to the shared access policy, and applies its plan. Blocking."""
 
-from collections.abc import Collection, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import replace
 
 from confluent_kafka import KafkaError
 
+from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import StartRefused, TierdError
-from tierd.base.text import counted
+from tierd.base.text import counted, list_some
+from tierd.config.topic_precedence import COMPACTED_INTERNAL_TOPICS
+from tierd.remote.metadata.topic_files import list_topic_keys
+from tierd.remote.store_factory import Bucket
+from tierd.tools.replay.progress import ProgressRecord, parse_history
 from tierd.tools.replay.request import AccessResult
 from tierd.tools.replay.target_cluster import TargetError
-from tierd.tools.replay.target_records import find_nonempty
+from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_records import find_nonempty, read_progress
 from tierd.tools.replay.target_requests import TargetRequests
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
-from tierd.tools.restore.access_policy import AccessPlan, AccessTarget, plan_access
+from tierd.tools.restore.access_policy import AccessPlan, AccessTarget, advise_on_renamed, plan_access
 
 _UNUSED_TOPIC = "_.tierd-acl-check"
 """Kafka reports it as unknown to a user with Describe on all topics, and as denied to others."""
-_NOT_COMPLETE = (
-    "the replay is not complete, and they would let applications start; correct the cause and repeat the command, "
-    "or omit the topics and groups that fail"
-)
+_NOT_COMPLETE = "the replay is not complete, and they would let applications start"
 
 
 class TargetAccess:
-    """Create it once the topics have their progress, and before anything is written. It raises StartRefused then."""
+    """Create it after the fence, and before anything is written. It raises StartRefused then."""
 
     def __init__(self, context: ReplayContext, topics: Sequence[TopicReplay], archived_groups: Collection[str]) -> None:
         self._context = context
@@ -54,26 +58,65 @@ class TargetAccess:
         return result
 
     def _find_own_topics(self) -> set[str]:
-        """A target with records before the replayed ones is not the archived topic, also if the run resumes."""
-        existing = [topic for topic in self._topics if not topic.target.is_planned]
-        firsts = {(topic.target.name, n): offset for topic in existing for n, offset in topic.first_offsets.items()}
-        appended = find_nonempty(self._cluster, [topic.target for topic in existing], firsts)
-        return {self._context.request.progress_topic, *(topic.target.name for topic in self._topics)} - appended
+        """Return the topics of the target that the archived ACLs of their names are meant for.
+
+        They include those that an earlier run has recovered, and that this one does not select. A topic with records
+        before the replayed ones is not the archived topic, also if the run resumes.
+        """
+        progress_name = self._context.request.progress_topic
+        listed = self._cluster.list_topics()
+        sources = {topic.result.target: {str(topic.source.topic_id)} for topic in self._topics}
+        own = {progress_name, *sources}
+        if listed - own - COMPACTED_INTERNAL_TOPICS:
+            sources = _list_archived_ids(self._context.archive.inventory.bucket) | sources
+        described = self._cluster.describe_topics(listed & {progress_name, *sources})
+        existing = {name: topic for name, topic in described.items() if isinstance(topic, TargetTopic)}
+        progress_topic = existing.pop(progress_name, None)
+        records = {} if progress_topic is None else read_progress(self._cluster, progress_topic, existing)
+        first_offsets = {
+            (name, partition): offset
+            for name, topic in existing.items()
+            for partition, offset in _find_first_offsets(topic, records.get(name, ()), sources[name]).items()
+        }
+        appended = find_nonempty(self._cluster, list(existing.values()), first_offsets)
+        return own.union(existing) - appended
 
     def _plan(self) -> AccessPlan:
         target = self._describe_target()
         plan = plan_access(self._context.access.result(), target)
         refusals = list(plan.refusals)
+        remedy = "omit --acls"
         if plan.allow and not self._sees_all_topics():
             refusals.append("without Describe on all topics, tierd cannot check which ones the ACLs would open")
+        elif refusals and (changes := self._list_remedies(target)):
+            remedy += f", or {', and '.join(changes)}"
         if refusals:
-            remedy = "omit --acls" + (", or those topics with --exclude-topic" if target.renamed_topics else "")
             raise StartRefused(f"--acls is refused: {'; '.join(refusals)}. To replay anyway, {remedy}")
         return plan
 
+    def _list_remedies(self, target: AccessTarget) -> list[str]:
+        """Return the changes after which `plan_access` accepts the *target*, or none if no such changes suffice."""
+        archived = self._context.access.result()
+        renamed = self._list_renamed()
+        is_refused_anyway = bool(plan_access(archived, AccessTarget(has_authorizer=target.has_authorizer)).refusals)
+        if is_refused_anyway or len(renamed) == len(self._topics):
+            return []
+        left_behind = self._cluster.list_topics() & {topic.result.target for topic in renamed}
+        without_renamed = replace(target, renamed_topics=(), other_topics={*target.other_topics, *left_behind})
+        remedies = []
+        if plan_access(archived, without_renamed).refusals:
+            example = f", such as {list_some(sorted(left_behind))}" if left_behind else ""
+            remedies.append(f"delete the target's topics and groups that are not recovered{example}")
+        if renamed:
+            remedies.append(advise_on_renamed(target.renamed_topics, offers_live_only=self._context.cut is not None))
+        return remedies
+
+    def _list_renamed(self) -> list[TopicReplay]:
+        return [topic for topic in self._topics if topic.result.target != topic.source.original_name]
+
     def _describe_target(self) -> AccessTarget:
         target = AccessTarget(
-            renamed_topics=[item.source.name for item in self._topics if item.target.name != item.source.original_name],
+            renamed_topics=[topic.source.name for topic in self._list_renamed()],
             other_topics=self._cluster.list_topics() - self._own_topics,
             other_groups=self._requests.list_groups().keys() - self._archived_groups,
             users=self._list_users(),
@@ -119,3 +162,25 @@ class TargetAccess:
             result.acls = len(plan.deny)
             self._requests.call("create the ALLOW ACLs", lambda client: client.create_acls(plan.allow))
         result.acls = len(plan.deny) + len(plan.allow)
+
+
+def _list_archived_ids(bucket: Bucket) -> dict[str, set[str]]:
+    """Return the ids of all archived topics, by the name that they had in Kafka."""
+    with_file = ((key.topic, key.topic_id) for key in list_topic_keys(bucket.store, bucket.keys))
+    ids = defaultdict(set)
+    for name, topic_id in (*list_topics(bucket), *with_file):
+        ids[name].add(str(topic_id))
+    return dict(ids)
+
+
+def _find_first_offsets(
+    target: TargetTopic, records: Iterable[ProgressRecord], source_ids: Container[str]
+) -> dict[int, int]:
+    """Return the target's offset of the first record that any run has replayed from the sources, by partition."""
+    try:
+        replays = parse_history(records, target.name, target.topic_id, is_unwritten=False).replays
+    except StartRefused:
+        return {}
+    spans = (span for key, progress in replays.items() if key.topic_id in source_ids for span in progress.spans)
+    starts = [(span.partition, span.target_start) for span in spans]
+    return dict(sorted(starts, reverse=True))  # the lowest offset of a partition comes last, and wins

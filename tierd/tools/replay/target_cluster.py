@@ -43,6 +43,8 @@ _MAX_QUOTA_REFUSAL_S = 900
 _IAM_RETRY_S = 3.0
 """MSK reports too many new connections as a failed IAM login, with the error code of wrong credentials."""
 UNREACHABLE = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT)
+REFUSED_SETTINGS = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION, KafkaError.INVALID_REQUEST)
+"""MSK Express is reported to use the last one."""
 _MISCONFIGURED = (KafkaError._AUTHENTICATION, KafkaError._SSL)
 _UNKNOWN_TOPIC = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION)
 TRANSIENT = (
@@ -281,6 +283,20 @@ class TargetCluster:
             time.sleep(_QUOTA_RETRY_S)
             results |= request(names)
         return results
+
+    def alter_settings(
+        self, changes: Mapping[str, Mapping[str, str | None]], *, validate_only: bool
+    ) -> dict[str, KafkaError]:
+        """Apply the *changes* of each topic, and return the errors of those that the cluster refuses."""
+
+        def request(names: list[str]) -> dict[str, KafkaError | None]:
+            return self._admin.alter_configs({name: changes[name] for name in names}, validate_only=validate_only)
+
+        errors = {name: error for name, error in self.call_each(changes, request).items() if error is not None}
+        for name, error in errors.items():
+            if error.code() in UNREACHABLE:
+                raise self.explain(f"alter topic {name}", error)
+        return errors
 
     def start_offsets(self, topics: Sequence[TargetTopic]) -> Offsets:
         return self._list_offsets(topics, OffsetSpec.earliest, IsolationLevel.READ_UNCOMMITTED)

@@ -6,14 +6,12 @@ from dataclasses import replace
 from confluent_kafka import KafkaError
 
 from tierd.base.errors import StartRefused, TierdError
-from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_cluster import REFUSED_SETTINGS, TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_replicas import choose_replicas
 from tierd.tools.replay.target_settings import MIN_ISR, REFUSED, ArchivedSettings, SettingsSearch
 from tierd.tools.restore.topic_settings import SkipKind
 
-_REFUSED_SETTINGS = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION, KafkaError.INVALID_REQUEST)
-"""MSK Express is reported to use the last one."""
 _BROKER_NAMES = {
     "cleanup.policy": "log.cleanup.policy",
     "max.message.bytes": "message.max.bytes",
@@ -77,7 +75,7 @@ def _search_settings(
     factors: Mapping[str, int | None],
 ) -> dict[str, TargetTopic | TierdError]:
     defaults = _topic_defaults(broker)
-    planned, searches = dict[str, TargetTopic](), dict[str, SettingsSearch]()
+    planned, searches = dict[str, TargetTopic](), dict[str, SettingsSearch[str]]()
     for name, (partitions, archived) in wanted.items():
         settings, refused = dict(archived.requested), {}
         replicas = factors[name] or _default_replicas(broker)
@@ -93,7 +91,7 @@ def _search_settings(
         errors = cluster.create_topics(candidates, validate_only=True)
         for name, search in pending.items():
             search.record(cluster.format_error(errors[name]) if name in errors else None)
-            is_final = name in errors and errors[name].code() not in _REFUSED_SETTINGS
+            is_final = name in errors and errors[name].code() not in REFUSED_SETTINGS
             if is_final or (search.is_done and search.accepted is None):
                 refusals[name] = _explain_refusal(cluster, name, errors[name])
     for name, search in searches.items():
@@ -115,7 +113,7 @@ def create_topics(cluster: TargetCluster, planned: Iterable[TargetTopic]) -> dic
 
 def _explain_refusal(cluster: TargetCluster, name: str, error: KafkaError) -> TierdError:
     failure = cluster.explain(f"create topic {name}", error)
-    return StartRefused(f"{failure}; create the topic yourself") if error.code() in _REFUSED_SETTINGS else failure
+    return StartRefused(f"{failure}; create the topic yourself") if error.code() in REFUSED_SETTINGS else failure
 
 
 def _default_replicas(broker: Mapping[str, str]) -> int | None:

@@ -1,20 +1,23 @@
-"""Decides which archived settings a target topic gets, and describes those that it lacks. No I/O."""
+"""Decides which archived settings a target topic gets and when, and describes those that it lacks. No I/O."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Generic, TypeVar
 
 from tierd.config.topic_definitions import json_value
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported
 from tierd.tools.replay.target_policy import TargetTopic
-from tierd.tools.restore.skipped_settings import (
-    describe_skipped,
-    format_kafka_command,
-    format_kafka_reset,
-    group_topics,
+from tierd.tools.restore.skipped_settings import describe_skipped, group_topics
+from tierd.tools.restore.topic_settings import (
+    SkipKind,
+    SkippedSetting,
+    choose_settings,
+    find_ineffective,
+    may_delete_records,
 )
-from tierd.tools.restore.topic_settings import SkipKind, SkippedSetting, choose_settings, find_ineffective
 
 MIN_ISR = "min.insync.replicas"
 _POLICY, _TIMESTAMP_TYPE = "cleanup.policy", "message.timestamp.type"
@@ -23,9 +26,18 @@ _TIMESTAMP_LIMITS = [f"message.timestamp.{name}.max.ms" for name in ("before", "
 _KEEP_TIMESTAMPS = {_TIMESTAMP_TYPE: "CreateTime", **dict.fromkeys(_TIMESTAMP_LIMITS, str(2**63 - 1))}
 REFUSED = "the cluster refuses it, so its default applies"
 _EXISTS = "the topic already exists with another value"
-_NOW = "now"
-_BEFORE_PRODUCERS = "after the last replay, before producers start"
-_AFTER_REPLAY = "after the last replay"
+_Value = TypeVar("_Value", str, str | None)
+
+SettingChanges = Mapping[str, str | None]
+"""The new values by name. None returns a setting to the cluster's default."""
+
+
+class SettingsScope(StrEnum):
+    """The values of `--apply-settings`."""
+
+    SAFE = "safe"
+    """The settings that delete no record. They may make the target refuse a further replay."""
+    ALL = "all"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +78,16 @@ def plan_target_settings(config: Mapping[str, str], source: KafkaTopicSettings |
     return ArchivedSettings(requested, values, reasons, None if source is None else source.replication_factor)
 
 
-class SettingsSearch:
-    """Finds the settings that a cluster accepts for a new topic, from its responses to validate-only requests.
+class SettingsSearch(Generic[_Value]):
+    """Finds the settings that a cluster accepts for a topic, from its responses to validate-only requests.
 
     A setting that the error names costs one more request. Otherwise the settings are bisected.
     """
 
-    def __init__(self, settings: Mapping[str, str]) -> None:
-        self._settings, self._untested = settings, [list(settings)]
-        self.accepted: dict[str, str] | None = None
+    def __init__(self, settings: Mapping[str, _Value]) -> None:
+        self._settings: Mapping[str, _Value] = settings
+        self._untested = [list(settings)]
+        self.accepted: dict[str, _Value] | None = None
         """None until a request has succeeded, and at the end if the cluster refuses the topic itself."""
         self.refused: dict[str, str] = {}
         """The error for each refused setting."""
@@ -84,7 +97,7 @@ class SettingsSearch:
         return not self._untested
 
     @property
-    def candidate(self) -> dict[str, str]:
+    def candidate(self) -> dict[str, _Value]:
         return (self.accepted or {}) | {name: self._settings[name] for name in self._untested[-1]}
 
     def record(self, error: str | None) -> None:
@@ -127,34 +140,31 @@ def _is_equal(name: str, value: str, other: str | None) -> bool:
     return other is not None and json_value(name, value) == json_value(name, other)
 
 
-def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]], servers: str) -> Iterator[str]:
-    """Yield a line for each reason, and the commands that apply the settings that are safe in any cluster.
-
-    *lacking* has the settings by target. Targets that lack the same ones share their lines.
-    """
+def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]]) -> Iterator[str]:
+    """Yield a line for each reason. *lacking* has the settings by target. Similar targets share their lines."""
     for names, skipped in group_topics(lacking):
         yield from describe_skipped(names, skipped)
-        accepted = (item for item in skipped if item.kind is not SkipKind.REFUSED)
-        safe = [item for item in accepted if not explain_unsupported(item.name, item.value)]
-        for when in (_NOW, _BEFORE_PRODUCERS, _AFTER_REPLAY):
-            if due := [item for item in safe if _choose_time(item) == when]:
-                yield f"to apply {when}: {format_kafka_command(names, due, servers)}"
 
 
-def _choose_time(setting: SkippedSetting) -> str:
-    if setting.kind is SkipKind.TOPIC_EXISTS:
-        return _NOW  # what a new topic would get does no harm to a replay, which may need it for a large record
-    return _BEFORE_PRODUCERS if setting.name in _KEEP_TIMESTAMPS else _AFTER_REPLAY
+def plan_changes(archived: ArchivedSettings, target: TargetTopic, scope: SettingsScope) -> SettingChanges:
+    """Return what *target* gets once the replay is over. Settings that could harm another cluster are never applied."""
+    changes: dict[str, str | None] = dict.fromkeys(_find_lifted_limits(archived, target))
+    for item in find_not_applied(archived, target):
+        is_applicable = item.kind is not SkipKind.REFUSED and not explain_unsupported(item.name, item.value)
+        is_in_scope = scope is SettingsScope.ALL or not may_delete_records(item.name, item.value)
+        if is_applicable and is_in_scope:
+            changes[item.name] = item.value
+    return changes
 
 
-def find_lifted_limits(archived: ArchivedSettings, target: TargetTopic) -> tuple[str, ...]:
+def find_postponed(archived: ArchivedSettings, target: TargetTopic) -> list[SettingsScope]:
+    """Return the scopes that would change *target*, if they were applied in order."""
+    safe = plan_changes(archived, target, SettingsScope.SAFE)
+    has_retention = plan_changes(archived, target, SettingsScope.ALL) != safe
+    return [scope for scope, is_due in ((SettingsScope.SAFE, safe), (SettingsScope.ALL, has_retention)) if is_due]
+
+
+def _find_lifted_limits(archived: ArchivedSettings, target: TargetTopic) -> list[str]:
     """Return the timestamp limits that *target* turns off for the replay, and that no archived value replaces."""
     turned_off = (name for name in _TIMESTAMP_LIMITS if target.settings.get(name) == _KEEP_TIMESTAMPS[name])
-    return tuple(name for name in turned_off if name in target.overridden and name not in archived.values)
-
-
-def describe_lifted_limits(lifted: Mapping[str, Sequence[str]], servers: str) -> Iterator[str]:
-    """Yield the commands that return the targets in *lifted* to the cluster's timestamp limits."""
-    for names, limits in group_topics(lifted):
-        command = format_kafka_reset(names, limits, servers)
-        yield f"to apply the cluster's timestamp limits {_BEFORE_PRODUCERS}: {command}"
+    return [name for name in turned_off if name in target.overridden and name not in archived.values]

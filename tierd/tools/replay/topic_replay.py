@@ -157,13 +157,6 @@ class TopicReplay:
         return {key: progress for key, progress in self.history.replays.items() if key.topic_id == self.key.topic_id}
 
     @property
-    def first_offsets(self) -> dict[int, int]:
-        """By partition, the target's offset of the first record that any run has replayed from this topic."""
-        spans = (span for progress in self._replays.values() for span in progress.spans)
-        starts = [(span.partition, span.target_start) for span in spans]
-        return dict(sorted(starts, reverse=True))  # the lowest offset of a partition comes last, and wins
-
-    @property
     def only_plan(self) -> ReadPlan | None:
         """The plan for the whole selection, if the topic has one partition."""
         return self._all_plans[0] if len(self.source.partitions) == 1 and self._all_plans else None

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from tierd.base.clock import format_timestamp
+from tierd.base.shell_command import quote
 from tierd.base.text import counted, list_some, printable
 from tierd.config.topic_precedence import COMPACTED_INTERNAL_TOPICS
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
@@ -105,6 +106,8 @@ class AccessPlan:
     allow: tuple[Acl, ...] = ()
     users: tuple[str, ...] = ()
     """The SCRAM users that need a password."""
+    mechanisms: tuple[str, ...] = ()
+    """Those of their old passwords."""
     other_principals: tuple[str, ...] = ()
     """The users that ACLs allow something, and that are not known to have had a SCRAM password."""
     warnings: tuple[str, ...] = ()
@@ -143,9 +146,18 @@ def plan_access(archived: ArchivedAccess, target: AccessTarget) -> AccessPlan:
         deny=deny,
         allow=allow,
         users=tuple(sorted(users.difference(target.users))),
+        mechanisms=tuple(sorted({mechanism for name, mechanism in file.users.rows if name not in target.users})),
         other_principals=tuple(sorted(principals.difference(users, target.users))),
         warnings=tuple(warnings),
     )
+
+
+def advise_on_renamed(names: Collection[str], *, offers_live_only: bool) -> str:
+    """Return how to leave out the renamed topics *names*, so that `--acls` is accepted."""
+    exclusion = f"--exclude-topic {quote(','.join(names))}"
+    if offers_live_only:
+        return f"add --live-only, which recovers only the topics that existed at the cut, or {exclusion}"
+    return f"add {exclusion}"
 
 
 def _check_source(file: KafkaAccessFile, acls: Sequence[Acl]) -> Iterator[str]:

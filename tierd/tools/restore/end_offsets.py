@@ -29,6 +29,8 @@ def check_request(request: RestoreRequest) -> None:
         raise UsageError("--acls requires --kafka: the ACLs are added to the bootstrap.checkpoint of a KRaft cluster")
     if request.assumed_archived and not request.consistent:
         raise UsageError("--assume-archived requires --consistent")
+    if request.live_only and not request.consistent:
+        raise UsageError("--live-only requires --consistent")
 
 
 class _OffsetRow(BaseModel):

@@ -65,6 +65,8 @@ class RestoreRequest:
     acls: bool = False
     """Whether the archived ACLs and quotas are applied."""
     as_of_ms: int | None = None
+    live_only: bool = False
+    """Whether only the topics that existed at the consistent cut are restored."""
 
     @property
     def is_for_kafka(self) -> bool:
@@ -88,6 +90,7 @@ class RestoreRequest:
         flags = [
             *(f"--exclude-topic {topic}" for topic in self.excluded),
             *(["--consistent"] if self.consistent else []),
+            *(["--live-only"] if self.live_only else []),
             *(f"--assume-archived {topic}" for topic in self.assumed_archived),
             *([] if self.zookeeper_broker is None else [f"--zookeeper-broker {self.zookeeper_broker}"]),
             *(["--apply-retention"] if self.apply_retention else []),
@@ -131,6 +134,15 @@ class AbsentRange:
     """Whether no head shows these offsets, so that a read of the partition does not report them."""
     is_avoided: bool = False
     """Whether the cut has fallen back to a time before them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OmittedTopic:
+    """An archived topic that did not exist at the cut."""
+
+    topic: str
+    """Its name in the archive."""
+    topic_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -180,6 +192,8 @@ class ConsistentTime:
     """The partitions whose markers show that the brokers' clocks differ by more than the cut assumes."""
     long_transactions: tuple[str, ...] = ()
     """The partitions with an open transaction that began so early that its other markers may not have been read."""
+    omitted_topics: tuple[OmittedTopic, ...] = ()
+    """The selected topics that `--live-only` leaves out."""
 
     @property
     def has_loss_outside_logs(self) -> bool:

@@ -1,6 +1,6 @@
 """Plans a restore: its topics, partitions and segments, selected by the same rules as for any read of the bucket."""
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -262,9 +262,13 @@ def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequ
     Raises UsageError for an unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable,
     KeyMissing, DiskFull.
     """
-    options = ScanOptions(rebuilds_pages=request.consistent)
-    contents = ArchiveContents(inventory, include_deleted=request.include_deleted, options=options)
+    contents = scan_archive(inventory, request)
     return plan_topics(contents, request, select_topics(contents, request, planned), planned)
+
+
+def scan_archive(inventory: BucketInventory, request: RestoreRequest) -> ArchiveContents:
+    options = ScanOptions(rebuilds_pages=request.consistent)
+    return ArchiveContents(inventory, include_deleted=request.include_deleted, options=options)
 
 
 def plan_topics(
@@ -284,12 +288,12 @@ def plan_topics(
         )
         for source in selection.topics
     )
-    listed, chosen = inventory.topics_with_file, {source.topic_id for source in selection.topics}
+    listed = inventory.topics_with_file
     return RestorePlan(
         inventory.bucket.url,
         inventory.has_owner,
         tuple(topics),
-        tuple(key for key in inventory.unreadable if _may_affect(inventory.bucket.keys.parse(key), request, chosen)),
+        tuple(key for key in inventory.unreadable if _may_affect(inventory.bucket.keys.parse(key), request, selection)),
         tuple(source.name for source in selection.topics if inventory.has_owner and source.topic_id not in listed),
         selection.excluded_ids,
         selection.left_out,
@@ -371,9 +375,11 @@ def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[Seg
         yield whole_segment(segments[-1])
 
 
-def _may_affect(key: Key | None, request: RestoreRequest, chosen: Container[Uuid]) -> bool:
+def _may_affect(key: Key | None, request: RestoreRequest, selection: TopicSelection) -> bool:
     """Whether an unreadable metadata object matters to this restore. That of a topic which is left out does not."""
-    if not isinstance(key, HeadKey | TopicFileKey) or key.topic_id in chosen:
+    if not isinstance(key, HeadKey | TopicFileKey) or any(item.topic_id == key.topic_id for item in selection.topics):
         return True
+    if key.topic_id in selection.excluded_ids:
+        return False
     names = {key.topic, f"{key.topic}.{key.topic_id}"}
     return any(map(request.wants, names)) and not any(map(request.excludes, names))

@@ -7,6 +7,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.records.compacted_state import describe_compacted_state, may_lack_values
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.clock import SystemClock, format_utc
+from tierd.base.ids import Uuid
 from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -14,7 +15,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.archived_metadata import ArchivedMetadata, add_deleted_offsets, read_metadata
-from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
+from tierd.tools.restore.cut.consistent.cut_planner import ConsistentCut, CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.until.cut_finder import UntilCutFinder
 from tierd.tools.restore.dropped_transactions import predict_dropped
@@ -26,14 +27,16 @@ from tierd.tools.restore.group_offsets import RestoredOffsets, clamp_offsets
 from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tools.restore.listener import RestoreListener
 from tierd.tools.restore.other_groups import OtherGroups
-from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, make_plan
+from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, make_plan, plan_topics, scan_archive
 from tierd.tools.restore.purged_records import apply_purges
+from tierd.tools.restore.refusals import Refusals
 from tierd.tools.restore.restored_access import RestoredAccess, choose_access
 from tierd.tools.restore.restorer import (
     RestoreProgress,
 )
 from tierd.tools.restore.result import RestoreResult
 from tierd.tools.restore.target import RestoreTarget
+from tierd.tools.restore.topic_selection import omit_topics, select_topics, use_original_names
 from tierd.tools.restore.topic_settings import plan_settings
 
 
@@ -54,19 +57,19 @@ def plan_restore(
     with stoppable_group(inventory.bucket) as (bucket, group):
         logs = _LogPlanner(inventory, job, listener)
         if request.consistent:
-            plan, metadata = logs.plan_consistent(bucket)
+            plan, metadata = _plan_consistent(bucket, logs, target)
         else:
             reading_metadata = group.submit(read_metadata, bucket, job.cut_ms)
             plan = logs.plan_to_requested_ends()
             metadata = reading_metadata.result()
         job = logs.job
         reading_groups = group.submit(read_archived_groups, bucket, job.cut_ms)
-        archived_access = read_archived_access(bucket)
-        if target is None:
-            access = RestoredAccess(archived_access, None)
-        else:
-            access = choose_access(archived_access, plan, request, target.data_dir)
-        check_ids(plan, job)
+        refusals = Refusals()
+        with refusals.collect():
+            access = _choose_access(bucket, plan, request, target)
+        with refusals.collect():
+            check_ids(plan, job)
+        refusals.raise_all()
         has_keys = _check_keys(bucket, plan, listener, dry_run=dry_run)
         plan = _add_compaction_notes(bucket, plan, request.until_ms)
         _report_limits(plan, job, listener)
@@ -110,6 +113,8 @@ class _LogPlanner:
         self._inventory = inventory
         self._listener = listener
         self.job = job
+        self.uncut: RestorePlan | None = None
+        """The selected logs up to their ends in the bucket, once they are listed."""
 
     def plan_to_requested_ends(self) -> RestorePlan:
         plan = self._list_logs()
@@ -124,18 +129,34 @@ class _LogPlanner:
     def plan_consistent(self, bucket: Bucket) -> tuple[RestorePlan, ArchivedMetadata]:
         with self._listener.show_progress() as report:
             planner = CutPlanner(bucket, self.job.asked, report)
-            logs = self._list_logs()  # only now, because the planner has read the node reports
+            # The logs are listed only now, because the planner has read the node reports.
             if self.job.ends:
                 assert self.job.consistent is not None
-                cut = planner.plan(self._apply_bounds(logs, report), resumed=self.job.consistent)
+                cut = planner.plan(self._apply_bounds(self._list_logs(), report), resumed=self.job.consistent)
+            elif self.job.asked.live_only:
+                cut = self._plan_live(planner)
             else:
-                cut = planner.plan(logs)
+                cut = planner.plan(self._list_logs())
         self._record_ends(cut.plan)
         self.job = replace(self.job, consistent=cut.time)
         return cut.plan, cut.metadata
 
     def _list_logs(self) -> RestorePlan:
-        plan = make_plan(self._inventory, self.job.asked, self.job.planned)
+        return self._record_topics(make_plan(self._inventory, self.job.asked, self.job.planned))
+
+    def _plan_live(self, planner: CutPlanner) -> ConsistentCut:
+        request = self.job.asked
+        contents = scan_archive(self._inventory, request)
+        selection = select_topics(contents, request, ())
+
+        def omit(absent_ids: frozenset[Uuid]) -> RestorePlan:
+            live = use_original_names(omit_topics(selection, absent_ids))
+            return self._record_topics(plan_topics(contents, request, live))
+
+        return planner.plan_live(plan_topics(contents, request, selection), omit)
+
+    def _record_topics(self, plan: RestorePlan) -> RestorePlan:
+        self.uncut = plan
         self.job = replace(self.job, planned=plan.planned_topics)
         return plan
 
@@ -148,6 +169,26 @@ class _LogPlanner:
 
     def _record_ends(self, plan: RestorePlan) -> None:
         self.job = replace(self.job, ends=plan.ends, end_findings=plan.end_findings)
+
+
+def _plan_consistent(
+    bucket: Bucket, logs: _LogPlanner, target: RestoreTarget | None
+) -> tuple[RestorePlan, ArchivedMetadata]:
+    """If the cut is refused, the error also says whether the ACLs would be."""
+    refusals = Refusals()
+    with refusals.collect():
+        return logs.plan_consistent(bucket)
+    if logs.uncut is not None:
+        with refusals.collect():
+            _choose_access(bucket, logs.uncut, logs.job.asked, target)
+    raise refusals.join()
+
+
+def _choose_access(
+    bucket: Bucket, plan: RestorePlan, request: RestoreRequest, target: RestoreTarget | None
+) -> RestoredAccess:
+    archived = read_archived_access(bucket)
+    return RestoredAccess(archived, None) if target is None else choose_access(archived, plan, request, target.data_dir)
 
 
 def select_group_offsets(file: GroupFile | None, plan: RestorePlan, job: RestoreJournal) -> RestoredOffsets | None:

@@ -8,6 +8,7 @@ from tierd.tools.restore.access_policy import (
     AccessPlan,
     AccessTarget,
     ArchivedAccess,
+    advise_on_renamed,
     plan_access,
 )
 from tierd.tools.restore.formatted_directory import read_formatted
@@ -27,8 +28,12 @@ def choose_access(archived: ArchivedAccess, plan: RestorePlan, request: RestoreR
     if not request.acls:
         return RestoredAccess(archived, None)
     renamed = [item.topic.name for item in plan.topics if item.topic.name != item.topic.original_name]
-    access = plan_access(archived, AccessTarget(renamed_topics=renamed, users=read_formatted(to).users))
-    if access.refusals:
-        remedy = "omit those topics with --exclude-topic, or omit --acls" if renamed else "omit it"
-        raise StartRefused(f"--acls is refused: {'; '.join(access.refusals)}; {remedy}")
-    return RestoredAccess(archived, access)
+    users = read_formatted(to).users
+    access = plan_access(archived, AccessTarget(renamed_topics=renamed, users=users))
+    if not access.refusals:
+        return RestoredAccess(archived, access)
+    remedy = "omit it"
+    passes_without_renamed = not plan_access(archived, AccessTarget(users=users)).refusals
+    if passes_without_renamed and len(renamed) < len(plan.topics):
+        remedy = f"omit it, or {advise_on_renamed(renamed, offers_live_only=request.consistent)}"
+    raise StartRefused(f"--acls is refused: {'; '.join(access.refusals)}; {remedy}")

@@ -1,6 +1,6 @@
 """Chooses the topics of a restore and their names, and finds the deleted data that it leaves out."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 
@@ -41,28 +41,52 @@ class TopicSelection:
 def select_topics(
     contents: ArchiveContents, request: RestoreRequest, planned: Sequence[PlannedTopic]
 ) -> TopicSelection:
-    """*planned* has the topics of an interrupted run. They are kept if deletions are included, or if one of their names
-    has passed to another topic. Raises UsageError, StartRefused."""
+    """*planned* has the topics of an interrupted run. They are kept if its cut has chosen them, if deletions are
+    included, or if one of their names has passed to another topic. Raises UsageError, StartRefused."""
     with_deleted = _name_as_of(contents, request.until_ms)
     found = with_deleted if request.include_deleted else contents.live
     is_renamed = any(item.name in found and found[item.name].topic_id != item.source for item in planned)
-    if planned and (request.include_deleted or is_renamed):
+    if planned and (request.live_only or request.include_deleted or is_renamed):
         chosen = [_find_planned(contents, item) for item in planned]
     else:
         _check_names(contents, request, found)
-        chosen = [found[name] for name in sorted(found) if request.wants(name) and not request.excludes(name)]
+        chosen = [found[name] for name in sorted(found) if _is_requested(request, found[name])]
     if not chosen:
         raise UsageError("--exclude-topic leaves no topic to restore")
     notes = [note for topic in chosen for note in _describe_choice(contents, topic)]
-    notes += (f"topic {item.name} is restored as {_shorten(item)}" for item in chosen if len(item.name) > MAX_CHARS)
-    chosen = [replace(topic, name=_shorten(topic)) for topic in chosen]
+    if not request.live_only:  # it restores each topic without the id in its name
+        notes += (f"topic {item.name} is restored as {_shorten(item)}" for item in chosen if len(item.name) > MAX_CHARS)
+        chosen = [replace(topic, name=_shorten(topic)) for topic in chosen]
     for topic in chosen:
-        if not is_topic(topic.name):
+        if not is_topic(topic.original_name):
             raise UsageError(
                 f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name; omit it with --exclude-topic"
             )
     excluded_ids = frozenset(topic.topic_id for name, topic in found.items() if request.excludes(name))
-    return TopicSelection(chosen, excluded_ids, tuple(_left_out(contents, request, chosen, with_deleted)), tuple(notes))
+    left_out = tuple(_left_out(contents, request, chosen, with_deleted))
+    selection = TopicSelection(chosen, excluded_ids, left_out, tuple(notes))
+    if planned and request.live_only:
+        return omit_topics(selection, {item.topic_id for item in found.values()} - {item.source for item in planned})
+    return selection
+
+
+def omit_topics(selection: TopicSelection, absent_ids: Set[Uuid]) -> TopicSelection:
+    """For `--live-only`, leave out the topics that did not exist at the cut. Raises UsageError if none remains."""
+    live = [topic for topic in selection.topics if topic.topic_id not in absent_ids]
+    if not live:
+        raise UsageError("none of the selected topics existed at the cut; omit --live-only, or give an earlier --until")
+    return replace(selection, topics=live, excluded_ids=selection.excluded_ids.union(absent_ids))
+
+
+def use_original_names(selection: TopicSelection) -> TopicSelection:
+    """*selection* has at most one topic of each name."""
+    return replace(selection, topics=[replace(topic, name=topic.original_name) for topic in selection.topics])
+
+
+def _is_requested(request: RestoreRequest, topic: ArchivedTopic) -> bool:
+    """With `--live-only`, a name refers to whichever topic had it at the cut."""
+    names = (topic.name, topic.original_name) if request.live_only else (topic.name,)
+    return any(map(request.wants, names)) and not any(map(request.excludes, names))
 
 
 def _shorten(topic: ArchivedTopic) -> str:

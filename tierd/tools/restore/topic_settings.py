@@ -128,6 +128,11 @@ def _has_uncompacted_history(source: KafkaTopicSettings) -> bool:
     return source.became_compacted and source.topic != SCHEMAS_TOPIC
 
 
+def may_delete_records(name: str, value: str) -> bool:
+    """Return whether a topic may lose records when it gets this setting."""
+    return name == "cleanup.policy" or (name in _NO_RETENTION and value not in _UNLIMITED)
+
+
 def find_ineffective(settings: Mapping[str, str]) -> set[str]:
     """Return the names of the retention limits if the cleanup policy ignores them."""
     return set(_NO_RETENTION) if settings.get("cleanup.policy") == "compact" else set()

@@ -68,7 +68,8 @@ def test_similar_topics_share_their_lines(restore):
     archive.put_settings(*(archive.settings_of(name, {"retention.ms": "5"}) for name in archive.logs))
     lines = restore().out.splitlines()
     assert lines[0].startswith("topics idle, orders, payments: not applied: retention.ms=5 (")
-    assert lines[1].endswith(f"do tierd topics alter $topic --state {restore.to}.tierd --set retention.ms=5; done")
+    alter = f'tierd topics alter --state {restore.to}.tierd --set retention.ms=5 -- "${{topic:?}}"'
+    assert any(line.endswith(f"do {alter}; done") for line in lines)
     assert any(line.startswith("WARNING: 3 topics get 1 replica instead of 3") for line in lines)
     with closing(Registry.open(restore.to.with_suffix(".tierd") / "registry.sqlite")) as registry:
         ReplicaPolicy.of(SimpleNamespace(node_id=1, accept_any_replication_factor=False), registry).check(3, ())

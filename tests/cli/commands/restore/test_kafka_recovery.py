@@ -283,7 +283,7 @@ def test_unreadable_metadata_is_reported(restore: Restore, series: KafkaSeries) 
 
 def test_zookeeper_commands_have_the_ids_and_epochs_of_the_directories(restore: Restore) -> None:
     result = restore("--zookeeper-broker", "4", "--topic", "payments")
-    path = Path(result.out.splitlines()[-1].split(" < ")[1])
+    path = Path(result.out.partition(" < ")[2].splitlines()[0])
     nodes = {node: data and json.loads(data[0]) for _, node, *data in map(str.split, path.read_text().splitlines())}
     assert nodes["/brokers/topics/payments"]["topic_id"] in (restore.to / "payments-0/partition.metadata").read_text()
     state = nodes["/brokers/topics/payments/partitions/0/state"]

@@ -59,6 +59,9 @@ def test_restores_every_topic_without_changing_the_bucket(restore: RestoreComman
         "the bucket has no topic settings for plain, txn; the defaults apply",
         f"restored to {restore.to}: 2 topics, 2 partitions, 51.9 KiB",
         "the restored topics have new ids: they are separate logs from those in the bucket",
+        "",
+        "Next steps:",
+        f"1. Start tierd on {restore.to}, with a new prefix.",
     ]
     assert {path.name for path in restore.to.iterdir() if path.is_dir()} == {"plain-0", "txn-0"}
     assert [path.name for path in restore.state.iterdir()] == ["registry.sqlite"]

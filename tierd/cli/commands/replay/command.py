@@ -15,15 +15,19 @@ from tierd.archive.records.topic_patterns import match_topics
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.view.report import WalReport
 from tierd.base.clock import SystemClock
+from tierd.base.errors import TierdError
+from tierd.cli.commands.replay.next_steps import ReplaySteps
 from tierd.cli.commands.replay.options import ReplayOptions
 from tierd.cli.commands.replay.progress_display import progress_display
 from tierd.cli.commands.replay.report import Report, print_refusal
+from tierd.cli.commands.replay.settings_report import print_settings_report
 from tierd.cli.common.damage_advice import may_be_damage, print_damage_advice
 from tierd.cli.common.decode_options import decode_options
-from tierd.cli.common.options import PATH, dry_run_option, json_option
+from tierd.cli.common.options import PATH, dry_run_option, json_option, live_only_option
 from tierd.cli.common.parameter_types import (
     BrokerListType,
     ByteRateType,
+    ChoiceType,
     DurationType,
     IntegerType,
     ListType,
@@ -42,9 +46,11 @@ from tierd.tools.replay.replayer import Replayer
 from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.source_policy import default_target
 from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_settings import SettingsScope
 from tierd.tools.replay.topic_replay import ReplayContext
 from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_metadata import read_metadata
+from tierd.tools.restore.refusals import Refusals
 from tierd.tools.thaw.needed_objects import NeededObjects
 
 if TYPE_CHECKING:
@@ -75,6 +81,7 @@ _WalOpener = Callable[
 @click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
 @click.option("--assume-archived", metavar="TOPIC", type=ListType(), multiple=True, callback=flatten,
               help="With --consistent, ignore this topic's recovery point; may be repeated.")  # fmt: skip
+@live_only_option
 @click.option("--standby", is_flag=True, help="With --consistent, stop before open transactions, to continue later.")
 @click.option("--append", is_flag=True, help="Add to a target that has other records.")
 @click.option("--restart", is_flag=True, help="Begin again in a target whose records were all deleted.")
@@ -84,6 +91,8 @@ _WalOpener = Callable[
 @click.option("--group", "groups", metavar="NAME", multiple=True, help="Like --groups, for one group; may be repeated.")
 @click.option("--overwrite-offsets", is_flag=True, help="Also replace offsets that consumers have set in the target.")
 @click.option("--acls", is_flag=True, help="Apply the archived ACLs and quotas, and list users that need a password.")
+@click.option("--apply-settings", type=ChoiceType(SettingsScope),
+              help="Send no records, but apply the postponed topic settings; all includes retention.")  # fmt: skip
 @click.option("--rate", metavar="N", type=RateType(), help="Maximum records per second.")
 @click.option("--bandwidth", metavar="BYTES", type=ByteRateType(1), help="Maximum bytes per second, such as 10MiB.")
 @click.option(
@@ -117,6 +126,9 @@ def replay(archive: Archive, /, *, dry_run: bool, thaw: Thaw | None, **values: A
 
     Records keep their partition, order, key, headers and timestamp. Every target is checked before anything is written.
     Repeating the command resumes it, without duplicates for read_committed consumers.
+
+    Retention and timestamp rules would delete or reject replayed records, so they are postponed. The output ends with
+    the commands that apply them.
     """
     as_of_ms = click.get_current_context().params["as_of_ms"]
     options = ReplayOptions(**values, as_of_ms=as_of_ms, dry_run=dry_run or thaw is not None)
@@ -124,6 +136,8 @@ def replay(archive: Archive, /, *, dry_run: bool, thaw: Thaw | None, **values: A
     command = _ReplayCommand(archive, options)
     if thaw is not None:
         return thaw.run(archive.reader.inventory.bucket, command.rehearse)
+    if options.apply_settings is not None:
+        return command.apply_settings(options.apply_settings)
     return command.run()
 
 
@@ -150,14 +164,32 @@ class _ReplayCommand:
             results = self._choose_topics(context.archive)
             replayer = Replayer(context, show_progress)
             has_passed_checks = self._run_replayer(replayer, results)
+        if not has_passed_checks:
+            return self._refuse(results, replayer.refusals)
         if self._options.topics.single and results[0].error is not None:
             raise results[0].error
-        if not has_passed_checks:
-            code = print_refusal(results, as_json=self._options.as_json)
-            self._advise_on_damage(results, has_produced=False)
-            return code
         code = self._build_report(context, replayer, results, wal).print(as_json=self._options.as_json)
         self._advise_on_damage(results, has_produced=any(map(self._has_produced, results)))
+        return code
+
+    def apply_settings(self, scope: SettingsScope) -> int:
+        """Like `run`, for `--apply-settings`."""
+        with self._open_context(open_wal_inventory) as (context, _):
+            results = self._choose_topics(context.archive)
+            replayer = Replayer(context, on_progress=lambda _: None)
+            targets = replayer.apply_settings(results, scope)
+        if targets is None:
+            return self._refuse(results, replayer.refusals)
+        options = self._options
+        return print_settings_report(targets, list(self._notes), dry_run=options.dry_run, as_json=options.as_json)
+
+    def _refuse(self, results: list[ReplayResult], others: Sequence[TierdError]) -> int:
+        """Report all refusals. Only a run of several topics lists its refused topics, and the others raise."""
+        of_topics = [result.error for result in results if result.error is not None]
+        if self._options.topics.single or not of_topics:
+            raise Refusals([*of_topics, *others]).join()
+        code = print_refusal(results, others, has_acls=self._options.acls, as_json=self._options.as_json)
+        self._advise_on_damage(results, has_produced=False)
         return code
 
     def rehearse(self, needed: NeededObjects) -> None:
@@ -176,9 +208,8 @@ class _ReplayCommand:
     def _start_connecting(self) -> TargetCluster:
         """Return the client of the target. It connects in the background while the archive is scanned."""
         options = self._options
-        servers = [f"{server.scheme}://{server}" if server.scheme else str(server) for server in options.servers]
         properties = load_properties(options.properties_file, options.properties, self._warn)
-        return TargetCluster(",".join(servers), properties, options.timeout_ms / 1000, self._clock, self._warn)
+        return TargetCluster(options.bootstrap, properties, options.timeout_ms / 1000, self._clock, self._warn)
 
     @contextmanager
     def _open_context(self, open_wal: _WalOpener) -> Iterator[tuple[ReplayContext, WalReport | None]]:
@@ -233,7 +264,7 @@ class _ReplayCommand:
     def _choose_topics(self, reader: ArchiveReader) -> list[ReplayResult]:
         """Return an empty result for each selected topic, with the name of its target.
 
-        An earlier topic `orders.ID` gets its original name only if it is named exactly.
+        An earlier topic `orders.ID` gets its original name only if it is named exactly, or with `--live-only`.
         """
         options = self._options
         topics = options.topics
@@ -241,15 +272,17 @@ class _ReplayCommand:
         def is_hidden(name: str) -> bool:
             return is_internal(name) or name in (_PROGRESS_TOPIC, options.progress_topic)
 
-        sources = match_topics(reader, topics.wanted, topics.excluded, self._warn, is_hidden)
+        sources = match_topics(
+            reader, topics.wanted, topics.excluded, self._warn, is_hidden, with_namesakes=options.live_only
+        )
         given_names = {reader.topic(name).name: name for name in topics.wanted if not is_pattern(name)}
         results = []
         for source in sources:
-            is_named_exactly = source.name in given_names
-            name = default_target(source) if is_named_exactly else source.name
+            has_original_name = source.name in given_names or options.live_only
+            name = default_target(source) if has_original_name else source.name
             target = options.to_topic or options.topic_prefix + name
-            results.append(ReplayResult(given_names.get(source.name, name), target))
-            if not is_named_exactly and name != source.original_name:
+            results.append(ReplayResult(given_names.get(source.name, source.name), target))
+            if not has_original_name and name != source.original_name:
                 self._warn(
                     f"topic {name} was replaced by a newer one of its name, but is replayed; --exclude-topic omits it"
                 )
@@ -282,6 +315,7 @@ class _ReplayCommand:
             archived_access=context.access.result(),
             access=replayer.access,
             wal=wal,
+            next_steps=ReplaySteps(self._options, results, replayer.access, context.cut).build(),
         )
 
     def _has_produced(self, result: ReplayResult) -> bool:

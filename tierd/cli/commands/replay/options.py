@@ -14,6 +14,7 @@ from tierd.config.times import parse_time_ms
 from tierd.config.topic_names import find_name_error
 from tierd.tools.replay.request import ReplayRequest
 from tierd.tools.replay.source_policy import check_name
+from tierd.tools.replay.target_settings import SettingsScope
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +32,7 @@ class ReplayOptions:
     replicas: int | None
     consistent: bool
     assume_archived: tuple[str, ...]
+    live_only: bool
     standby: bool
     append: bool
     restart: bool
@@ -40,6 +42,7 @@ class ReplayOptions:
     groups: tuple[str, ...]
     overwrite_offsets: bool
     acls: bool
+    apply_settings: SettingsScope | None
     rate: float | None
     bandwidth: int | None
     properties_file: Path | None
@@ -52,6 +55,10 @@ class ReplayOptions:
     @property
     def has_groups(self) -> bool:
         return bool(self.groups) or self.all_groups
+
+    @property
+    def bootstrap(self) -> str:
+        return ",".join(f"{server.scheme}://{server}" if server.scheme else str(server) for server in self.servers)
 
     def check(self) -> None:
         """Raise UsageError for an invalid name, and for options that cannot be combined."""
@@ -85,8 +92,15 @@ class ReplayOptions:
     def _check_flags(self) -> None:
         if self.overwrite_offsets and not self.has_groups:
             raise UsageError("--overwrite-offsets requires --groups or --group")
-        if (self.standby or self.assume_archived) and not self.consistent:
-            raise UsageError(f"{'--standby' if self.standby else '--assume-archived'} requires --consistent")
+        for_cut = {"--standby": self.standby, "--assume-archived": self.assume_archived, "--live-only": self.live_only}
+        for option, value in for_cut.items():
+            if value and not self.consistent:
+                raise UsageError(f"{option} requires --consistent")
+        if self.apply_settings and (self.has_groups or self.acls or self.standby or self.restart):
+            raise UsageError(
+                "--apply-settings changes nothing but settings, so it cannot be combined with --groups, --group, "
+                "--acls, --standby or --restart"
+            )
         if self.acls and self.standby:
             raise UsageError(
                 "--acls and --standby cannot be combined: the standby would keep ACLs that the source revokes later; "
@@ -132,6 +146,7 @@ class ReplayOptions:
             overwrite_offsets=self.overwrite_offsets,
             replicas=self.replicas,
             acls=self.acls,
+            live_only=self.live_only,
         )
 
 

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tierd.archive.wal.view.report import WalReport
-from tierd.base.errors import RemoteUnavailable
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
+from tierd.cli.common.next_steps import NextStep, format_steps, to_steps_json
 from tierd.cli.common.output import plain_table, print_json, size
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
 from tierd.kafka_client.admin import describe_names
@@ -38,17 +39,22 @@ _GROUP_OUTCOMES = {
 }
 
 
-def print_refusal(results: Sequence[ReplayResult], *, as_json: bool) -> Exit:
-    """Report a run of several topics that has not passed its checks."""
+def print_refusal(
+    results: Sequence[ReplayResult], others: Sequence[TierdError], *, has_acls: bool, as_json: bool
+) -> Exit:
+    """Report a run of several topics that has not passed its checks. The *others* belong to no topic."""
     refused = [{"topic": item.topic, "target": item.target, "error": str(item.error)} for item in results if item.error]
-    text = (
+    summary = (
         f"{len(refused)} of {counted(len(results), 'topic')} cannot be replayed, so nothing was written; "
         "correct the causes, or omit these topics with --exclude-topic"
     )
-    for line in (*_describe_errors(results), text):
+    if has_acls:
+        summary += ". With --acls, the targets must keep their names, and have no other records"
+    lines = [*(line for error in others for line in str(error).splitlines()), summary]
+    for line in (*describe_errors(results), *lines):
         print_message("tierd", line)
     if as_json:
-        print_json({"error": text, "exit": int(Exit.REFUSED), "refused": refused})
+        print_json({"error": "\n".join(lines), "exit": int(Exit.REFUSED), "refused": refused})
     return Exit.REFUSED
 
 
@@ -68,6 +74,7 @@ class Report:
     access: AccessResult | None
     """None without `--acls`."""
     wal: WalReport | None = None
+    next_steps: Sequence[NextStep] = ()
 
     @property
     def _is_complete(self) -> bool:
@@ -95,14 +102,15 @@ class Report:
             print_json(self._build_document() | self._describe_run())
         else:
             lines = [*self._summarize(), *self._summarize_groups(), *(cut.lines() if cut else ())]
-            click.echo("\n".join([*lines, *self._summarize_access(), *(self.wal.lines() if self.wal else ())]))
+            lines += [*self._summarize_access(), *(self.wal.lines() if self.wal else ())]
+            click.echo("\n".join([*lines, *format_steps(self.next_steps)]))
         if any(isinstance(result.error, RemoteUnavailable) for result in results):
             return Exit.BUCKET_SILENT
         return Exit.DONE if self._is_complete else Exit.FAILED
 
     def _describe_problems(self) -> Iterator[str]:
         results = self.results
-        yield from _describe_errors(results)
+        yield from describe_errors(results)
         yield from self.access.errors if self.access else ()
         missing = [(item, item in result.skipped_earlier) for result in results for item in result.unaccepted]
         yield from (f"{_SKIPPED if is_earlier else ''}{item}" for item, is_earlier in missing)
@@ -193,6 +201,7 @@ class Report:
             "unarchived_groups": dict(sorted(self.inventory.unarchived.items())),
             "access": self._describe_access(),
             "notes": self.notes,
+            "next_steps": to_steps_json(self.next_steps),
         }
 
     def _describe_access(self) -> dict[str, Any]:
@@ -214,7 +223,7 @@ class Report:
         }
 
 
-def _describe_errors(results: Sequence[ReplayResult]) -> Iterator[str]:
+def describe_errors(results: Sequence[ReplayResult]) -> Iterator[str]:
     """An error that has ended several topics, such as an outage, is described once."""
     topics = defaultdict(list)
     for result in results:

@@ -11,17 +11,20 @@ from tierd.archive.segments.segment_cache import SegmentCache
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.cli.commands.restore.console import ConsoleListener
+from tierd.cli.commands.restore.next_steps import list_next_steps
 from tierd.cli.commands.restore.summary import print_summary, restore_document
 from tierd.cli.common.as_of_option import as_of_option, print_as_of_note
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.damage_advice import advising_on_damage, print_damage_advice
 from tierd.cli.common.file_ownership import act_as_owner, input_paths
+from tierd.cli.common.next_steps import format_steps, to_steps_json
 from tierd.cli.common.options import (
     READABLE_PATH,
     config_option,
     dry_run_option,
     include_deleted_option,
     json_option,
+    live_only_option,
     pass_options,
     remote_option,
     require_bucket_url,
@@ -34,7 +37,7 @@ from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw
 from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
 from tierd.config.load import CommandLineOptions, load_for_reading, load_for_restore
 from tierd.config.model import Settings
-from tierd.daemon.offline.restore.writer import ZOOKEEPER_COMMANDS, write_restore
+from tierd.daemon.offline.restore.writer import write_restore
 from tierd.storage.fs.scratch_directory import remove_abandoned_scratch
 from tierd.tools.restore.dry_run import predict_failures
 from tierd.tools.restore.end_offsets import check_request, read_ends
@@ -66,6 +69,7 @@ _SEGMENT_CACHE_BYTES = 16 * 1024 * 1024
     callback=flatten,
     help="With --consistent, ignore this topic's recovery point; may be repeated.",
 )
+@live_only_option
 @include_deleted_option
 @click.option("--keep-ids", is_flag=True, help="Keep the topic ids; refused if the bucket has later offsets.")
 @click.option("--kafka", is_flag=True, help="Restore into a freshly formatted Kafka log directory.")
@@ -93,6 +97,7 @@ def restore(
     offsets: Path | None,
     consistent: bool,
     assume_archived: tuple[str, ...],
+    live_only: bool,
     include_deleted: bool,
     keep_ids: bool,
     kafka: bool,
@@ -156,6 +161,7 @@ def restore(
         apply_retention=apply_retention,
         include_deleted=include_deleted,
         acls=acls,
+        live_only=live_only,
         as_of_ms=settings.as_of_ms,
     )
     check_request(request)
@@ -190,13 +196,13 @@ def _run(settings: Settings, request: RestoreRequest, target: RestoreTarget, *, 
             result = predict_failures(inventory.bucket, target, planned, listener)
         else:
             result = write_restore(settings, inventory, target, planned, listener)
+    steps = list(list_next_steps(result, target))
     if as_json:
-        print_json(restore_document(result))
+        print_json(restore_document(result) | {"next_steps": to_steps_json(steps)})
     else:
-        print_summary(result, target.data_dir, target.state_dir)
-    if request.zookeeper_broker is not None and not dry_run:
-        command = f"zookeeper-shell.sh HOST:PORT < {target.state_dir / ZOOKEEPER_COMMANDS}"
-        click.echo(f"before the broker's first start, create the topics with: {command}", err=as_json)
+        print_summary(result, target.data_dir)
+        for line in format_steps(steps):
+            click.echo(line)
     if result.is_incomplete or (dry_run and any(partition.missing for partition in result.plan.partitions)):
         print_damage_advice(settings)
     print_thaw_hint(inventory.bucket)

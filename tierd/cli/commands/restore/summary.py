@@ -58,14 +58,14 @@ def restore_document(result: RestoreResult) -> dict[str, Any]:
     }
 
 
-def print_summary(result: RestoreResult, to: Path, state_dir: Path) -> None:
+def print_summary(result: RestoreResult, to: Path) -> None:
     if result.restored is None:
         _print_planned_partitions(result)
     else:
         _print_losses(result.restored)
     cut = _report_cut(result)
     lines = (
-        describe_settings(result.settings, state_dir, is_for_kafka=result.job.asked.is_for_kafka),
+        describe_settings(result.settings),
         _metadata_notes(result),
         _deletion_notes(result),
         _timestamp_notes(result),

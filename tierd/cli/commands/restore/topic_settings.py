@@ -2,21 +2,15 @@
 
 import json
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any
 
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted, list_some
-from tierd.tools.restore.skipped_settings import (
-    describe_skipped,
-    format_kafka_command,
-    format_tierd_command,
-    group_topics,
-)
-from tierd.tools.restore.topic_settings import SettingsPlan, SkipKind
+from tierd.tools.restore.skipped_settings import describe_skipped, group_topics
+from tierd.tools.restore.topic_settings import SettingsPlan
 
 
-def describe_settings(settings: SettingsPlan, state_dir: Path, *, is_for_kafka: bool) -> Iterator[str]:
+def describe_settings(settings: SettingsPlan) -> Iterator[str]:
     """Yield how the topics differ from the originals. Only the --json document lists the applied settings."""
     for name, topic in settings.topics.items():
         if topic.is_deleted:
@@ -26,12 +20,6 @@ def describe_settings(settings: SettingsPlan, state_dir: Path, *, is_for_kafka: 
             yield f"topic {name}: REPLACED by `tierd refetch`, but restored as a live topic; --exclude-topic omits it"
     for names, skipped in group_topics({name: topic.skipped for name, topic in settings.topics.items()}):
         yield from describe_skipped(names, skipped)
-        if not (due := [item for item in skipped if item.kind is SkipKind.DELETES_RECORDS]):
-            continue
-        if is_for_kafka:
-            yield f"to apply later: {format_kafka_command(names, due, 'HOST:PORT')}"
-        else:
-            yield f"to apply later: {format_tierd_command(names, due, str(state_dir))}"
     for other in settings.unarchived:
         shape = f"{counted(other.partitions, 'partition')}, replication factor {other.replication_factor}"
         values = _format_settings(sorted(other.effective.items())) or "unknown"

@@ -41,6 +41,8 @@ Both commands use `CutPlanner`. The order of the first two steps is part of the 
    the cut needs records that an application purged before they were archived (`purged_ranges.py`).
 7. Derive each group's offsets from the commits that the cut keeps (`exact_offsets.py`).
 
+With `--live-only`, steps 4 to 7 leave out the topics that did not exist at the cut (`plan_live`).
+
 The time only moves back, and a recovery point also covers every earlier time. A restore saves the end offsets and the
 time in its journal, so a resumed run keeps them even if the archive has grown, and repeats only step 7.
 
@@ -97,8 +99,8 @@ from tierd.tools.restore.cut.consistent.fallback import Fallback
 from tierd.tools.restore.cut.consistent.offset_log_reader import OffsetLogReader
 from tierd.tools.restore.cut.consistent.offset_logs import Inputs, OffsetLogs
 from tierd.tools.restore.cut.consistent.purged_ranges import NeededRange, find_needed_ranges
-from tierd.tools.restore.cut.consistent.recovery_point import choose_time
-from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
+from tierd.tools.restore.cut.consistent.recovery_point import choose_time, find_absent_ids
+from tierd.tools.restore.journal import ConsistentTime, InexactReason, OmittedTopic, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, TopicPlan
 from tierd.tools.restore.restorer import RestoreProgress
 
@@ -140,6 +142,7 @@ class CutPlanner:
         self._node_reports = list(read_nodes(bucket.store, bucket.keys))
         self._commit_history = OffsetLogReader(bucket, self._node_reports)
         self._snapshots = EndOffsetHistory(read_end_offsets(bucket))
+        self._search_snapshots = SnapshotCounts(bucket).find_times_before_addition
 
     def plan(self, logs: RestorePlan, resumed: ConsistentTime | None = None) -> ConsistentCut:
         """Steps 3 to 7. The listing that found the topics and segments of *logs* must have begun after step 1.
@@ -149,10 +152,34 @@ class CutPlanner:
         """
         if resumed is not None:
             return self._add_group_offsets(_TruncatedLogs(logs, resumed))
-        search_snapshots = SnapshotCounts(self._bucket).find_times_before_addition
-        time = choose_time(logs, self._node_reports, self._settings, self._request, search_snapshots)
-        truncated = self._cut(logs, time)
+        truncated = self._cut(logs, self._choose_time(logs))
         return self._add_group_offsets(truncated)
+
+    def plan_live(self, logs: RestorePlan, omit: Callable[[frozenset[Uuid]], RestorePlan]) -> ConsistentCut:
+        """Like `plan`, for the topics of *logs* that existed at the cut. *omit* plans the logs without the given ones.
+
+        A cut that moves back may precede a deletion. It is then repeated with the topics of that earlier time.
+        *omit* is called even if the cut is refused, so that the caller can still check the remaining topics.
+        """
+        absent_ids = self._find_absent_ids(logs, self._request.until_ms)
+        live = omit(absent_ids)
+        time = self._choose_time(logs)
+        cut_ms = time.time_ms
+        while True:
+            truncated = self._cut(live, _select_topics(time, logs, live))
+            cut_ms = min(cut_ms, truncated.time.time_ms, truncated.time.end_ms or cut_ms)
+            absent_at_cut = self._find_absent_ids(logs, cut_ms)
+            if absent_at_cut == absent_ids:
+                return self._add_group_offsets(truncated)
+            absent_ids = absent_at_cut
+            live = omit(absent_ids)
+
+    def _choose_time(self, logs: RestorePlan) -> ConsistentTime:
+        return choose_time(logs, self._node_reports, self._settings, self._request, self._search_snapshots)
+
+    def _find_absent_ids(self, logs: RestorePlan, until_ms: int | None) -> frozenset[Uuid]:
+        request = replace(self._request, until_ms=until_ms)
+        return find_absent_ids(logs, self._node_reports, self._settings, request, self._search_snapshots)
 
     @cached_property
     def _settings(self) -> KafkaTopicFile | None:
@@ -313,6 +340,18 @@ class CutPlanner:
         planned_ids = {planned.topic.topic_id for planned in plan.topics}
         recovered = {group.group for group in groups if any(entry.topic_id in planned_ids for entry in group.offsets)}
         return recovered.intersection(find_streams_owner(topic, names) for topic in unplanned)
+
+
+def _select_topics(time: ConsistentTime, logs: RestorePlan, live: RestorePlan) -> ConsistentTime:
+    """Return the *time* that was chosen for *logs* as that of *live*, in which a topic may have its original name."""
+    names = {planned.topic.topic_id: planned.topic.name for planned in live.topics}
+    kept = [planned.topic for planned in logs.topics if planned.topic.topic_id in names]
+    omitted = [planned.topic for planned in logs.topics if planned.topic.topic_id not in names]
+    return replace(
+        time,
+        deleted_topics=tuple(names[topic.topic_id] for topic in kept if topic.name in time.deleted_topics),
+        omitted_topics=tuple(OmittedTopic(topic=topic.name, topic_id=str(topic.topic_id)) for topic in omitted),
+    )
 
 
 def _move_back(time: ConsistentTime, earlier_ms: int, lacking: str) -> ConsistentTime:

@@ -11,13 +11,14 @@ from typing import Any
 
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.base.clock import format_utc
-from tierd.base.text import printable
+from tierd.base.text import list_some, printable
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS
 from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactGroup, InexactReason, RestoreRequest
 
+_MAX_OMITTED = 50
 _SNAPSHOT_REASONS = {
     InexactReason.NO_HISTORY: "its commits up to the cut are not archived",
     InexactReason.HANGING_TRANSACTION: "a hanging transaction has some of its offsets",
@@ -67,6 +68,9 @@ class CutReport:
         if cut.deleted_topics:
             names = list_names(cut.deleted_topics)
             yield f"replaced and deleted topics are {self.participle} outside this guarantee: {names}"
+        if cut.omitted_topics:
+            names = list_some([printable(item.topic) for item in cut.omitted_topics], _MAX_OMITTED)
+            yield f"these topics did not exist at the cut, and are not {self.participle}: {names}"
 
     def filter_notes(self, notes: Iterable[NotCovered]) -> list[NotCovered]:
         """Omit the times at which archives end, unless they may be before the cut."""

@@ -4,7 +4,7 @@ This is step 3 of the rule in `cut_planner.py`. `find_recovery_time` computes th
 This module refuses a time that is unknown, or that would discard much data without the operator having requested it.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 
 from tierd.archive.inventory.recovery_time import (
@@ -17,7 +17,7 @@ from tierd.archive.inventory.recovery_time import (
 from tierd.archive.inventory.topic_history import RecoveredTopic
 from tierd.base.clock import format_utc
 from tierd.base.errors import StartRefused, UsageError
-from tierd.base.ids import TopicPartition
+from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.text import counted, list_some
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.remote.metadata.node_reports import NodeReport
@@ -25,6 +25,7 @@ from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
 from tierd.tools.restore.plan import RestorePlan, TopicPlan
 
 _MAX_NAMED = 10
+_OMIT_CONSISTENT = "Omit --consistent and the options that require it"
 _NOT_WATCHED = (
     "the topic was imported or excluded, or its node is down, is of an earlier release, or has an unreadable report"
 )
@@ -45,22 +46,15 @@ def choose_time(
     unknown = set(request.assumed_archived) - {planned.topic.name for planned in plan.topics}
     if unknown:
         raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the selected topics")
-    topics = [_describe_topic(planned) for planned in plan.topics]
-    found = find_recovery_time(
-        topics,
-        reports,
-        settings,
-        until_ms=request.until_ms,
-        assumed_archived=request.assumed_archived,
-        search_snapshots=search_snapshots,
-    )
+    found = _find_time(plan, reports, settings, request, search_snapshots)
     if found is None:
         raise StartRefused(
             f"{plan.url} has no recovery point for the selected topics; only watch mode of this release or later "
-            "and mirror mode publish them. Omit --consistent, and use --until with a time that every "
+            f"and mirror mode publish them. {_OMIT_CONSISTENT}, and use --until with a time that every "
             "partition has reached"
         )
-    _check_usable(found, plan, reports, request)
+    if refusals := list(_list_refusals(found, plan, reports, request)):
+        raise StartRefused("\n".join(refusals))
     is_set_by_partition = found.has_live_topics and found.time_ms == found.oldest.time_ms
     unarchived = (name for name in found.unarchived_topics if request.wants(name) and not request.excludes(name))
     return ConsistentTime(
@@ -72,21 +66,55 @@ def choose_time(
     )
 
 
-def _check_usable(
+def find_absent_ids(
+    plan: RestorePlan,
+    reports: Sequence[NodeReport],
+    settings: KafkaTopicFile | None,
+    request: RestoreRequest,
+    search_snapshots: TimeSearch,
+) -> frozenset[Uuid]:
+    """Return the topics that did not exist at the time of `choose_time`, even if that refuses the time.
+
+    If there is no time at all, they are the earlier topics of each name, so that the others can still be checked.
+    """
+    found = _find_time(plan, reports, settings, request, search_snapshots)
+    if found is not None:
+        return found.absent_topic_ids
+    return frozenset(item.topic.topic_id for item in plan.topics if item.topic.name != item.topic.original_name)
+
+
+def _find_time(
+    plan: RestorePlan,
+    reports: Sequence[NodeReport],
+    settings: KafkaTopicFile | None,
+    request: RestoreRequest,
+    search_snapshots: TimeSearch,
+) -> RecoveryTime | None:
+    return find_recovery_time(
+        [_describe_topic(planned) for planned in plan.topics],
+        reports,
+        settings,
+        until_ms=request.until_ms,
+        assumed_archived=request.assumed_archived,
+        search_snapshots=search_snapshots,
+    )
+
+
+def _list_refusals(
     found: RecoveryTime, plan: RestorePlan, reports: Sequence[NodeReport], request: RestoreRequest
-) -> None:
+) -> Iterator[str]:
     time_ms = found.oldest.time_ms
     if is_promoted(reports, plan.newest_claim) and request.until_ms is None:
-        raise StartRefused(
-            f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}. Omit "
-            f"--consistent, or add --until {time_ms} to leave out everything that was written later"
+        yield (
+            f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}. "
+            f"{_OMIT_CONSISTENT}, or add --until {time_ms} to leave out everything that was written later"
         )
     missing = list(found.without_point.values())
     if missing:
         why = _NOT_MIRRORED if is_mirrored(reports) else _NOT_WATCHED
-        raise StartRefused(f"no recovery point is known for {list_names(missing)}: {why}. {_remedy(missing)}")
+        yield f"no recovery point is known for {list_names(missing)}: {why}. {_remedy(missing)}"
     if found.stale and request.until_ms is None:
-        raise StartRefused(
+        yield (
             f"{found.oldest.name} is archived only through {format_utc(time_ms)}, but other partitions through "
             f"{format_utc(found.newest_ms)}. {_remedy(found.stale)}. To cut all topics at the earlier time, add "
             f"--until {time_ms}"

@@ -23,7 +23,7 @@ class Target:
 def restore(disaster, mode, home):
     with clusters.formatted(home / "kafka", 1, disaster.scenario.version) as (cluster, endpoint):
         locations = ("--remote", disaster.get_remote(mode), "--to", cluster.nodes[1].data)
-        _run_tierd(home, "restore", "--kafka", "--consistent", "--acls", *locations)
+        _run_tierd(home, "restore", "--kafka", "--consistent", "--live-only", "--acls", *locations)
         cluster.start()
         clusters.set_passwords(endpoint, clusters.USERS)
         assert clusters.list_acls(endpoint) == clusters.build_acls()
@@ -37,7 +37,9 @@ def replay(disaster, mode, home):
         cluster.start()
         clusters.set_passwords(endpoint, ["admin"])
         locations = ("--remote", disaster.get_remote(mode), *endpoint.write_tierd_arguments(home, "admin"))
-        _run_tierd(home, "replay", "--all", "--groups", "--consistent", "--acls", "--timeout=2m", *locations)
+        _run_tierd(
+            home, "replay", "--all", "--live-only", "--groups", "--consistent", "--acls", "--timeout=2m", *locations
+        )
         clusters.set_passwords(endpoint, clusters.USERS)
         assert clusters.list_acls(endpoint) == clusters.build_acls()
         yield Target(endpoint, scenario.protocols)

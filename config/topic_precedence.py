@@ -40,10 +40,9 @@ ADOPTED: Mapping[str, str] = MappingProxyType(
         "retention.bytes": "-1",
         "retention.ms": "-1",
         "segment.ms": str(LONG_MAX),
-        "tierd.archive.max.age.ms": "-1",
     }
 )
-"""The settings of a topic found in a Kafka log directory: nothing is deleted, and no segment rolls by age."""
+"""The settings of a topic found in a Kafka log directory: nothing is deleted. The age limit for uploads applies."""
 
 _MIRROR_DEFAULTS: Mapping[str, str] = MappingProxyType(
     {
@@ -128,13 +127,8 @@ class TopicDefaults:
         return TopicSettings(**values)
 
     def resolve_watched(self, topic: str) -> TopicSettings:
-        """Return the settings of a topic in watch mode.
-
-        It counts as adopted, except that the age limit for uploads applies, because that leaves Kafka's log unchanged.
-        """
-        built_in = self._find_watch_defaults(topic)
-        max_age_ms = self.resolve(topic, built_in).tierd_archive_max_age_ms
-        return replace(self.resolve(topic, built_in, adopted=True), tierd_archive_max_age_ms=max_age_ms)
+        """Return the settings of a topic in watch mode, which counts as adopted."""
+        return self.resolve(topic, self._find_watch_defaults(topic), adopted=True)
 
     def has_general_limit(self, topic: str, settings: TopicSettings) -> bool:
         """Return whether *settings* have a total retention limit that is not from the topic's own table."""
@@ -236,10 +230,7 @@ class TopicDefaults:
     def in_force_watched(self, topic: str) -> list[EffectiveSetting]:
         """Like `in_force`, for the settings that `resolve_watched` returns."""
         built_in = self._find_watch_defaults(topic)
-        max_age = next(item for item in self.in_force(topic, built_in) if item.name == "tierd.archive.max.age.ms")
-        found = (
-            max_age if item.name == max_age.name else item for item in self.in_force(topic, built_in, adopted=True)
-        )
+        found = self.in_force(topic, built_in, adopted=True)
         return [replace(item, source=Source.BUILT_IN) if item.name in built_in else item for item in found]
 
     def _find_watch_defaults(self, topic: str) -> Mapping[str, str]:

@@ -39,7 +39,7 @@ def test_adopted_topic_has_unlimited_retention_unless_overridden() -> None:
     assert adopted.local_retention_ms is None
     assert adopted.local_retention_bytes is None
     assert adopted.segment_ms is None
-    assert adopted.tierd_archive_max_age_ms is None
+    assert adopted.tierd_archive_max_age_ms == 3_600_000  # or its last records would never be uploaded
     assert adopted.remote_storage_enable
     assert not adopted.compacted
     assert layers.resolve("known", adopted=True).retention_ms == 3000

@@ -142,6 +142,11 @@ CASES = {
     # starts without the bucket
     "an ordinary outage": case(state={"unclaimed": {P: 25}}),
     "offsets were reused": case("REPORT_REUSED_OFFSETS 21 25", state={"unclaimed": {P: 21}}),
+    "reused offsets are lost with their log": case(
+        *("ADVANCE_LOG 0 20", "SKIP_OFFSETS 20 30", "REPORT_REUSED_OFFSETS 12 25"),
+        data=logs(0),
+        state={"unclaimed": {P: 12}, **RECORDED},
+    ),
     "uploaded offsets were reused": case(
         *("DISCARD_LOG 12 20", "SKIP_OFFSETS 20 30", "REPORT_REUSED_OFFSETS 12 25", "RESET_TRANSACTIONAL_OFFSETS"),
         state={"unclaimed": {P: 12}},

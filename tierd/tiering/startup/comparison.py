@@ -287,7 +287,8 @@ class _Comparison:
             yield repair(kind, available, assigned)
         first = self.state.unclaimed.get(part)
         may_reuse = self.bucket is not None and not self.start.is_mirror and not self.start.is_takeover
-        if may_reuse and first is not None and first < (stop := min(local.bounds.end, in_bucket)):
+        assigned_here = max(local.bounds.end, self.state.recorded.get(part, _EMPTY).end)  # the log may be lost
+        if may_reuse and first is not None and first < (stop := min(assigned_here, in_bucket)):
             yield repair(RepairKind.REPORT_REUSED_OFFSETS, first, stop)
 
     # --- groups, ACLs and quotas -------------------------------------------------------------------------------------

@@ -386,9 +386,12 @@ class Scenario(ClusterHosts):
             reading.topics = set(histories.values())
             return reading.rename(lambda name, _: histories[name])
 
-        for missing in self.checker.check(consume).missing:
-            if not gaps.concerns(missing.topic, missing.partition):
-                raise Violation(f"3: a consumer of {node.name} does not get {missing}")
+        for _ in ("now", "after the node's next scan of the bucket, which shows it that a gap has expired"):
+            missing = self.checker.check(consume).missing
+            if not (unexplained := [one for one in missing if not gaps.concerns(one.topic, one.partition)]):
+                return
+            kernel.sleep(node.settings["remote.refresh.interval.ms"] / 1000 + 1)
+        raise Violation(f"3: a consumer of {node.name} does not get {unexplained[0]}")
 
 
 def _has_only_reported_offsets(result):

@@ -18,6 +18,7 @@ from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry
 from simulation.operations import Operations
 from simulation.programs import Node
+from simulation.progress import accept_gaps
 from simulation.timestamps import Timestamps
 
 _INTERNAL_TOPIC = """[topics."{name}"]
@@ -349,12 +350,20 @@ class Scenario:
         self.checker.check(lambda: readers.restore(contents.snapshot))
         self._operations.use_archive()
         self.node.command("verify", "--heal")
-        for topic in sorted({place[0] for _, place, _ in segments}):
-            self._command("gaps", "accept", topic, "--why", "simulated")
+        self._accept_gaps()
         self.restart()
         for place in self.ledger.places:
             self._consumers.read_from(place, 0)
             self._consumers.seek_to_offsets(place)
+
+    def _accept_gaps(self):
+        """The daemon refuses those that it is rebuilding from the WAL, and then no longer lists them."""
+        for _ in range(30):
+            if not (gaps := [row for row in self.node.command("gaps", "list")[1] if not row["accepted"]]):
+                return
+            accept_gaps(self.node, gaps)
+            kernel.sleep(1)
+        raise Violation(f"28: these gaps can neither be accepted nor repaired: {gaps}")
 
     def _lose_segment(self, key, place, lost):
         """That may affect only its records, and the transactions that are open at its start."""

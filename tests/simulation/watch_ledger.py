@@ -324,9 +324,11 @@ class WatchLedger(ClusterLedger):
             self._follow_truncations(history, partition)
         self._follow_lost_epochs(history, partition)
         if erased_to := self._erased_to[history, partition.number]:
-            # After a truncation, a batch that spans the offset is in a displaced topic.
-            spanning = (batch.stop for batch in partition.appended if batch.base < erased_to and partition.is_rewound)
-            self.deleted_below[history, partition.number] = max([erased_to, *spanning])
+            # After a truncation, a batch that spans the offset is in a displaced topic. The next one may span its end.
+            start = erased_to
+            for batch in partition.appended if partition.is_rewound else ():
+                start = max(start, batch.stop) if batch.base < start else start
+            self.deleted_below[history, partition.number] = start
         super()._follow_partition(history, partition)
 
     def _follow_truncations(self, history, partition):

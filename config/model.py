@@ -240,6 +240,11 @@ class RemoteSettings(Section):
     azure: Azure = Azure()
 
     @property
+    def round_ms(self) -> int:
+        """In watch mode, the time in which one node writes a head and another one reads it."""
+        return self.head_interval_ms + self.refresh_interval_ms
+
+    @property
     def copy_limit(self) -> int | None:
         """`remote.copy.threads` if it is set explicitly, otherwise None."""
         return self.copy_threads if "copy_threads" in self.model_fields_set else None

@@ -169,7 +169,7 @@ class Watch(Section):
             "watch.pin.vouched",
             Patterns(),
             "Topics whose pinned segments are uploaded even if the cluster can no longer confirm that it "
-            "acknowledged them.",
+            "acknowledged them. `tierd gaps vouch` does that once, without a restart.",
         ),
     ] = ()
     rescan_ms: Annotated[

@@ -49,7 +49,7 @@ def _describe_holder(holder: GapHolder) -> str:
     if holder.state is HoldState.UNLISTED:
         text = f"{node} has more pinned ranges than it reports, and may hold {offsets}"
     elif holder.state is HoldState.UNCONFIRMED:
-        text = f"{node} holds {offsets} in pins that the cluster has not confirmed (see watch.pin.vouched)"
+        text = f"{node} holds {offsets} in pins that the cluster has not confirmed (see `tierd gaps vouch`)"
     else:
         text = f"{node} holds {offsets} in its pins" + ("" if holder.stale else " and will upload them")
     if holder.stale:

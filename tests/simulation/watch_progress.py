@@ -1,6 +1,5 @@
 """Guarantee 28 in watch mode. See `progress`."""
 
-import shutil
 from pathlib import Path
 
 from simulation import readers
@@ -8,7 +7,6 @@ from simulation.kernel import Violation, kernel
 from simulation.progress import accept_gaps, accept_losses, require_progress
 
 _DELETED_TOPICS_RETENTION = "watch.deleted.topics.retention"
-_VOUCHED = "watch.pin.vouched"
 
 
 def require_watch_progress(scenario, cluster):
@@ -54,9 +52,10 @@ def _follow_remedies(node, status):
     for topic in sorted({problem["topic"] for problem in status["problems"] if problem["kind"] == "displaced"}):
         kernel.count("progress: gaps acknowledge")
         node.command("gaps", "acknowledge", topic, "--why", "simulated")
-    if stranded := sorted({Path(row["pin_folder"]) for row in unarchived if row["pin_folder"]}):
-        _vouch(node, stranded)
-    elif _lacks_cluster_id_for_retention(node, status):
+    for topic in sorted({Path(row["pin_folder"]).parent.name for row in unarchived if row["pin_folder"]}):
+        kernel.count("progress: gaps vouch")
+        node.command("gaps", "vouch", topic, timeout_s=30)
+    if _lacks_cluster_id_for_retention(node, status):
         kernel.count(f"progress: {_DELETED_TOPICS_RETENTION}")
         node.stop()
         _start_with(node, _DELETED_TOPICS_RETENTION, "false")
@@ -65,22 +64,6 @@ def _follow_remedies(node, status):
 def _has_held_gap(node):
     """The manual forbids accepting a gap that a node can still fill."""
     return any(row["held_by"] for row in node.command("gaps", "list")[1] if not row["accepted"])
-
-
-def _vouch(node, folders):
-    """Vouch only once for a topic, so that no further restart hides a daemon that is stuck."""
-    vouched = set(filter(None, node.settings.get(_VOUCHED, "").split(",")))
-    topics = {folder.parent.name for folder in folders}
-    if topics <= vouched:
-        return
-    kernel.count(f"progress: {_VOUCHED}")
-    volatile = folders if node.settings.get("watch.pin") == "descriptors" else ()
-    copies = {folder: shutil.copytree(folder, node.state.with_name(f"copy-{folder.name}")) for folder in volatile}
-    node.stop()
-    for folder, copy in copies.items():
-        shutil.rmtree(folder)
-        copy.rename(folder)
-    _start_with(node, _VOUCHED, ",".join(sorted(vouched | topics)))
 
 
 def _lacks_cluster_id_for_retention(node, status):

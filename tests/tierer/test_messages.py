@@ -71,7 +71,7 @@ from tierd.tiering.model.erasure import (
     RemainderKind,
     TopicLiveness,
 )
-from tierd.tiering.model.gap_rows import GapRow
+from tierd.tiering.model.gap_rows import GapRow, PinnedRange
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState, SourceTopic
 from tierd.tiering.model.options import (
@@ -220,6 +220,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.RepairTopicFile(PART.topic_id), None),
         (m.GetGaps(), (GAP,)),
         (m.AcceptGap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),
+        (m.VouchForPins("t", False), (PinnedRange("t", 0, 3, 7, "/pins/t/id-0"),)),
         (m.Acknowledge("t", "ada@host", "why", False), OpenNotices((NOTICE,), (UNVERIFIED,))),
         (m.SetPause(Pause(since_ms=4, why="x"), True), PAUSED),
         (m.PreviewRetention(4, "t"), m.RetentionPreviews("why", (OUTLOOK,))),

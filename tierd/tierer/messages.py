@@ -33,7 +33,7 @@ from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
 from tierd.tiering.model.erasure import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
-from tierd.tiering.model.gap_rows import GapRow
+from tierd.tiering.model.gap_rows import GapRow, PinnedRange
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
@@ -336,6 +336,14 @@ class Acknowledge(Request[OpenNotices]):
     topic: str
     who: str
     why: str
+    dry: bool
+
+
+@dataclass(frozen=True)
+class VouchForPins(Request[tuple[PinnedRange, ...]]):
+    """A request to upload the stranded pins of a topic, in watch mode. The reply lists them."""
+
+    topic: str
     dry: bool
 
 

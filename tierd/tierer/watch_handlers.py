@@ -20,6 +20,7 @@ from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.watch.cluster.offsets_topic import WatchedOffsetsTopic
 from tierd.watch.commands.copy_command import WatchCopy
 from tierd.watch.commands.retention_preview import preview_cluster
+from tierd.watch.commands.vouch_command import vouch_for_pins
 from tierd.watch.watch_tierer import WatchTierer
 
 log = logging.getLogger(__name__)
@@ -45,6 +46,7 @@ class WatchModeHandlers:
             m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.set_tailed(tailed.parts)),
             m.Copy.handled_by(self._copy),
             m.PlanCopy.handled_by(self._plan_copy),
+            m.VouchForPins.handled_by(lambda it, _: vouch_for_pins(self._pipeline, it.topic, is_dry_run=it.dry)),
             m.PreviewRetention.handled_by(self._preview_retention),
         )
 

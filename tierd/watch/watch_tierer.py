@@ -41,6 +41,7 @@ from tierd.watch.cluster.archive_scope import ArchiveScope
 from tierd.watch.cluster.broker_access import BrokerAccess
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver, load_assigned_ids
+from tierd.watch.deletion.deleted_pins import DeletedPins
 from tierd.watch.deletion.in_sync_check import InSyncCheck
 from tierd.watch.deletion.removed_replicas import RemovedReplicas
 from tierd.watch.deletion.topic_ends import TopicEnds
@@ -208,7 +209,8 @@ class WatchTierer(BaseTierer):
         gap_filler = GapFillScheduler(
             context, broker, pin_manager.pins, pin_manager.erased, dropped, inventory, self._create_gap_filler
         )
-        removed = RemovedReplicas(context, poller, pin_manager, InSyncCheck(poller, watch.rescan_ms))
+        in_sync = InSyncCheck(poller, watch.rescan_ms)
+        removed = RemovedReplicas(context, poller, pin_manager, in_sync, DeletedPins(context, poller, pin_manager))
         topic_ends = TopicEnds(context, removed, leadership)
         return WatchPipeline(broker, pin_manager, poller, leadership, gap_filler, ids, unarchived, topic_ends)
 

@@ -1,7 +1,6 @@
 """The last records of a deleted topic are archived, a gap, or an unverified range."""
 
 import asyncio
-import shutil
 from dataclasses import replace
 
 import pytest
@@ -12,10 +11,13 @@ from kit.harnesses.truncation import archive, list_open_notices, restart_with_em
 from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
+from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.heads import update_head
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.failures import Failure, Operation
+from tierd.watch.cluster.deletion_evidence import TopicLookup
+from tierd.watch.commands.vouch_command import vouch_for_pins
 from tierd.watch.model.replicas import Placement
 
 
@@ -152,7 +154,8 @@ async def test_records_of_an_unseen_leader_epoch_leave_the_end_unknown(watched):
     watched.replica.append(1)
     watched.delete_topic()
     await watched.harness.pin()
-    assert await report(watched) == ([("orders", 0, 2, 3)], [("orders", 0, 3, None, "unknown end")])
+    gaps, unverified = await report(watched)
+    assert (gaps, min(unverified)) == ([], ("orders", 0, 2, None, "unknown end"))
 
 
 @pytest.mark.parametrize("is_leader_first", [False, True])
@@ -208,51 +211,81 @@ async def test_displaced_topic_does_not_count_as_deleted(watched):
     assert len(list_open_notices(watched)) == 1
 
 
-@pytest.mark.parametrize("is_by_links", [True, False], ids=["stranded", "descriptors"])
 @with_watched_replica(max_age_ms=-1)
-async def test_last_records_that_no_node_uploads_are_a_gap(watched, is_by_links):
-    watched.options["pin_by_links"] = is_by_links
-    await watched.restart()
-    await archive(watched, 2)
-    await confirm_in_sync(watched)
-    watched.replica.append(3)
-    if not is_by_links:
-        await watched.commit()
-    watched.delete_topic()
-    await watched.harness.pin()
-    await watched.stop()
-    watched.replica.delete()
-    watched.options["vouched"] = ()
-    await watched.start()
-    assert await report(watched) == ([("orders", 0, 2, 5)], [])
-    watched.options["vouched"] = ("orders",)
-    await watched.restart()
-    assert await report(watched) == ([] if is_by_links else [("orders", 0, 2, 5)], [])
-
-
-@with_watched_replica(max_age_ms=-1)
-async def test_advice_for_stranded_descriptors_archives_their_records(watched):
-    """A restart alone would lose them."""
+async def test_last_records_that_no_node_uploads_are_a_gap(watched):
     watched.options["pin_by_links"] = False
     await watched.restart()
     await archive(watched, 2)
     await confirm_in_sync(watched)
     watched.replica.append(3)
+    await watched.commit()
+    watched.delete_topic()
+    await watched.harness.pin()
+    await watched.stop()
+    watched.replica.delete()
+    await watched.start()
+    assert await report(watched) == ([("orders", 0, 2, 5)], [])
+
+
+@pytest.mark.parametrize("is_by_links", [True, False], ids=["links", "descriptors"])
+@with_watched_replica(max_age_ms=-1)
+async def test_last_leader_uploads_the_unconfirmed_records_at_once(watched, is_by_links):
+    watched.options["pin_by_links"] = is_by_links
+    await watched.restart()
+    await archive(watched, 2)
+    await confirm_in_sync(watched)
+    watched.replica.append(3)
     watched.delete_topic()
     await watched.harness.pin()
     watched.replica.delete()
-    await settle(watched)
-    (failure,) = (failure for failure in watched.tierer.context.failures.current() if failure.pin_folder)
-    assert "`cp -rLp`" in failure.detail
-    assert "watch.pin.vouched" in failure.detail
-    copy = shutil.copytree(failure.pin_folder, watched.root / "copy")
-    await watched.stop()
-    shutil.rmtree(failure.pin_folder)
-    copy.rename(failure.pin_folder)
-    watched.options["vouched"] = ("orders",)
-    await watched.start()
+    assert watched.failures == []
+    await watched.cycle()
+    assert (watched.segments[-1].next_base, watched.failures) == (5, [])
     assert await report(watched) == ([], [])
-    assert watched.segments[-1].next_base == 5
+
+
+async def strand_records_of_hidden_topic(watched):
+    """The cluster does not say whether the topic exists, so only an operator can have its last records uploaded."""
+    await archive(watched, 2)
+    watched.replica.append(3)
+    watched.cluster.look_up_topics = lambda names: TopicLookup("", {}, dict.fromkeys(names, "denied"))
+    watched.delete_topic()
+    await watched.cycle()
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_printed_command_uploads_the_pins_that_stay_stranded(watched):
+    await strand_records_of_hidden_topic(watched)
+    assert watched.failures == []
+    await settle(watched)
+    (failure,) = watched.failures
+    assert "`tierd gaps vouch orders`" in failure
+    (row,) = await vouch_for_pins(watched.tierer.pipeline, "orders", is_dry_run=True)
+    assert (row.start, row.stop, watched.failures) == (2, 5, [failure])
+    await vouch_for_pins(watched.tierer.pipeline, "orders", is_dry_run=False)
+    assert (watched.segments[-1].next_base, watched.failures) == (5, [])
+    with pytest.raises(UsageError, match="no stranded pins of topic 'orders'"):
+        await vouch_for_pins(watched.tierer.pipeline, "orders", is_dry_run=False)
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_copy_reports_stranded_pins_without_a_grace_period(watched):
+    await strand_records_of_hidden_topic(watched)
+    assert await copy(watched) == ("pinned", [(2, 5)])
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@with_watched_replica()
+async def test_empty_topic_gets_its_end(watched, is_running):
+    """Its recovery point would otherwise hold back those of all other topics."""
+    lead(watched)
+    await settle(watched)
+    await confirm_in_sync(watched)
+    await (watched.cycle() if is_running else watched.stop())
+    watched.delete_topic()
+    await (watched.cycle() if is_running else watched.start())
+    assert await report(watched) == ([], [] if is_running else [("orders", 0, 0, None, "unknown end")])
+    assert watched.harness.inventory.topics[watched.part.topic_id].ended_ms is not None
 
 
 @pytest.mark.parametrize("pending", [0, 3])
@@ -325,6 +358,7 @@ async def test_stranded_records_are_not_attributed_to_a_later_topic_of_the_name(
     (watched.replica.directory / "partition.metadata").write_text(f"version: 0\ntopic_id: {Uuid(b'n' * 16)}")
     lead(watched)
     await watched.start()
+    watched.tierer.pipeline.unarchived.end_grace_periods()
     failures = watched.tierer.context.failures.current()
     assert [(failure.topic, failure.offsets) for failure in failures] == [(f"orders.{old_id}", (4, 6))]
     assert watched.tierer.reporter.build_report().stopped_topics == ()

@@ -8,8 +8,10 @@ from dataclasses import replace
 import pytest
 
 from kit.builders.kafka_replica import KafkaReplica
+from kit.harnesses.watch_findings import list_unverified, settle
 from kit.harnesses.watched_replica import with_watched_replica
 from tierd.base.errors import DiskFull
+from tierd.base.offset_ranges import merge_spans
 from tierd.config.topic_settings import HOUR_MS
 from tierd.storage.format.batch_header import HEADER_BYTES
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -36,7 +38,7 @@ async def test_deleted_topic_keeps_its_tail(watched, rolled):
 
 @pytest.mark.parametrize("restart", [False, True])
 @with_watched_replica()
-async def test_unconfirmed_rest_is_kept_and_reported(watched, restart):
+async def test_unconfirmed_rest_is_archived_as_unverified(watched, restart):
     watched.replica.append(4)
     await watched.commit()
     confirmed = watched.replica.log
@@ -48,28 +50,24 @@ async def test_unconfirmed_rest_is_kept_and_reported(watched, restart):
         watched.replica.delete()
         await watched.start()
     await watched.cycle()
-    assert watched.archived_log == confirmed
-    assert [path.read_bytes() for path in watched.pinned_logs] == [watched.replica.log]
-    (failure,) = watched.failures
-    assert failure.startswith("offsets 4 to 5 are kept in ")
-    watched.tierer.pin_manager.is_vouched_for = lambda topic: True
-    await watched.cycle()
+    assert (watched.archived_log, watched.failures) == (confirmed if restart else watched.replica.log, [])
+    await settle(watched)
+    assert ("orders", 0, 4, None, "unknown end") in list_unverified(watched)
     assert watched.archived_log == watched.replica.log
     assert (watched.pinned_logs, watched.failures) == ([], [])
 
 
 @with_watched_replica()
-async def test_records_written_just_before_the_deletion_are_stranded(watched):
+async def test_records_written_just_before_the_deletion_are_archived(watched):
     watched.replica.append(3)
     watched.delete_topic()
     await watched.cycle()
-    assert watched.spans == []
-    assert [failure[:14] for failure in watched.failures] == ["offsets 0 to 2"]
+    assert (watched.spans, watched.failures) == ([(0, 3)], [])
 
 
 @pytest.mark.parametrize("running", [True, False])
 @with_watched_replica(max_age_ms=-1)
-async def test_prefix_that_the_follower_has_truncated_is_not_archived(watched, running):
+async def test_prefix_that_the_follower_has_truncated_confirms_nothing(watched, running):
     watched.replica.append(6)
     await watched.commit()
     if not running:
@@ -79,8 +77,10 @@ async def test_prefix_that_the_follower_has_truncated_is_not_archived(watched, r
     watched.delete_topic()
     watched.replica.delete()
     await (watched.cycle() if running else watched.start())
-    assert watched.spans == []
-    assert [failure[:14] for failure in watched.failures] == ["offsets 0 to 5"]
+    assert (watched.spans, watched.failures) == ([], [])
+    await settle(watched)
+    assert watched.spans == [(0, 6)]
+    assert ("orders", 0, 0, None, "unknown end") in list_unverified(watched)
 
 
 @with_watched_replica(max_age_ms=-1)
@@ -124,7 +124,9 @@ async def test_damaged_prefix_record_confirms_nothing(watched):
     watched.delete_topic()
     watched.replica.delete()
     await watched.start()
-    assert (watched.spans, len(watched.failures)) == ([], 1)
+    assert watched.spans == []
+    await settle(watched)
+    assert ("orders", 0, 0, None, "unknown end") in list_unverified(watched)
 
 
 @with_watched_replica(max_age_ms=-1)
@@ -150,7 +152,8 @@ async def test_tail_of_a_reassigned_partition_is_left_to_its_leader(watched):
     assert (watched.spans, watched.failures, len(watched.pinned_logs)) == ([], [], 1)
     watched.cluster.leaders.clear()  # the topic is deleted before that leader's tierd has uploaded it
     await watched.cycle()
-    assert (watched.spans, len(watched.failures)) == ([(0, 4)], 1)
+    await settle(watched)
+    assert (merge_spans(watched.spans), watched.failures) == ([(0, 6)], [])
 
 
 @with_watched_replica()

@@ -148,6 +148,7 @@ async def test_pins_of_a_removed_log_are_not_growth(watched: WatchedReplica, is_
     watched.replica.append(3)
     await watched.commit()
     watched.replica.append(3)
+    watched.tierer.pipeline.gap_filler.random_between = lambda *_: 10**6  # nothing is uploaded
     watched.delete_topic()
     if is_reassigned:
         watched.report_ends(leader=2)

@@ -19,7 +19,7 @@ from tierd.remote.status.gap_holders import GapHolder, HoldState, describe_holde
 
 @click.group("gaps", epilog="Example: tierd gaps list --data data")
 def gaps() -> None:
-    """List offset ranges that are missing from the bucket, accept their loss, or acknowledge a report."""
+    """List offset ranges that are missing from the bucket, and resolve their reports."""
 
 
 @gaps.command("list", epilog="Example: tierd gaps list --data data")
@@ -110,6 +110,28 @@ def acknowledge(
     for row in reply.result:
         detail = row.get("detail") or f"{format_offsets(row['start'], row['stop'])}, kept as {row['kept_as']}"
         click.echo(printable(f"{row['topic']}-{row['partition']} (topic id {row['topic_id']}): {label}: {detail}"))
+    return reply.exit
+
+
+@gaps.command("vouch", epilog="Example: tierd gaps vouch orders")
+@click.argument("topic")
+@location_options
+@dry_run_option
+@json_option
+def vouch(options: CommandLineOptions, topic: str, dry_run: bool, as_json: bool) -> int:
+    """Upload the stranded pins of TOPIC, although the cluster has not confirmed their records.
+
+    For watch mode: run it on the node whose `tierd status` reports them. Records that contradict the archive are kept
+    as a displaced topic, so nothing is overwritten.
+    """
+    reply = send_request(load(options).control_socket, "vouch", topic=topic, dry_run=dry_run)
+    if as_json:
+        print_json(reply.result)
+        return reply.exit
+    label = "would be uploaded" if dry_run else "uploaded"
+    for row in reply.result:
+        offsets = format_offsets(row["start"], row["stop"])
+        click.echo(printable(f"{row['topic']}-{row['partition']}: {offsets}: {label} from {row['pin_folder']}"))
     return reply.exit
 
 

@@ -16,6 +16,7 @@ _EVENTS = {
     "sweep": ("sweep", ("purge",)),
     "accept_gap": ("accept gap", ("topic", "partition", "name", "start", "stop", "who", "why")),
     "acknowledge": ("acknowledge", ("topic", "who", "why")),
+    "vouch": ("vouch", ("topic",)),
     "refetch": ("refetch", ("topic",)),
     "look_into": ("heal", ("topic_id", "partition")),
     "rotate keys": ("rotate keys", ()),

@@ -134,6 +134,13 @@ async def acknowledge(context: CommandContext, request: Request, progress: Progr
     return Response([*map(asdict, found.notices), *(item.row() for item in found.unverified)])
 
 
+async def vouch(context: CommandContext, request: Request, progress: Progress) -> Response:
+    if not context.mode.reads_broker_files:
+        raise UsageError("only watch mode has pins")
+    found = await context.call_tierer(m.VouchForPins(request["topic"], dry=bool(request.get("dry_run"))))
+    return Response(list(map(asdict, found)))
+
+
 def _is_local_only(context: CommandContext, partition: Partition) -> bool:
     return context.mode.owns_logs and (context.tierer is None or not (partition.tiered or partition.copied_to))
 

@@ -39,6 +39,7 @@ def create_handlers(
         "look_into": partial(heal.recheck_ranges, context),
         "gaps": partial(gaps.list_gaps, context),
         "accept_gap": partial(gaps.accept_gap, context),
+        "vouch": partial(gaps.vouch, context),
         "acknowledge": partial(gaps.acknowledge, context),
         "keys": partial(keys.list_keys, context),
         "rotate keys": partial(keys.rotate_keys, context),

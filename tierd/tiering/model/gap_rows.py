@@ -19,6 +19,17 @@ class MissingRange:
     why: str
 
 
+@dataclass(frozen=True, slots=True)
+class PinnedRange:
+    """One row of `tierd gaps vouch`."""
+
+    topic: str
+    partition: int
+    start: int
+    stop: int
+    pin_folder: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GapRow:
     """One row of `tierd gaps list`."""

@@ -59,6 +59,7 @@ class WatchCopy:
         committed = await self._flush(wait=wait) if roll else {}
         if not wait:
             return await tierer.copy_command.copy(wait=False, timeout_ms=timeout_ms, report=report)
+        await pipeline.topic_ends.accept_pins_now()
         await pipeline.gap_filler.fill_now()
         await pipeline.topic_ends.run_once()
         deadline_ms = None if timeout_ms is None else started_ms + timeout_ms

@@ -22,6 +22,7 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.log_boundaries import read_log_end
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.deletion_evidence import TopicLookup
+from tierd.watch.deletion.deleted_pins import DeletedPins
 from tierd.watch.deletion.in_sync_check import InSyncCheck
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
@@ -95,6 +96,7 @@ class RemovedReplicas:
     poller: ClusterPoller
     pin_manager: PinManager
     in_sync: InSyncCheck
+    deleted_pins: DeletedPins
     deleted: dict[PartitionId, FinalLog] = field(default_factory=dict)
     """The logs of deleted topics, until `forget`."""
     _changes: Subscription = field(init=False)
@@ -186,6 +188,12 @@ class RemovedReplicas:
         started_ms = self.context.clock.monotonic_ms()
         lookup = await self.poller.run_in_thread(partial(self.poller.cluster.look_up_topics, names))
         deleted = {part: item.log for part, item in self._undecided.items() if self._is_deleted(item.replica, lookup)}
+        for part, log in deleted.items():
+            with suppress(OSError):  # `DeletedPins.accept_remaining` then finds the pins
+                if log.left_out_to:
+                    await self.poller.run_in_thread(partial(self.pin_manager.release_unconfirmed, part))
+                elif log.was_leader:
+                    await self.deleted_pins.accept_final_log(part, is_confirmed=log.was_in_sync)
         self.deleted |= deleted
         self._undecided = {
             part: item

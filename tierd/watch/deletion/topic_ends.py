@@ -7,7 +7,7 @@ gap. Unless the leader's node saw it, the later offsets are an unverified range.
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -42,10 +42,17 @@ _WAIT_ROUNDS = 5
 _SUBJECT = "deleted topics"
 
 
+class _AbsentTopic(NamedTuple):
+    name: str
+    topic_id: Uuid
+    heads: list[HeadSummary]
+    """Empty if it has only a topic file."""
+
+
 class _Candidates(NamedTuple):
     short: Mapping[PartitionId, HeadSummary]
     """The partitions whose archive ends before their log did."""
-    absent: Mapping[Uuid, Sequence[HeadSummary]]
+    absent: Mapping[Uuid, _AbsentTopic]
     """The topics that may have been deleted."""
 
 
@@ -67,13 +74,20 @@ class TopicEnds:
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
 
     async def run_once(self) -> None:
+        await self._attempt(self._record_final_logs, self.removed.deleted_pins.accept_remaining, self._check_heads)
+
+    async def accept_pins_now(self) -> None:
+        """For `tierd copy`, which does not wait for the last leader's node."""
+        await self._attempt(partial(self.removed.deleted_pins.accept_remaining, waits=False))
+
+    async def _attempt(self, *steps: Callable[[], Awaitable[None]]) -> None:
         context = self.context
         if not context.held or context.paused is not None:
             return
         try:
             async with self._lock:
-                await self._record_final_logs()
-                await self._check_heads()
+                for step in steps:
+                    await step()
         except (TierdError, OSError) as error:
             context.failures.failed(Operation.MAINTENANCE, error, _SUBJECT)
             if (times := self._log_throttle.failed(_SUBJECT)) is not None:
@@ -112,7 +126,7 @@ class TopicEnds:
 
     def _record_final_log(self, final: FinalLog) -> Head | None:
         """Return the head if it has got an end. Blocking."""
-        bucket, head = self.context.bucket, self._read_head(final.name, final.part)
+        head = self._read_head(final.name, final.part)
         if head is not None:
             if head.node is None or head.erased_all:
                 return None
@@ -120,15 +134,17 @@ class TopicEnds:
             self._check_left_out(head, final)
         if not final.was_in_sync:  # another broker may have led the partition, and had more records
             return None
-        if (
-            head is not None
-            or final.stop
-            or any(bucket.store.list(bucket.keys.heads_folder(final.topic, final.topic_id)))
-        ):
+        if head is not None or final.stop or self._is_in_bucket(final):
             start = min(final.start, final.stop)
             change = partial(_with_end, final.stop, is_final=final.was_leader)
             return self._update_head(final.name, final.part, change, head, start)
         return None
+
+    def _is_in_bucket(self, final: FinalLog) -> bool:
+        """Even an empty topic needs its end, or its last recovery point would hold back all others. Blocking."""
+        store, keys = self.context.bucket.store, self.context.bucket.keys
+        prefixes = keys.topic_file(final.topic, final.topic_id), keys.heads_folder(final.topic, final.topic_id)
+        return any(True for prefix in prefixes for _ in store.list(prefix))
 
     def _check_left_out(self, head: Head, final: FinalLog) -> None:
         """A topic with a head was selected once, and may have had records that were not uploaded by then."""
@@ -161,7 +177,7 @@ class TopicEnds:
             await context.blocking(partial(self._update_head, name, part, _with_gap_at_end))
             self._since_ms[part] = now_ms
             self.leadership.rearranged.set()
-        due = {key: found for key, found in absent.items() if self._is_due(key, found, waited_ms)}
+        due = {key: found for key, found in absent.items() if self._is_due(found, waited_ms)}
         if due:
             await self._check_absent(due, waited_ms)
 
@@ -170,50 +186,53 @@ class TopicEnds:
         heads, poller = self.leadership.inventory.heads, self.removed.poller
         replicas = poller.broker.last_scan.replicas
         is_current = poller.error is None and not replicas.failed and not self.removed.pin_manager.log_dirs.unusable
-        inputs = heads, poller.cluster.led_by, replicas.by_topic, self.removed.list_pending(), is_current
+        archived = self.leadership.inventory.topics.keys()
+        inputs = heads, archived, poller.cluster.led_by, replicas.by_topic, self.removed.list_pending(), is_current
         if self._candidates is None or self._candidates[0] != inputs:
             short = {part: head for part, head in heads.items() if _is_short(head)}
             self._candidates = inputs, _Candidates(short, self._find_absent(heads) if is_current else {})
         return self._candidates[1]
 
-    def _find_absent(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[Uuid, list[HeadSummary]]:
-        """Return the heads of each topic that the cluster does not list, or whose name has several ids."""
+    def _find_absent(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[Uuid, _AbsentTopic]:
+        """Return the archived topics that the cluster does not list, or whose name has several ids."""
         poller = self.removed.poller
         broker = poller.broker
+        names = {topic_id: topic.original_name for topic_id, topic in self.leadership.inventory.topics.items()}
+        names |= {part.topic_id: head.topic for part, head in heads.items()}
         skipped = self._settled | {part.topic_id for part in (*broker.replicas, *self.removed.list_pending())}
-        candidates: dict[Uuid, list[HeadSummary]] = {}
-        for part, head in heads.items():
-            if part.topic_id not in skipped and not is_displaced(head.topic, head.topic_id):
-                candidates.setdefault(part.topic_id, []).append(head)
+        candidates = {
+            topic_id: _AbsentTopic(name, topic_id, [])
+            for topic_id, name in names.items()
+            if topic_id not in skipped and not is_displaced(name, topic_id) and broker.is_selected(name)
+        }
         if not candidates:
             return candidates
+        for part, head in heads.items():
+            if part.topic_id in candidates:
+                candidates[part.topic_id].heads.append(head)
         listed = {name.topic for led in poller.cluster.led_by.values() for name in led}
         ids = {name: {part.topic_id for part in parts} for name, parts in broker.last_scan.replicas.by_topic.items()}
-        for head in heads.values():
-            ids.setdefault(head.topic, set()).add(head.topic_id)
-        return {
-            topic_id: found
-            for topic_id, found in candidates.items()
-            if ((name := found[0].topic) not in listed or len(ids[name]) > 1) and broker.is_selected(name)
-        }
+        for topic_id, name in names.items():
+            ids.setdefault(name, set()).add(topic_id)
+        return {key: item for key, item in candidates.items() if item.name not in listed or len(ids[item.name]) > 1}
 
-    def _is_due(self, topic_id: Uuid, heads: Sequence[HeadSummary], waited_ms: int) -> bool:
+    def _is_due(self, topic: _AbsentTopic, waited_ms: int) -> bool:
         """The last leader need not wait for other nodes, but one scan can miss a directory that is being renamed."""
-        awaits_leader = any(head.node != self.context.node or head.may_end_later for head in heads)
-        if topic_id in self._existing or awaits_leader:
-            return self._since_ms[topic_id] <= waited_ms
-        return self._since_ms[topic_id] < self.removed.pin_manager.scanned_ms
+        awaits_leader = not topic.heads or any(h.node != self.context.node or h.may_end_later for h in topic.heads)
+        if topic.topic_id in self._existing or awaits_leader:
+            return self._since_ms[topic.topic_id] <= waited_ms
+        return self._since_ms[topic.topic_id] < self.removed.pin_manager.scanned_ms
 
-    async def _check_absent(self, topics: Mapping[Uuid, Sequence[HeadSummary]], waited_ms: int) -> None:
+    async def _check_absent(self, topics: Mapping[Uuid, _AbsentTopic], waited_ms: int) -> None:
         context, poller = self.context, self.removed.poller
-        names = {heads[0].topic for heads in topics.values()}
+        names = {topic.name for topic in topics.values()}
         try:
             lookup = await poller.run_in_thread(partial(poller.cluster.look_up_topics, names))
         except ClusterUnavailable:
             return  # the poller reports it
         if lookup.cluster_id != self.removed.pin_manager.log_dirs.cluster_id:
             return  # the archiver of Kafka's metadata reports it
-        doubtful = [key for key, heads in topics.items() if lookup.topic_ids.get(heads[0].topic) != key]
+        doubtful = [key for key, topic in topics.items() if lookup.topic_ids.get(topic.name) != key]
         read = partial(read_kafka_topic_settings, context.bucket.store, context.bucket.keys)
         snapshot = await context.blocking(read) if doubtful else None
         settings = {} if snapshot is None else snapshot.by_id()
@@ -232,7 +251,7 @@ class TopicEnds:
 
     def _settle(
         self,
-        heads: Sequence[HeadSummary],
+        absent: _AbsentTopic,
         settings: KafkaTopicSettings | None,
         lookup: TopicLookup,
         *,
@@ -242,7 +261,7 @@ class TopicEnds:
 
         Return False if the topic may still exist, or a leader still has time to record an end.
         """
-        bucket, topic, topic_id = self.context.bucket, heads[0].topic, heads[0].topic_id
+        bucket, (topic, topic_id, heads) = self.context.bucket, absent
         assigned, _ = read_topic_ids(bucket.store, bucket.keys, topic)
         if is_deleted(topic_id, assigned, lookup):
             reason = UnverifiedReason.UNKNOWN_END
@@ -253,7 +272,7 @@ class TopicEnds:
         if any(head.erased_all for head in heads) or self._predates_scope(heads, settings):
             return True
         ended = {head.partition for head in heads if _has_final_end(head)}
-        for number in sorted(set(range(self._count_partitions(heads, settings))) - ended):
+        for number in sorted(set(range(self._count_partitions(absent, settings))) - ended):
             name, part = TopicPartition(topic, number), PartitionId(topic_id, number)
             head = self._read_head(name, part)
             if head is not None and _has_final_end(head):
@@ -274,11 +293,11 @@ class TopicEnds:
 
     def _predates_scope(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None) -> bool:
         """Return whether the topic was deleted under an earlier release, which did not record ends."""
-        if self.leadership.scope.is_complete and all(head.node is None for head in heads):
+        if heads and self.leadership.scope.is_complete and all(head.node is None for head in heads):
             return False  # it was imported before any node ran
         created_ms = self.leadership.scope.created_ms
         if settings is None:
-            return all(head.updated_ms < created_ms for head in heads)
+            return bool(heads) and all(head.updated_ms < created_ms for head in heads)
         return settings.deleted_ms is not None and settings.deleted_ms < created_ms
 
     async def record_missed(self, topics: Sequence[KafkaTopicSettings]) -> None:
@@ -295,14 +314,13 @@ class TopicEnds:
 
     @property
     def _wait_ms(self) -> int:
-        remote = self.context.options.remote
-        return _WAIT_ROUNDS * (remote.head_interval_ms + remote.refresh_interval_ms)
+        return _WAIT_ROUNDS * self.context.options.remote.round_ms
 
     # --- blocking ----------------------------------------------------------------------------------------------------
-    def _count_partitions(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None) -> int:
-        bucket, counts = self.context.bucket, [head.partition + 1 for head in heads]
+    def _count_partitions(self, topic: _AbsentTopic, settings: KafkaTopicSettings | None) -> int:
+        bucket, counts = self.context.bucket, [1, *(head.partition + 1 for head in topic.heads)]
         with suppress(CorruptFile):
-            if (file := read_topic(bucket.store, bucket.keys, heads[0].topic, heads[0].topic_id)) is not None:
+            if (file := read_topic(bucket.store, bucket.keys, topic.name, topic.topic_id)) is not None:
                 counts.append(min(file.partitions, MAX_PARTITIONS))
         return max(*counts, 0 if settings is None else min(settings.partitions, MAX_PARTITIONS))
 

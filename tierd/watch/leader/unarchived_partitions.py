@@ -73,6 +73,7 @@ class UnarchivedPartitions:
         return any(finding.is_transient and self._report_at_ms[finding.name] > now_ms for finding in self.refresh())
 
     def end_grace_periods(self) -> None:
+        self.pin_manager.stranded.end_grace_periods()
         self.refresh()
         self._report_at_ms = dict.fromkeys(self._report_at_ms, self.clock.monotonic_ms())
 

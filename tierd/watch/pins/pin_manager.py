@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import chain
 
 from tierd.archive.inventory.head_summary import HeadSummary
@@ -14,7 +14,6 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, subtract, uncovered
 from tierd.base.text import counted
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
@@ -28,9 +27,10 @@ from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
 from tierd.watch.pins.discarded_pins import find_archived_copies
 from tierd.watch.pins.erased_pins import ErasedPins
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
-from tierd.watch.pins.pin_store import PinStore, SoleCopy, StrandedRecords
+from tierd.watch.pins.pin_store import PinStore, SoleCopy
 from tierd.watch.pins.pinned_epochs import has_other_batch, restore_trimmed_epochs
 from tierd.watch.pins.release_check import PinReleaseCheck
+from tierd.watch.pins.stranded_pins import StrandedPins
 from tierd.watch.pins.truncated_tails import TruncatedTails
 from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
 
@@ -39,10 +39,6 @@ _FULL_CHECK_INTERVAL_MS = 300_000
 _PIN_THREADS = 8
 """Pinning a segment waits for four fsyncs, which the file system combines if they overlap."""
 _CANNOT_PIN = "cannot pin segments"
-_RESTART_WITH_COPY = (
-    "first copy that folder with `cp -rLp`, because watch.pin=descriptors loses them when tierd stops. Then stop "
-    "tierd, replace the folder with the copy, and start tierd"
-)
 _Failures = dict[tuple[str, TopicPartition | None], str]
 """The error by failed action and partition."""
 
@@ -67,12 +63,12 @@ class PinManager:
     release_check: PinReleaseCheck = field(init=False)
     erased: ErasedPins = field(init=False)
     truncated: TruncatedTails = field(init=False)
+    stranded: StrandedPins = field(init=False)
     scanned_ms: int = 0
     """The monotonic time at which the last scan of all directories began."""
     _damaged: Mapping[PartitionId, Sequence[Span]] = field(default_factory=dict)
     """The corrupt segments of the led partitions. The bucket scan counts them as durable, because their sizes match."""
     _sole_copies: list[SoleCopy] = field(default_factory=list)
-    _stranded: list[StrandedRecords] = field(default_factory=list)
     _changes: Subscription = field(init=False)
     _due: set[PartitionId] = field(default_factory=set)
     """Replicas whose pins may be incomplete or out of date."""
@@ -95,6 +91,7 @@ class PinManager:
         self.release_check = PinReleaseCheck(self.context)
         self.erased = ErasedPins(self.context.catalog, self.pins, self.durable_ranges)
         self.truncated = TruncatedTails(self.pins, self.durable_ranges)
+        self.stranded = StrandedPins(self.context, self.broker, self.pins, self.erased, self.durable_ranges)
         self.pins.on_change = self.broker.changes.mark
         self._changes = self.broker.changes.subscribe()
 
@@ -137,18 +134,46 @@ class PinManager:
                         self.context, self.pins, self._sole_copies, self.dropped, self.max_bytes
                     )
                 with self._recording_errors("cannot read stranded pins", failures):
-                    self._stranded = list(self._find_stranded())
+                    self.stranded.refresh()
             self._failures = failures if scope.depth is Depth.ALL else self._failures | failures
             return changed
 
-    def _find_stranded(self) -> Iterator[StrandedRecords]:
-        for found in self.pins.stranded():
-            start = max(found.start, self.erased.find_erased_end(found.part, self.broker.replicas.get(found.part)))
-            head, durable = self.durable_ranges(found.part)
-            if head is not None and divergence_start(head, read_epochs(found.folder)) is None:
-                start = next((span[0] for span in uncovered(durable, start, found.stop)), start)
-            if start < found.stop:
-                yield replace(found, start=start)
+    def vouch_for_final_log(self, part: PartitionId) -> None:
+        """See `PinStore.vouch_for_final_log`. Blocking."""
+        with self._lock:
+            self.pins.vouch_for_final_log(part)
+            self.stranded.refresh()
+
+    def release_unconfirmed(self, part: PartitionId) -> None:
+        """Call this for a removed replica whose topic was not archived, which its removal has hidden. Blocking."""
+        with self._lock:
+            self._rescued.update(replica for replica in self.broker.last_scan.replicas.removed if replica.id == part)
+            self.pins.unpin(part, self._list_unconfirmed(part))
+            self.stranded.refresh()
+
+    def _list_unconfirmed(self, part: PartitionId) -> list[Span]:
+        pinned = self.pins.segments(part)
+        return [] if pinned is None else [span for span in pinned.spans if span[0] in pinned.unconfirmed]
+
+    def vouch_for_partition(self, part: PartitionId) -> None:
+        """See `PinStore.vouch`. Blocking."""
+        with self._lock:
+            self.pins.vouch(part)
+            self.stranded.refresh()
+
+    def vouch_for_topic(self, topic: str) -> None:
+        """Do once what `watch.pin.vouched` does. Blocking. Raises DiskFull, OSError."""
+        with self._lock:
+            self._vouch(lambda name: name == topic)
+            self.stranded.refresh()
+
+    def _vouch(self, is_selected: Callable[[str], bool]) -> None:
+        for records in self.pins.list_unconnected():
+            if is_selected(records.topic):
+                self.pins.discard(records)
+        for part, name in self.pins.names.items():
+            if is_selected(name.topic) and part not in self._due and part not in self._skipped:
+                self.pins.vouch(part)
 
     def _rescan(self, directories: Collection[str]) -> bool:
         """Scan *directories* and those of the replicas that are due. Return False if a full scan is needed instead."""
@@ -245,14 +270,8 @@ class PinManager:
                 kept = [span for _, span in waiting]
                 self.pins.unpin(part, [rest for span in unneeded for rest in uncovered(kept, *span)])
         self.release_check.request(unconfirmed)
-        for records in self.pins.list_unconnected():
-            if self.is_vouched_for(records.folder.parent.name):
-                with self._recording_errors("cannot move the pins in watch.pin.vouched", failures):
-                    self.pins.discard(records)
-        for part, name in self.pins.names.items():
-            if self.is_vouched_for(name.topic) and part not in self._due and part not in self._skipped:
-                with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
-                    self.pins.vouch(part)
+        with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
+            self._vouch(self.is_vouched_for)
 
     def _strand_contradicted(self, part: PartitionId, replica: Replica | None) -> None:
         """Keep the confirmed pins at whose offsets the archive has other records. Their replica may be down or gone.
@@ -420,20 +439,13 @@ class PinManager:
         self._rescued.add(replica)
 
     def _unneeded_ranges(self, part: PartitionId) -> Sequence[Span]:
-        replica, pinned = self.broker.replicas.get(part), self.pins.segments(part)
+        replica = self.broker.replicas.get(part)
         ranges = list(self._matching_durable_ranges(part))
-        if replica is not None and pinned is not None and not self.broker.needs_pins(replica):
-            ranges += (span for span in pinned.spans if span[0] in pinned.unconfirmed)
-        ranges += ((item.start, item.stop) for item in self._stranded if item.part == part and self._is_purged(item))
+        if replica is not None and not self.broker.needs_pins(replica):
+            ranges += self._list_unconfirmed(part)
+        stranded = (item for item in self.stranded.records if item.part == part)
+        ranges += ((item.start, item.stop) for item in stranded if self.stranded.is_purged(item))
         return ranges
-
-    def _is_purged(self, stranded: StrandedRecords) -> bool:
-        """Return whether an application has consumed and purged those of the records that the bucket lacks."""
-        head, durable = self.durable_ranges(stranded.part)
-        purged = LossMap.of(head).purged_spans
-        if not intersect(purged, stranded.start, stranded.stop):
-            return False
-        return covers((*purged, *durable), stranded.start, stranded.stop)
 
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
         """Return the offset ranges that are erased, or in the bucket with the same history as the replica."""
@@ -470,46 +482,7 @@ class PinManager:
         for path, error in self.broker.last_scan.replicas.failed.items():
             name = None if path in self.pins.pin_dirs else partition_of(path.name)
             yield _make_failure(f"cannot read {path}: {error}", name)
-        for stranded in filter(self._is_at_risk, self._stranded):
-            yield self._describe_kept(
-                stranded, "Kafka removed them in a truncation, or before the cluster confirmed them"
-            )
-        for records in self.pins.list_unconnected():
-            yield self._describe_kept(records, "an unclean election may separate them from the archived records")
-
-    def _describe_kept(self, records: StrandedRecords, cause: str) -> Failure:
-        """If a later topic has the name, the failure concerns the earlier one, which readers call `NAME.TOPIC_ID`."""
-        topic = records.folder.parent.name
-        topic_id = (self.pins.origin_of(records.part) or records.part).topic_id
-        current_ids = {part.topic_id for part in self.broker.last_scan.replicas.by_topic.get(topic, ())}
-        listed = self.broker.topics.get(topic)
-        if not current_ids and listed is not None and listed.kafka_id is not None:
-            current_ids = {self.broker.assigned_ids.get(listed.id, listed.id)}
-        is_name_reused = bool(current_ids) and topic_id not in current_ids
-        restart = "restart tierd" if self.log_dirs.by_links else _RESTART_WITH_COPY
-        return Failure(
-            operation=Operation.ARCHIVE,
-            error=(
-                f"offsets {records.start} to {records.stop - 1} are kept in {records.folder}: {cause}. To archive them "
-                f"anyway, {restart} once with {topic} in watch.pin.vouched"
-            ),
-            topic=f"{topic}.{topic_id}" if is_name_reused else topic,
-            partition=records.part.partition,
-            offsets=(records.start, records.stop),
-            pin_folder=str(records.folder),
-        )
-
-    def _is_at_risk(self, stranded: StrandedRecords) -> bool:
-        """Return False while a leader can be expected to upload these offsets, as after a reassignment."""
-        part, (head, _) = stranded.part, self.durable_ranges(stranded.part)
-        if self.pins.origin_of(part) is not None:
-            return True
-        if self._is_purged(stranded):
-            return False
-        has_leader = not self.broker.is_leaderless(part) or self.broker.is_led_elsewhere(
-            stranded.folder.parent.name, part
-        )
-        return not has_leader or (head is not None and (head.copied_to or 0) >= stranded.stop)
+        yield from self.stranded.list_failures()
 
     def notes(self) -> Iterator[str]:
         if self._sole_copies:

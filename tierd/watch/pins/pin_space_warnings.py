@@ -90,4 +90,4 @@ class PinSpaceMonitor:
         """The time from an upload to the release of its pin: a head write, a bucket scan and a disk scan."""
         options = self.context.options
         assert options.watch is not None
-        return options.remote.head_interval_ms + options.remote.refresh_interval_ms + options.watch.rescan_ms
+        return options.remote.round_ms + options.watch.rescan_ms

@@ -90,6 +90,10 @@ class StrandedRecords:
     start: int
     stop: int
 
+    @property
+    def topic(self) -> str:
+        return self.folder.parent.name
+
 
 def oldest(held: Iterable[SoleCopy], need_bytes: int) -> list[SoleCopy]:
     """Return the first of *held* that together occupy at least *need_bytes*."""
@@ -201,6 +205,8 @@ class PinStore:
     """The result of `read_confirmed_range` at startup, until `TruncatedTails` has taken it."""
     unconnected: dict[PartitionId, Sequence[Span]] = field(default_factory=dict)
     """The confirmed offsets that the last gap fill has left out, because they may be of another history."""
+    final_logs: set[PartitionId] = field(default_factory=set)
+    """The partitions that the broker has led until their deletion, during this run."""
     _parts: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     _with_closed: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     """Those of `_parts` that have a closed segment."""
@@ -441,10 +447,17 @@ class PinStore:
         else:
             self.first_starts.forget(part)
 
-    def vouch(self, part: PartitionId) -> None:
-        """Durably mark as stable the pins that can never be confirmed. Raises DiskFull, OSError."""
-        before = self._parts[part]
-        if stable := {base: replace(before.pins[base], stable=True) for base in before.unconfirmable}:
+    def vouch_for_final_log(self, part: PartitionId) -> None:
+        """Like `vouch`, for the pins that lead up to the end of a removed log, and not those of an earlier history."""
+        if (pinned := self._with_closed.get(part)) is not None:
+            self.vouch(part, find_contiguous_start(pinned.pins, max(pinned.pins)))
+            self.final_logs.add(part)
+
+    def vouch(self, part: PartitionId, start: int = 0) -> None:
+        """Durably mark as stable the pins from *start* on that can never be confirmed. Raises DiskFull, OSError."""
+        if (before := self._with_closed.get(part)) is None:
+            return
+        if stable := {base: replace(before.pins[base], stable=True) for base in before.unconfirmable if base >= start}:
             after = replace(before, pins={**before.pins, **stable})
             write_stable(self.disk, after.folder, after.stable)
             self._set(part, after)
@@ -459,16 +472,20 @@ class PinStore:
         return found
 
     def unpin(self, part: PartitionId, unneeded: Sequence[Span]) -> None:
-        """Unpin every closed segment whose offsets are all in *unneeded*. Raises OSError."""
-        pinned = self._parts.get(part)
-        if pinned is None or not unneeded:
+        """Unpin every closed segment whose offsets are all in *unneeded*. Raises OSError.
+
+        Compaction can leave one without any. It is kept only while Kafka's log may still give it an end.
+        """
+        if (pinned := self._parts.get(part)) is None:
             return
-        end = max(stop for _, stop in unneeded)
-        remaining = {
-            base: pin
-            for base, pin in pinned.pins.items()
-            if base > end or not covers(unneeded, base, pin.view.next_base)
-        }
+        end = max((stop for _, stop in unneeded), default=-1)
+
+        def is_needed(view: SegmentView) -> bool:
+            if view.base == view.next_base and not pinned.bases:
+                return False
+            return view.base > end or not covers(unneeded, view.base, view.next_base)
+
+        remaining = {base: pin for base, pin in pinned.pins.items() if is_needed(pin.view)}
         if len(remaining) < len(pinned.pins):
             self._store(part, replace(pinned, pins=remaining))
 
@@ -515,6 +532,7 @@ class PinStore:
     def _set(self, part: PartitionId, pinned: _PartitionPins | None) -> None:
         if pinned is None:
             self._parts.pop(part, None)
+            self.final_logs.discard(part)
         else:
             self._parts[part] = pinned
         if pinned is None or not pinned.pins:

@@ -33,6 +33,7 @@ from tierd.remote.object_keys import SegmentName
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.transfer.priority import Priority
+from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.context import TiererContext
@@ -199,7 +200,10 @@ class GapFiller:
             if not segment.base <= start < stop:
                 continue
             is_whole = (start, stop) == (segment.base, segment.next_base) and not isinstance(segment, ConfirmedPrefix)
-            yield segment if is_whole else SegmentSlicer(pinned.directory, segment).slice(start, stop)
+            if is_whole and not _has_torn_batch(pinned.directory, segment):
+                yield segment
+            else:
+                yield SegmentSlicer(pinned.directory, segment).slice(start, stop)
             start = stop
 
     def _upload(self, directory: Path, segment: SegmentView, head: Head, added: Sequence[HeadEntry]) -> HeadEntry:
@@ -309,6 +313,12 @@ def _without_prefixes(pinned: PinnedSegments) -> PinnedSegments:
     return replace(pinned, closed=tuple(item for item in pinned.closed if not isinstance(item, ConfirmedPrefix)))
 
 
+def _has_torn_batch(directory: Path, segment: SegmentView) -> bool:
+    """Return whether Kafka was appending to the file when it removed the log. Only an active pin has no index."""
+    was_active = not (directory / file_names.index_file(segment.base)).exists()
+    return was_active and (directory / file_names.log_file(segment.base)).stat().st_size > segment.size_bytes
+
+
 def _find_next_batch(pinned: PinnedSegments, offset: int) -> int:
     """Return *offset*, or the end of the pinned batch that spans it."""
     header = _read_spanning_batch(pinned, offset)
@@ -360,11 +370,10 @@ class GapFillScheduler:
         self._changes = self.broker.changes.subscribe()
 
     async def run_once(self) -> None:
-        remote, found = self.context.options.remote, self._to_fill() | self._to_record()
-        found |= self._to_keep(flush=False)
-        now_ms, exchange_ms = self.context.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
+        found = self._to_fill() | self._to_record() | self._to_keep(flush=False)
+        now_ms, round_ms = self.context.clock.monotonic_ms(), self.context.options.remote.round_ms
         self._due_ms = {
-            gap_key: self._due_ms.get(gap_key, now_ms + exchange_ms * self.random_between(*gap_key[2].value))
+            gap_key: self._due_ms.get(gap_key, now_ms + round_ms * self.random_between(*gap_key[2].value))
             for gap_key in found
         }
         self.context.failures.retain(Operation.UPLOAD, found)
@@ -478,9 +487,8 @@ class GapFillScheduler:
                 continue
             filler = self.filler(name, part)
             if origin is None:
-                found[part, missing[0][0], _Delay.TO_FILL] = partial(
-                    self._fill, filler, pinned, beyond_end=is_leaderless
-                )
+                delay = _Delay.AS_LEADER if part in self.pins.final_logs else _Delay.TO_FILL
+                found[part, missing[0][0], delay] = partial(self._fill, filler, pinned, beyond_end=is_leaderless)
             else:
                 found[part, missing[0][0], _Delay.TO_FILL] = partial(self._fill_discarded, filler, origin, pinned)
         for part in self.pins.unconnected.keys() - {part for part, _, _ in found}:

@@ -1,0 +1,68 @@
+"""Has the last records of a deleted topic uploaded, which the cluster can no longer confirm. Event loop only.
+
+The last leader's log has no record that an election could still truncate, so its pins need no confirmation. The pins of
+any other replica wait for that node. If they are still needed then, they are uploaded as an unverified range.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from tierd.base.ids import PartitionId
+from tierd.kafka_client.admin import ClusterUnavailable
+from tierd.remote.metadata.topic_ids import read_topic_ids
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.tiering.core.context import TiererContext
+from tierd.watch.cluster.cluster_poller import ClusterPoller
+from tierd.watch.cluster.deletion_evidence import is_deleted
+from tierd.watch.pins.pin_manager import PinManager
+from tierd.watch.pins.pin_store import StrandedRecords
+
+_WAIT_ROUNDS = 2
+"""How many rounds of head write and bucket scan the last leader's node has."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedPins:
+    context: TiererContext
+    poller: ClusterPoller
+    pin_manager: PinManager
+
+    async def accept_final_log(self, part: PartitionId, *, is_confirmed: bool) -> None:
+        """Call this for a partition that the broker led until its deletion. Raises DiskFull, OSError.
+
+        *is_confirmed* states that no other broker can have replaced it as the leader.
+        """
+        if not is_confirmed:
+            await self._record_unverified([item for item in self.pin_manager.stranded.records if item.part == part])
+        await self.poller.run_in_thread(partial(self.pin_manager.vouch_for_final_log, part))
+
+    async def accept_remaining(self, *, waits: bool = True) -> None:
+        """Find the other stranded pins of deleted topics. Raises TierdError, OSError."""
+        candidates = self.pin_manager.stranded.list_leaderless(_WAIT_ROUNDS if waits else 0)
+        if not candidates or self.poller.error is not None:
+            return
+        with suppress(ClusterUnavailable):  # the poller reports it
+            deleted = await self._select_deleted(candidates)
+            await self._record_unverified(deleted)
+            for item in deleted:
+                await self.poller.run_in_thread(partial(self.pin_manager.vouch_for_partition, item.part))
+
+    async def _select_deleted(self, candidates: Sequence[StrandedRecords]) -> list[StrandedRecords]:
+        names, bucket = {item.topic for item in candidates}, self.context.bucket
+        lookup = await self.poller.run_in_thread(partial(self.poller.cluster.look_up_topics, names))
+        if lookup.cluster_id != self.pin_manager.log_dirs.cluster_id:
+            return []  # the archiver of Kafka's metadata reports it
+        deleted = []
+        for item in candidates:
+            assigned, _ = await self.context.blocking(partial(read_topic_ids, bucket.store, bucket.keys, item.topic))
+            if is_deleted(item.part.topic_id, assigned, lookup):
+                deleted.append(item)
+        return deleted
+
+    async def _record_unverified(self, records: Sequence[StrandedRecords]) -> None:
+        reason = UnverifiedReason.UNKNOWN_END
+        await self.context.unverified.record_all(
+            UnverifiedOffsets(item.topic, item.part, item.start, None, reason) for item in records
+        )

@@ -20,7 +20,8 @@ from kit.servers.mirror_daemon import MirrorDaemon
 _TARGET = Path(__file__).parent / "images" / "status-page.png"
 _PARTITIONS = {"clicks": 3, "orders": 2, "payments": 1}
 _MIB_PER_PARTITION = {"clicks": 40, "orders": 24, "payments": 10}
-_LAG_S = 20
+_LOGGED_S = 12
+"""Two intervals of the write-ahead log."""
 
 
 def main() -> None:
@@ -30,7 +31,7 @@ def main() -> None:
         servers.callback(source.kill)
         source.format()
         _create_topics_and_group(source.start().address)
-        extra = ["--set=http.address=127.0.0.1:0"]
+        extra = ["--set=http.address=127.0.0.1:0", "--set=remote.wal.interval.ms=5s"]
         mirror = MirrorDaemon(home / "data", f"file:{home / 'bucket'}", extra=extra, bootstrap=source.address)
         servers.callback(mirror.kill)
         mirror.start()
@@ -48,16 +49,15 @@ def _create_topics_and_group(address: str) -> None:
 
 
 def _fill_tiers(mirror: MirrorDaemon) -> None:
-    """Give the topics records that are only in the bucket, in both tiers, and only on the disk."""
+    """Give the topics records that are only in the bucket, in both tiers, and in the write-ahead log."""
     sizes = random.Random(3)  # noqa: S311
     _produce(mirror.bootstrap, sizes, 1.0)
     daemon_ops.copy(mirror, roll=True)
     daemon_ops.evict(mirror)
     _produce(mirror.bootstrap, sizes, 0.4)
     daemon_ops.copy(mirror, roll=True)
-    _produce(mirror.bootstrap, sizes, 0.15)
-    time.sleep(_LAG_S)
-    daemon_ops.copy(mirror, roll=False)
+    _produce(mirror.bootstrap, sizes, 0.3)
+    time.sleep(_LOGGED_S)
 
 
 def _produce(address: str, sizes: random.Random, share: float) -> None:

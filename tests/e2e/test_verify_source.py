@@ -84,7 +84,7 @@ def test_every_state_of_a_healthy_archive(tmp_path, source, mirror, check, capsy
 
     found = check("--deep")
 
-    assert (found.code, found.document["verdict"]) == (0, "WARNING")
+    assert (found.code, found.document["verdict"]) == (0, "OK")
     assert found.topics == {
         "orders": "behind",
         "tmp-1": "not selected",
@@ -100,8 +100,8 @@ def test_every_state_of_a_healthy_archive(tmp_path, source, mirror, check, capsy
     assert found.topic("again")["archived_as"] is None
     assert check("--topic", "e*,tmp-1").document["verdict"] == "OK"
     text = tierd(capsys, "verify", "--remote", mirror.remote, "--source", source.address).out
-    assert "  orders-1: WARNING: behind by 3 offsets since " in text
-    assert "group busy: WARNING: behind by 5 offsets since " in text
+    assert "  orders-1: behind by 3 offsets since " in text
+    assert "group busy: behind by 5 offsets since " in text
     assert "note: ACLs can hide topics" in text
     assert (tree(tmp_path / "bucket"), set(cluster.topics())) == before
     assert {group.group_id for group in cluster.admin.list_consumer_groups().result().valid} == set(found.groups)

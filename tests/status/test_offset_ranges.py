@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from tierd.status.offset_ranges import find_offset_ranges
 
 ROW = {"log_start": 10, "local_start": 50, "copied_to": 70, "log_end": 90, "remote_bytes": 1, "gaps": []}
-ROW["remote_gaps"] = None
+ROW["remote_gaps"] = ROW["logged_to"] = None
 REMOTE, BOTH, LOCAL = ("remote only", 10, 50), ("both", 50, 70), ("local only", 70, 90)
 
 

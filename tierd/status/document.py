@@ -52,6 +52,12 @@ class PartitionRow(TypedDict):
     oldest_uncopied_ms: int | None
     oldest_unarchived_ms: int | None
     """Unlike `oldest_uncopied_ms`, it includes Kafka's active segment in watch mode, and the source in mirror mode."""
+    logged_to: int | None
+    """The offset below which the bucket has the log, in segments or in the write-ahead log. None without a WAL."""
+    logged_bytes: int | None
+    """An estimate of what the WAL adds to the segments."""
+    at_risk_ms: int | None
+    """With a WAL, at least the age of the oldest record that neither has, or 0 without one."""
     source: Row | None
     """In mirror mode, the partition's offsets in the source, and the state of fetching."""
     compaction: CompactionRow | None
@@ -174,6 +180,9 @@ def create_partition_row(topic: str, topic_id: str | None, partition: int) -> Pa
         "unpublished_log_start": None,
         "oldest_uncopied_ms": None,
         "oldest_unarchived_ms": None,
+        "logged_to": None,
+        "logged_bytes": None,
+        "at_risk_ms": None,
         "source": None,
         "compaction": None,
         "waiting": None,

@@ -14,6 +14,8 @@ class Location(StrEnum):
 
     REMOTE = "remote only"
     BOTH = "both"
+    LOGGED = "local and WAL"
+    """In no uploaded segment yet, but in the write-ahead log in the bucket."""
     LOCAL = "local only"
     GAP = "gap"
     UNKNOWN = "unknown"
@@ -36,18 +38,20 @@ def find_offset_ranges(row: PartitionRow, mode: str | None) -> list[OffsetRange]
         return []
     local_start = end if not describe_mode(mode).writes_bucket or row["local_start"] is None else row["local_start"]
     copied_to = row["copied_to"] or 0
+    logged_to = row["logged_to"] or 0
     gaps = row["gaps"]
     remote_gaps = [*gaps, *(row["remote_gaps"] or ())]
     # If the logs are Kafka's, `gaps` describes only the bucket.
     local_gaps = () if describe_mode(mode).follows_cluster else gaps
-    edges = {start, end, local_start, copied_to, *(edge for gap in remote_gaps for edge in gap)}
+    edges = {start, end, local_start, copied_to, logged_to, *(edge for gap in remote_gaps for edge in gap)}
     bounds = sorted(edge for edge in edges if start <= edge <= end)
     not_remote, not_local = _find_covered(bounds, remote_gaps), _find_covered(bounds, local_gaps)
     ranges: list[OffsetRange] = []
     for first, stop in pairwise(bounds):
         is_remote = first < copied_to and first not in not_remote
         if first >= local_start and first not in not_local:
-            location = Location.BOTH if is_remote else Location.LOCAL
+            is_logged = copied_to <= first < logged_to
+            location = Location.BOTH if is_remote else Location.LOGGED if is_logged else Location.LOCAL
         elif is_remote:
             location = Location.REMOTE
         else:

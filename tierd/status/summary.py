@@ -17,6 +17,7 @@ from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.document import PartitionRow, ProblemRow, Row, StatusDocument
 from tierd.status.findings import Cause, StatusFinding, add_finding
+from tierd.status.mirror_progress import FetchState
 from tierd.status.offset_ranges import Location, find_offset_ranges
 from tierd.status.older_documents import load_document
 from tierd.status.recovery_point import RecoveryText, describe_recovery
@@ -54,8 +55,20 @@ class TopicState(StrEnum):
     PROBLEM = "problem"
     BLOCKED = "blocked"
     """Uploads of at least one partition are blocked."""
+    DELAYING = "delaying"
+    """The recovery point is absent or too old because of it, but that is not a problem yet."""
+    DELETED = "deleted"
+    """Kafka no longer has the topic."""
     UNTIERED = "untiered"
     UNKNOWN = "unknown"
+
+
+_RANKS = {TopicState.PROBLEM: 0, TopicState.BLOCKED: 1, TopicState.DELAYING: 1, TopicState.DELETED: 3}
+
+
+def rank_state(state: TopicState) -> int:
+    """Return a sort key that puts what needs attention first, and deleted topics last."""
+    return _RANKS.get(state, 2)
 
 
 @dataclass(slots=True)
@@ -66,11 +79,14 @@ class Totals:
     local_bytes: int | None = 0
     remote_bytes: int | None = 0
     oldest_unarchived_ms: int | None = None
+    """Records in the write-ahead log count as archived, if the row says which those are."""
     has_unknown_lag: bool = False
     """Whether a tiered partition may have records outside the bucket whose age is not known."""
     is_tiered: bool = False
     offsets: Counter[Location] = field(default_factory=Counter)
     """The number of offsets in each location."""
+    logged_bytes: int | None = None
+    """What the write-ahead log adds to `remote_bytes`. None if it has none of the partitions."""
 
     @classmethod
     def of_partition(cls, row: PartitionRow, mode: str | None) -> "Totals":
@@ -87,8 +103,12 @@ class Totals:
             in_kafka and row["local_start"] == row["log_end"] != 0
         )
         has_unknown_lag = is_tiered and (is_behind or is_bucket_only) and age_ms is None
+        if row["at_risk_ms"] is not None:
+            age_ms, has_unknown_lag = row["at_risk_ms"] or None, False
         local_bytes = None if in_kafka else row["local_bytes"]  # tierd does not measure Kafka's files
-        return cls(1, local_bytes, row["remote_bytes"], age_ms, has_unknown_lag, is_tiered, offsets)
+        return cls(
+            1, local_bytes, row["remote_bytes"], age_ms, has_unknown_lag, is_tiered, offsets, row["logged_bytes"]
+        )
 
     def add(self, other: "Totals") -> None:
         self.partitions += other.partitions
@@ -96,10 +116,17 @@ class Totals:
         self.remote_bytes = _add_known(self.remote_bytes, other.remote_bytes)
         if other.oldest_unarchived_ms is not None:
             self.oldest_unarchived_ms = max(self.oldest_unarchived_ms or 0, other.oldest_unarchived_ms)
+        if other.logged_bytes is not None:
+            self.logged_bytes = (self.logged_bytes or 0) + other.logged_bytes
         self.has_unknown_lag |= other.has_unknown_lag
         self.is_tiered |= other.is_tiered
         for location, count in other.offsets.items():
             self.offsets[location] += count
+
+    @property
+    def bucket_bytes(self) -> int | None:
+        """The size of the records in the bucket, in segments or in the write-ahead log."""
+        return _add_known(self.remote_bytes, self.logged_bytes or 0)
 
     @property
     def lag_ms(self) -> int | None:
@@ -140,7 +167,8 @@ class Summary:
     """The blocked uploads of partitions that have no problem. They do not affect the verdict."""
     notes: list[str] = field(default_factory=list)
     states: dict[str, TopicState] = field(default_factory=dict)
-    """PROBLEM or BLOCKED for the partitions concerned, by name."""
+    """PROBLEM, BLOCKED or DELAYING for the partitions concerned, by name."""
+    _deleted_ids: frozenset[str] = frozenset()
 
     @property
     def mode(self) -> str | None:
@@ -202,6 +230,7 @@ class Summary:
     def fill(self) -> Iterator[None]:
         """Compute the summary. Yield after every few rows, so that the caller can serve other work in between."""
         document = self.document
+        self._deleted_ids = frozenset((document["recovery_point"] or {}).get("deleted_topic_ids", ()))
         for condition in self._list_conditions():
             self.problems[condition] = Cause([StatusFinding(None, condition)])
         source_error = (document["source"] or {}).get("error")
@@ -213,6 +242,7 @@ class Summary:
         if (bucket := document["bucket"]) is not None:
             yield from _add_in_steps(self._add_refused_delete, bucket["delete_refused"])
         yield from _add_in_steps(self._add_blocked_upload, document["partitions"])
+        self._mark_delaying_partition()
         health = document["health"]
         if not self.problems and health is not None:  # a failure can end between the health check and its query
             for reason in health["reasons"]:
@@ -241,10 +271,20 @@ class Summary:
         topic.rows.append(row)
         topic.totals.add(totals)
         self.totals.add(totals)
-        topic.state = self.find_default_state(topic.totals)
+        topic.state = self.find_default_state(row, topic.totals)
 
-    def find_default_state(self, totals: Totals) -> TopicState:
-        """Return the state of a topic or partition that has no problem and no blocked upload."""
+    def _mark_delaying_partition(self) -> None:
+        row, text = self.document["recovery_point"], self.recovery
+        if row is None or text is None or not text.is_doubtful or row["topic"] not in self.topics:
+            return
+        self.states.setdefault(f"{row['topic']}-{row['partition']}", TopicState.DELAYING)
+        topic = self.topics[row["topic"]]
+        topic.state = min(topic.state, TopicState.DELAYING, key=rank_state)
+
+    def find_default_state(self, row: PartitionRow, totals: Totals) -> TopicState:
+        """Return the state of *row*, or of its topic, if that has no problem and no blocked upload."""
+        if row["topic_id"] in self._deleted_ids or (row["source"] or {}).get("state") == FetchState.RETIRING:
+            return TopicState.DELETED
         if not totals.is_tiered:
             return TopicState.UNTIERED
         is_known = self.document["running"] and self.verdict is not Verdict.UNKNOWN and not self._is_tierer_unresponsive

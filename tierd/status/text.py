@@ -34,7 +34,14 @@ def sanitize(text: str) -> str:
 def shorten(text: str, max_chars: int) -> str:
     """Sanitize *text* and then abbreviate it. In the other order, a part of a secret could go unrecognized."""
     text = abbreviate_names(sanitize(text))
-    return text if len(text) <= max_chars else f"{text[:max_chars]}..."
+    return text if len(text) <= max_chars else f"{cut_after_word(text, max_chars)}..."
+
+
+def cut_after_word(text: str, max_chars: int) -> str:
+    """Return at most *max_chars* of *text*. Only a first word that is longer than that is split."""
+    if len(text) <= max_chars:
+        return text
+    return text[: max_chars + 1].rpartition(" ")[0].rstrip() or text[:max_chars]
 
 
 def describe_prices(document: Mapping[str, Any]) -> str | None:

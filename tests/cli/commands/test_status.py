@@ -31,6 +31,9 @@ COLUMNS = {
     "remote_bytes",
     "oldest_uncopied_ms",
     "oldest_unarchived_ms",
+    "logged_to",
+    "logged_bytes",
+    "at_risk_ms",
     "source",
     "compaction",
     "waiting",
@@ -85,23 +88,34 @@ def test_watch_mode_shows_no_claim(capsys: pytest.CaptureFixture[str], tmp_path:
 def test_daemon_of_an_earlier_release_is_not_called_ok(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     lines = print_status(capsys, tmp_path, health=None, conditions=None, trouble="the tierer is restarting")
     assert lines[0].startswith("UNKNOWN: ")
-    assert lines[-1] == "  the tierer is restarting"
+    assert "  the tierer is restarting" in lines
 
 
 def test_topic_option_shows_its_partitions_and_problems(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     problems = [{"kind": "lost", "where": name, "detail": "offsets 1 to 2 are lost"} for name in ("orders-3", "b-3")]
     changes = {"partitions": [ROW | {"topic": "b"}, ROW], "problems": problems, "health": DEGRADED}
     assert print_status(capsys, tmp_path, "--topic", "orders", **changes)[2:] == [
+        "Problems:",
+        "  orders-3: offsets 1 to 2 are lost",
+        "",
         "orders: 1 partition, local 1.5 KiB, remote 10.0 MiB",
         "             LOG  LOCAL  REMOTE  LOG    LOCAL    REMOTE",
         "PARTITION  START  START     END  END     SIZE      SIZE    LAG  WAITING",
         "        3      0     70      80   90  1.5 KiB  10.0 MiB  1d 2h  only the active segment is left",
-        "",
-        "Problems:",
-        "  orders-3: offsets 1 to 2 are lost",
     ]
     document = json.loads("".join(print_status(capsys, tmp_path, "--topic", "orders", "--json", **changes)))
     assert document == DOCUMENT | changes | {"partitions": [ROW]}
+
+
+@pytest.mark.parametrize("flags", [(), ("--json",)])
+def test_only_check_changes_the_exit_code(capsys, tmp_path, flags):
+    codes = []
+    for number, (health, check) in enumerate(
+        [(DOCUMENT["health"], ["--check"]), (DEGRADED, []), (DEGRADED, ["--check"])]
+    ):
+        with fake_daemon(tmp_path / str(number), {"result": DOCUMENT | {"health": health}, "exit": 0}):
+            codes.append(tierd(capsys, "status", "--state", tmp_path / str(number), *flags, *check).code)
+    assert codes == [0, 0, 1]
 
 
 def test_unknown_topic_is_a_usage_error(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -130,7 +144,7 @@ def test_outage_of_500_partitions_fits_one_screen_without_a_terminal(capsys, tmp
     outage = make_outage("cannot upload a segment ({0} attempts): PUT t/{0}/0.log: connection refused")
     lines = print_status(capsys, tmp_path, **outage, bucket={"notes": ["long " * 200] * 9, "delete_refused": []})
     assert (len(lines) <= 23, max(map(len, lines))) == (True, 80)
-    assert len({line.split()[0] for line in lines[3:8]}) == 5, "shortened names stay distinct"
+    assert len({line.split()[0] for line in lines if line.endswith(" problem")}) == 5, "shortened names stay distinct"
     text = " ".join(" ".join(lines).split())
     assert "the bucket has not responded for 70 s 500 partitions, such as " in text
     assert "cannot upload a segment" in text
@@ -143,18 +157,18 @@ def test_verdict_counts_the_unverified_ranges_whose_notes_do_not_fit(capsys, tmp
     assert lines[0].endswith(", 2 unverified ranges")
 
 
-def test_many_different_problems_are_capped_unless_asked_for(capsys, tmp_path):
+def test_many_different_problems_are_all_shown(capsys, tmp_path):
     problems = [{"kind": "failed", "where": "orders-3", "detail": "x" * 10 + chr(256 + n)} for n in range(100)]
     lines = print_status(capsys, tmp_path, problems=problems, health=DEGRADED)
-    assert (len(lines), lines[-1]) == (23, "(84 more not shown, including 84 problems; --partitions shows everything)")
+    assert sum(line.startswith("  orders-3: x") for line in lines) == 100
     lines = print_status(capsys, tmp_path, "--partitions", problems=problems, health=DEGRADED)
     assert sum(line.startswith("  orders-3: x") for line in lines) == 100
 
 
 def test_piped_details_are_not_wrapped(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     lines = print_status(capsys, tmp_path, "--partitions", **make_outage("why " * 200 + "end"))
-    assert lines[2].startswith("t" * 248 + "0: ")
-    assert lines[-1].endswith("why " * 200 + "end")
+    assert any(line.startswith("t" * 248 + "0: ") for line in lines)
+    assert lines[4].endswith("why " * 200 + "end")
 
 
 def test_topic_name_may_use_the_space_under_the_next_heading(capsys, tmp_path):
@@ -167,7 +181,7 @@ def test_topic_name_may_use_the_space_under_the_next_heading(capsys, tmp_path):
 def test_messages_are_wrapped_between_clauses(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     clauses = ("the claim on s3://archive/production/eu-central is pending:", "the bucket does not exist; create it")
     lines = print_status(capsys, tmp_path, conditions=[" ".join(clauses)])
-    assert lines[-2:] == [f"  {clauses[0]}", f"    {clauses[1]}"]
+    assert lines[3:5] == [f"  {clauses[0]}", f"    {clauses[1]}"]
 
 
 def test_partition_table_fits_the_terminal(capsys, tmp_path, monkeypatch):
@@ -214,7 +228,7 @@ def test_problems_and_quarantined_files_are_listed(capsys: pytest.CaptureFixture
     problems = [{"kind": "lost", "where": "orders-3", "detail": "offsets 45 to 69 are lost"}]
     with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "problems": problems, "set_aside": 2}, "exit": 0}):
         result = tierd(capsys, "status", "--state", tmp_path / "s")
-    assert result.out.splitlines()[-3] == "  orders-3: offsets 45 to 69 are lost"
+    assert result.out.splitlines()[3] == "  orders-3: offsets 45 to 69 are lost"
     assert result.out.splitlines()[-1].startswith("note: 2 corrupt or outdated files")
 
 
@@ -297,9 +311,9 @@ def test_internal_topics_are_hidden_but_not_their_problems(capsys: pytest.Captur
     partitions = [*(ROW | {"topic": "__consumer_offsets", "partition": number} for number in range(50)), ROW]
     problems = [{"kind": "offline", "where": "__consumer_offsets-7", "detail": "is offline"}]
     lines = print_status(capsys, tmp_path, partitions=partitions, problems=problems)
-    assert lines[3].startswith("orders ")
-    assert lines[4] == "(1 internal topic hidden; --internal shows all)"
-    assert lines[-1] == "  __consumer_offsets-7: is offline"
+    assert lines[3] == "  __consumer_offsets-7: is offline"
+    assert lines[-2].startswith("orders ")
+    assert lines[-1] == "(1 internal topic hidden; --internal shows all)"
     assert print_status(capsys, tmp_path, "--internal", partitions=partitions)[3].startswith("__consumer_offsets ")
 
 
@@ -405,7 +419,7 @@ def test_outage_is_shown_once(capsys, tmp_path, flags):
     problems.append({"kind": "lost", "where": "orders-0", "detail": "offsets 1 to 2 are lost"})
     changes = {"partitions": rows, "problems": problems, "conditions": [outage], "fleet_error": outage}
     lines = print_status(capsys, tmp_path, *flags, outage=outage, **changes)
-    assert lines[-3:] == ["Problems:", f"  {outage}", "  orders-0: offsets 1 to 2 are lost"]
+    assert lines[2:5] == ["Problems:", f"  {outage}", "  orders-0: offsets 1 to 2 are lost"]
     assert "".join(lines).count("cannot reach") == 1
 
 

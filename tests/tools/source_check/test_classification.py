@@ -25,9 +25,10 @@ from tierd.tools.source_check.inputs import (
     SourceLog,
     SourceTopic,
 )
+from tierd.tools.source_check.normal_lag import NormalLag
 from tierd.tools.source_check.offset_comparison import Suspicion, TopicComparison, list_common_ranges
 from tierd.tools.source_check.record_comparison import ArchiveOnlyRecords, RecordComparison
-from tierd.tools.source_check.results import SourceFinding, State
+from tierd.tools.source_check.results import GroupResult, PartitionResult, SourceFinding, State, TopicResult
 from tierd.tools.source_check.topic_matching import PENDING, explain_absence, find_archived_id, find_exclusion
 
 ID, OTHER_ID = Uuid(b"a" * 16), Uuid(b"b" * 16)
@@ -262,3 +263,32 @@ def test_records_in_blocks_of_any_size(seed):
     for change in ({"timestamp_ms": 1}, {"key": None}, {"value": b""}, {"headers": ()}):
         changed = [*RECORDS[:at], replace(RECORDS[at], **change), *RECORDS[at + 1 :]]
         assert compare_records(RECORDS, changed, seed) == ((State.DIFFERENT, offset), at)
+
+
+def find_backlog(source, log):
+    (finding,) = TopicComparison(topic=TOPIC, archive=MIRROR, is_limited=False, unarchived=PENDING).compare(source, log)
+    return finding
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_growth_between_two_queries_is_no_open_transaction(is_open):
+    finding = find_backlog(SourceLog(0, 538, 540, has_open_transaction=is_open), ArchivedLog(stop=500))
+    assert ("transaction" in finding.detail) == is_open
+
+
+@pytest.mark.parametrize(
+    ("limit_ms", "source_start", "verdict"),
+    [(6_000, 0, Verdict.OK), (5_999, 0, Verdict.WARNING), (None, 0, Verdict.WARNING), (6_000, 7, Verdict.WARNING)],
+)
+def test_lag_within_the_interval_is_ok_unless_the_source_has_deleted_it(limit_ms, source_start, verdict):
+    finding = find_backlog(SourceLog(source_start, 9, 9), ArchivedLog(stop=5, complete_ms=4_000))
+    partition = PartitionResult(partition=0, source=None, archive=None, findings=[finding])
+    topic = TopicResult(topic="t", topic_id=ID, archived_as="t", partitions=[partition])
+    judged = NormalLag(10_000, limit_ms, None, None).judge_topic(topic)
+    assert (judged.state, judged.verdict) == (State.BEHIND, verdict)
+
+
+@pytest.mark.parametrize(("covered_ms", "verdict"), [(None, Verdict.WARNING), (9_000, Verdict.OK)])
+def test_old_snapshot_is_current_as_far_as_the_commit_history_reaches(covered_ms, verdict):
+    group = GroupResult(group="g", offsets=1, findings=[replace(PENDING, since_ms=1)])
+    assert NormalLag(10_000, None, 5_000, covered_ms).judge_group(group).verdict is verdict

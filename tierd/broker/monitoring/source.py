@@ -198,6 +198,12 @@ class SourceMonitor:
             return None
         return self._find_unfetched_since_ms(part, fetched)
 
+    def find_unfetched_ms(self, part: PartitionId) -> int:
+        """Return the age of the oldest record that only the source may have, or 0 if the partition is current."""
+        now_ms = self._clock.now_ms()
+        since_ms = self._find_missing_since_ms(part, now_ms)
+        return 0 if since_ms is None else max(0, now_ms - since_ms)
+
     def find_lag_ms(self, partition: Partition) -> int | None:
         """Return the age of the oldest unarchived record that is not fetched yet or was fetched late, if there is one.
 

@@ -15,14 +15,35 @@ from tierd.status.deleted_records import describe_deleted_records, summarize_del
 from tierd.status.document import PartitionRow, ProblemRow, Row
 from tierd.status.findings import Cause
 from tierd.status.recovery_point import RecoveryText
-from tierd.status.summary import Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
-from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, shorten, size
+from tierd.status.summary import (
+    Summary,
+    TopicState,
+    TopicSummary,
+    Totals,
+    describe_deleted_topic,
+    omit_repeated,
+    rank_state,
+)
+from tierd.status.text import (
+    abbreviate_names,
+    cut_after_word,
+    cut_middle,
+    format_lag,
+    format_wait,
+    sanitize,
+    shorten,
+    size,
+)
+from tierd.status.wal import WAL_NAME
 from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
 
 _SCREEN_LINES = 23
 """A 24-line terminal, less the shell's next prompt."""
 _SCREEN_COLUMNS = 80
 _MIN_MESSAGE_LINES = 10
+_MIN_NOTE_LINES = 5
+_PROBLEM_SECTION_LINES = 12
+_MIN_PROBLEM_LINES = 2
 _MAX_WRAPPED_LINES = 5
 _MAX_DELETED_TOPICS = 3
 _MAX_COMMANDS = 2
@@ -54,16 +75,38 @@ class _Section:
 
 
 def format_overview(summary: Summary, layout: Layout) -> list[str]:
-    """Return the verdict, one line for each topic, and as many problems and notes as fit on the screen."""
+    """Return the verdict, every problem, one line for each topic, and as many notes as fit on the screen."""
     width = layout.width or _SCREEN_COLUMNS
-    lines = [*_format_banner(summary, width), "", *_format_topics(summary, layout, width)]
-    sections = _list_sections(summary, map(str, summary.problems.values()), map(str, summary.blocked.values()))
+    problems, blocked = (list(map(str, causes.values())) for causes in (summary.problems, summary.blocked))
+    problem_lines, is_shortened = _fit_problems(problems, width)
+    lines = [*_format_banner(summary, width), *problem_lines]
+    lines += ["", *_format_topics(summary, layout, width)]
     commands = format_commands(summary.document["problems"], _MAX_COMMANDS) + _format_lost_command(summary)
-    max_lines = max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines) - len(commands))
+    max_lines = max(
+        _MIN_MESSAGE_LINES - len(problem_lines), _MIN_NOTE_LINES, _SCREEN_LINES - len(lines) - len(commands)
+    )
     is_grouped = any(cause.count for cause in (*summary.problems.values(), *summary.blocked.values()))
-    lines += _format_deleted_records(summary, width)  # not counted, so that routine retention displaces no problem
+    lines += _format_deleted_records(summary, width)  # not counted, so that routine retention displaces no note
     lines += _format_transaction_notes(summary, width)
-    return lines + _fit_sections(sections, max_lines, width, is_grouped=is_grouped) + commands
+    sections = _list_sections(summary, problems, blocked)
+    lines += _fit_sections(sections, max_lines, width, has_more_detail=is_grouped or is_shortened)
+    if problems and len(lines) + len(commands) > _SCREEN_LINES:  # the start has scrolled off the screen
+        lines.append(f"{summary.verdict.upper()}: {counted(len(problems), 'problem')}, listed at the top")
+    return lines + commands
+
+
+def _fit_problems(problems: Sequence[str], width: int) -> tuple[list[str], bool]:
+    """Return the lines, and whether a problem is shortened. Many problems get fewer lines each, but none is omitted."""
+    if not problems:
+        return [], False
+    section = _Section(_PROBLEMS, problems)
+    allowed = min(_MAX_WRAPPED_LINES, max(_MIN_PROBLEM_LINES, _PROBLEM_SECTION_LINES // len(problems)))
+    lines, is_shortened = _format_heading(section), False
+    for problem in problems:
+        wrapped = _wrap_message(section, problem, width)
+        is_shortened |= len(wrapped) > allowed
+        lines += wrapped if len(wrapped) <= allowed else _shorten_message(section, problem, width, allowed)
+    return lines, is_shortened
 
 
 def _format_deleted_records(summary: Summary, width: int) -> Iterator[str]:
@@ -84,16 +127,21 @@ def _format_section(section: _Section, width: int | None) -> Iterator[str]:
 
 
 def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
-    """Yield the verdict, one line for each partition, and every problem and note in full."""
+    """Yield the verdict, every problem in full, one line for each partition, and every note in full."""
+    problems, blocked = (
+        list(_list_findings(causes.values(), layout)) for causes in (summary.problems, summary.blocked)
+    )
     yield from _format_banner(summary, layout.width)
+    yield from _format_section(_Section(_PROBLEMS, problems), layout.width)
     for topic in _select_topics(summary, layout):
         totals = topic.totals
-        sizes = f"local {size(totals.local_bytes)}, remote {size(totals.remote_bytes)}"
+        sizes = f"local {size(totals.local_bytes)}, remote {size(totals.bucket_bytes)}"
+        sizes += f" ({size(totals.logged_bytes)} of it in the {WAL_NAME})" if totals.logged_bytes else ""
+        sizes += ", deleted in Kafka" if topic.state is TopicState.DELETED else ""
         yield ""
         yield from _wrap(f"{topic.name}: {counted(totals.partitions, 'partition')}, {sizes}", layout.width)
         yield from _format_partitions(topic.rows, summary, layout.width)
     deleted = [row for row in _list_deleted(summary) if not layout.topics or row["topic"] in layout.topics]
-    problems, blocked = (_list_findings(causes.values(), layout) for causes in (summary.problems, summary.blocked))
     pending = _Section("Pending deletion", [describe_deleted_topic(row) for row in deleted])
     records = (
         row for row in summary.document["deleted_records"] or () if not layout.topics or row["topic"] in layout.topics
@@ -168,6 +216,7 @@ def _list_deleted(summary: Summary) -> Sequence[Row]:
 
 def _format_topics(summary: Summary, layout: Layout, width: int) -> Iterator[str]:
     topics, deleted = _select_topics(summary, layout), _list_deleted(summary)
+    topics.sort(key=lambda topic: rank_state(topic.state))
     rows = [[topic.name, *_format_totals(topic.totals), topic.state] for topic in topics]
     rows += [
         [row["topic"], str(row["partitions"]), "-", size(row["remote_bytes"]), "-", "deleting"]
@@ -193,13 +242,19 @@ def _format_topic_table(rows: Sequence[Sequence[str]], width: int) -> Iterator[s
 
 
 def _format_totals(totals: Totals) -> list[str]:
-    return [str(totals.partitions), size(totals.local_bytes), size(totals.remote_bytes), format_lag(totals.lag_ms)]
+    return [str(totals.partitions), size(totals.local_bytes), size(totals.bucket_bytes), format_lag(totals.lag_ms)]
 
 
 def _format_partitions(partitions: Sequence[PartitionRow], summary: Summary, width: int | None) -> Iterator[str]:
     rows = []
     for row in partitions:
-        offsets = (row[key] for key in ("partition", "log_start", "local_start", "copied_to", "log_end"))
+        offsets = (
+            row["partition"],
+            row["log_start"],
+            row["local_start"],
+            row["logged_to"] or row["copied_to"],
+            row["log_end"],
+        )
         cells = ["-" if offset is None else str(offset) for offset in offsets]
         rows.append([*cells, *_format_totals(Totals.of_partition(row, summary.mode))[1:], ""])
     first, second, *lines = plain_table(_PARTITION_COLUMNS, rows, range(8))
@@ -219,26 +274,24 @@ def _list_findings(causes: Iterable[Cause], layout: Layout) -> Iterator[str]:
             yield str(finding)
 
 
-def _list_sections(summary: Summary, problems: Iterable[str], blocked: Iterable[str]) -> list[_Section]:
+def _list_sections(summary: Summary, problems: Sequence[str], blocked: Sequence[str]) -> list[_Section]:
+    """Return the sections after the topics, without the messages that *problems* already have."""
     document = summary.document
     excluded = (ExcludedTopic(**row) for row in document["excluded_topics"] or () if row["reason"] != "internal")
-    problems, blocked = list(problems), list(blocked)
     shown = [*problems, *blocked, *summary.transaction_notes]
     notes = [*omit_repeated(summary.notes, shown), *summarize_exclusions(excluded)]
     return [
-        _Section(_PROBLEMS, problems),
         _Section("Blocked uploads", blocked),
         _Section("Nodes", list(format_fleet({**document, "fleet_error": summary.fleet_error}, [*problems, *notes]))),
         _Section(None, [f"note: {note}" for note in notes]),
     ]
 
 
-def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int, *, is_grouped: bool) -> list[str]:
+def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int, *, has_more_detail: bool) -> list[str]:
     """Return at most *max_lines* lines. The sections take turns, so that a long one does not crowd out the others."""
     sections = [section for section in sections if section.messages]
     shown: list[list[str]] = [[] for _ in sections]
     left, omitted, is_shortened = max_lines - 1, sum(len(section.messages) for section in sections), False
-    omitted_problems = sum(len(section.messages) for section in sections if section.title == _PROBLEMS)
     for messages in zip_longest(*(section.messages[:max_lines] for section in sections)):
         for section, lines, message in zip(sections, shown, messages, strict=True):
             heading = [] if lines else _format_heading(section)
@@ -250,12 +303,10 @@ def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int, *, i
             lines += [*heading, *wrapped]
             left -= len(heading) + len(wrapped)
             omitted -= 1
-            omitted_problems -= section.title == _PROBLEMS
     result = list(chain.from_iterable(shown))
     if omitted:
-        problems = f", including {counted(omitted_problems, 'problem')}" if omitted_problems else ""
-        result.append(f"({omitted} more not shown{problems}; --partitions shows everything)")
-    elif is_shortened or is_grouped:
+        result.append(f"({omitted} more not shown; --partitions shows everything)")
+    elif is_shortened or has_more_detail:
         result.append("(--partitions or --topic NAME shows every message in full)")
     return result
 
@@ -267,14 +318,10 @@ def _shorten_message(section: _Section, message: str, width: int, max_lines: int
         if len(_wrap_message(section, text, width)) > max_lines:
             text = clause.sub("", text)
     lines = _wrap_message(section, text, width)
-    return (
-        lines
-        if len(lines) <= max_lines
-        else [
-            *lines[: max_lines - 1],
-            f"{' '.join([lines[max_lines - 1], lines[max_lines].lstrip()])[: width - 4]} ...",
-        ]
-    )
+    if len(lines) <= max_lines:
+        return lines
+    last = f"{lines[max_lines - 1]} {lines[max_lines].lstrip()}"
+    return [*lines[: max_lines - 1], f"{cut_after_word(last, width - 4)} ..."]
 
 
 def _format_heading(section: _Section) -> list[str]:

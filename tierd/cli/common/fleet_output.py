@@ -22,7 +22,9 @@ def format_fleet(document: Mapping[str, Any], shown: Sequence[str] = ()) -> Iter
     for node in nodes:
         problems = _PROBLEM_SEPARATOR.split(node["trouble"]) if node.get("trouble") else []
         new = [problem for problem in problems if not any(problem in text for text in shown)]
-        yield _format_node(node) + ("; repeated messages omitted" if len(new) < len(problems) else "")
+        yield _format_node(node, has_wal=document.get("wal") is not None) + (
+            "; repeated messages omitted" if len(new) < len(problems) else ""
+        )
         stopped = (item for item in node.get("stopped_topics", ()) if item["reason"] not in (node["trouble"] or ""))
         new += (f"topic {item['topic']} is no longer archived or expired ({item['reason']})" for item in stopped)
         yield from _format_problems(new)
@@ -37,14 +39,15 @@ def format_fleet(document: Mapping[str, Any], shown: Sequence[str] = ()) -> Iter
         )
 
 
-def _format_node(node: Mapping[str, Any]) -> str:
+def _format_node(node: Mapping[str, Any], *, has_wal: bool) -> str:
     if "report_age_ms" not in node:
         return f"node {node['node']} on {printable(node['host'])}: restart the daemon to see its archive lag"
     age_ms = node["report_age_ms"]
     written = f"{age(-age_ms)} in the future" if node["stale"] and age_ms < 0 else f"{age(age_ms)} ago"
     if node["stale"]:
         written = f"STALE, last report {written}"
-    details = [_format_lag(node), _format_partitions(node)]
+    lag_scope = " in segments, without the write-ahead log" if has_wal and node["archive_lag_ms"] else ""
+    details = [_format_lag(node) + lag_scope, _format_partitions(node)]
     if node["waiting_segments"]:
         oldest = age(node["written_ms"] + age_ms - node["oldest_waiting_ms"] if node["oldest_waiting_ms"] else None)
         segments = counted(node["waiting_segments"], "segment")

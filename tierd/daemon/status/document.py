@@ -16,7 +16,7 @@ from tierd.daemon.status.archiving_failures import all_failures, list_archive_pr
 from tierd.daemon.status.excluded_topics import list_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.recovery_point import query_recovery
-from tierd.daemon.status.wal import build_wal_row, list_wal_problems
+from tierd.daemon.status.wal import add_logged_offsets, build_wal_row, list_wal_problems
 from tierd.status.clock import describe_clock_note
 from tierd.status.document import BucketRow, FleetStatus, Row, StatusDocument
 from tierd.status.outage import build_failure_row
@@ -58,6 +58,7 @@ async def collect_status(
         [*failure_problems, *list_archive_problems(broker, tierer), *list_wal_problems(broker, tierer)],
         lambda problem: problem.row(outage),
     )
+    await add_logged_offsets(broker, of_broker["partitions"])
     failure_rows = await _build_rows(failures, lambda failure: build_failure_row(failure, outage))
     excluded_rows = None if excluded is None else await _build_rows(excluded, lambda topic: topic.row())
     bucket: BucketRow | None = None

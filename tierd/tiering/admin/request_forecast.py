@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.remote.metadata.expected_lag import MARGIN_MS
 from tierd.remote.metadata.head_pages import MAX_HEAD_ENTRIES, MAX_PAGE_ENTRIES
 from tierd.tiering.admin.watch_forecast import MONTH_MS
 from tierd.tiering.model.options import (
@@ -33,6 +34,7 @@ _HEADS_PER_EXPIRY = 3
 """After the log start offset moves, and before and after the objects are deleted."""
 _LISTS_PER_POLL = 4
 """Group offsets, topic settings, ACLs and topic ids."""
+_LISTS_PER_RECOVERY_READ = 4
 _LISTS_PER_SCAN = 4
 """Claims, topic files, topic ids and notices."""
 
@@ -86,7 +88,7 @@ class RequestModel:
         together, apart = max(uploads, default=0), sum(uploads)
         both = self._count_for_bursts(activities, together) + self._count_for_bursts(activities, apart)
         mean = _round_counts(**{operation: number / 2 for operation, number in both.items()})
-        return mean + self._count_periodic() + self._count_topic_checks(activities)
+        return mean + self._count_periodic() + self._count_recovery_reads() + self._count_topic_checks(activities)
 
     @property
     def daily_listings(self) -> float:
@@ -161,6 +163,12 @@ class RequestModel:
             ListObjectsV2=snapshots * lists_per_snapshot + self._scans * _LISTS_PER_SCAN,
             GetObject=self._scans + self.watch_nodes * MONTH_MS / OWNER_CHECK_INTERVAL_MS,
         )
+
+    def _count_recovery_reads(self) -> Counter[str]:
+        """Count the reads of the recovery point that each node makes for its health, if nothing scrapes it."""
+        nodes = self.watch_nodes or 1
+        reads = nodes * MONTH_MS / MARGIN_MS if self._has_source else 0
+        return _round_counts(ListObjectsV2=reads * _LISTS_PER_RECOVERY_READ, GetObject=reads * (nodes + 1))
 
     def _count_topic_checks(self, activities: Sequence[Activity]) -> Counter[str]:
         """Count the checks that no topic was emptied. Many idle topics share a listing."""

@@ -50,7 +50,7 @@ class ArchiveSnapshot:
         with bucket.transfers.group() as group:
             unverified = group.submit(read_unverified_ranges, bucket)
             assigned = group.submit(list_topic_ids, store, keys)
-            self._reports = list(read_nodes(store, keys))
+            self.reports = list(read_nodes(store, keys))
             self._group_files = list_snapshots(store, keys, KafkaSeries.GROUPS)
             groups = group.submit(next, read_snapshots(store, self._group_files, parse_kafka_groups), None)
             settings = group.submit(read_kafka_topic_settings, store, keys)
@@ -63,7 +63,7 @@ class ArchiveSnapshot:
             ArchiveReader(inventory).require_archive()
         self.problems += [f"{key} is corrupt; run `tierd verify` without --source" for key in inventory.unreadable]
         self.topics = {topic.topic_id: topic for topic in self.contents.live.values()}
-        self._points = find_latest_times(point for report in self._reports for point in report.recovery_points or ())
+        self._points = find_latest_times(point for report in self.reports for point in report.recovery_points or ())
         self.summary = self._summarize(histories)
 
     def describe_log(self, topic_id: Uuid, number: int, source_stop: int) -> ArchivedLog:
@@ -115,7 +115,7 @@ class ArchiveSnapshot:
         """
         if (point_ms := self._points.get(part)) is None or self.groups is None:
             return 0
-        limit_ms = point_ms - (_FOLLOWER_LAG_MS if len(self._reports) == 1 else CLOCK_LIMIT_MS)
+        limit_ms = point_ms - (_FOLLOWER_LAG_MS if len(self.reports) == 1 else CLOCK_LIMIT_MS)
         file: KafkaGroupFile | None = self.groups
         if self.groups.offsets.taken_ms > limit_ms:
             count = bisect_right(range(len(self._group_files)), limit_ms, key=self._find_snapshot_ms)
@@ -143,21 +143,21 @@ class ArchiveSnapshot:
             return ()
 
     def _summarize(self, histories: dict[str, Sequence[TopicHistory]]) -> ArchiveSummary:
-        newest_ms = max((report.written_ms for report in self._reports), default=0)
-        current = [report for report in self._reports if report.written_ms >= newest_ms - STALE_AFTER_MS]
+        newest_ms = max((report.written_ms for report in self.reports), default=0)
+        current = [report for report in self.reports if report.written_ms >= newest_ms - STALE_AFTER_MS]
         selections = [report.selection for report in current if report.selection is not None]
-        names = {point.topic_id: point.topic for report in self._reports for point in report.recovery_points or ()}
+        names = {point.topic_id: point.topic for report in self.reports for point in report.recovery_points or ()}
         for topic in sorted(self.topics.values(), key=lambda topic: topic.created_ms):
             names.pop(topic.topic_id, None)
             names[topic.topic_id] = topic.original_name
         settings: dict[str, list[KafkaTopicSettings]] = defaultdict(list)
         for entry in self._settings.topics if self._settings else ():
             settings[entry.topic].append(entry)
-        origin = self._find_origin(self._reports)
+        origin = self._find_origin(self.reports)
         return ArchiveSummary(
             origin=origin,
             selections=selections if len(selections) == len(current) else (),
-            limited={topic_id for report in self._reports if report.selection for topic_id in report.selection.limited},
+            limited={topic_id for report in self.reports if report.selection for topic_id in report.selection.limited},
             names=names,
             settings=dict(settings),
             histories=histories,

@@ -40,6 +40,8 @@ class SourceLog:
     """The last stable offset."""
     stop: int
     """The high watermark."""
+    has_open_transaction: bool = False
+    """Whether one is known to begin at `stable`. In a busy log, `stop` is higher anyway, because it is read later."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

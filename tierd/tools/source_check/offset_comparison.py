@@ -135,10 +135,13 @@ class TopicComparison:
         notes = [finding.detail]
         if start < source.start:
             notes.append(f"the source has deleted those below {source.start}, so at most the daemon has them")
-        if source.stable < stop:
+        if source.has_open_transaction and source.stable < stop:
             notes.append(f"a transaction is open at offset {source.stable}")
         since_ms = log.complete_ms or finding.since_ms
-        return replace(finding, detail="; ".join(filter(None, notes)), behind_by=stop - start, since_ms=since_ms)
+        detail = "; ".join(filter(None, notes))
+        return replace(
+            finding, detail=detail, behind_by=stop - start, since_ms=since_ms, is_at_risk=start < source.start
+        )
 
 
 def _describe_unimported(log: ArchivedLog, start: int, stop: int) -> SourceFinding:

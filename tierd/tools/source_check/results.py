@@ -45,6 +45,8 @@ class SourceFinding:
     """A number of offsets."""
     since_ms: int | None = None
     """When the archive was last known to have all that the source had."""
+    is_at_risk: bool = False
+    """Whether the source has already deleted some of the offsets that are behind."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,6 +25,7 @@ from tierd.tools.source_check.access_comparison import compare_access
 from tierd.tools.source_check.archive_snapshot import ArchiveSnapshot
 from tierd.tools.source_check.group_comparison import ComparedTopic, GroupComparison
 from tierd.tools.source_check.inputs import ArchivedLog, CheckRequest, ReadFailure, SourceLog, SourceTopic
+from tierd.tools.source_check.normal_lag import NormalLag
 from tierd.tools.source_check.offset_comparison import Suspicion, TopicComparison, list_common_ranges
 from tierd.tools.source_check.record_check import PartitionCheck, compare_ranges, plan_ranges
 from tierd.tools.source_check.record_comparison import ArchiveOnlyRecords
@@ -106,12 +107,13 @@ def compare_with_source(
         archive.problems += filter(None, [stored.error])
         access = list(compare_access(cluster.requests.describe_access(), stored.file))
     archived_ids = {topic.archived_id for topic in check.topics}
+    normal = NormalLag.of_reports(archive.reports, started_ms)
     return SourceReport(
         archive_id=None if identity is None else identity.archive_id,
         cluster_id=cluster_id,
         started_ms=started_ms,
-        topics=sorted([*failed, *check.collect_results()], key=lambda result: result.topic),
-        groups=[result for result in map(comparison.compare, groups) if result is not None],
+        topics=sorted([*failed, *map(normal.judge_topic, check.collect_results())], key=lambda result: result.topic),
+        groups=[normal.judge_group(result) for result in map(comparison.compare, groups) if result is not None],
         access=access,
         problems=[*archive.problems, *(f"cannot list all groups: {error}" for error in group_errors)],
         notes=notes,

@@ -152,13 +152,17 @@ class SourceCluster:
         }
 
     def _list_bounds(self, names: Collection[TopicPartition]) -> dict[TopicPartition, SourceLog | KafkaError]:
-        """The offsets are queried in ascending order, so that they stay in order while the log grows."""
+        """The offsets are queried in ascending order, so that they stay in order while the log grows.
+
+        The last stable offset is then queried again. Only a transaction keeps it below an earlier high watermark.
+        """
         offsets: dict[TopicPartition, list[int]] = {name: [] for name in names}
         found: dict[TopicPartition, SourceLog | KafkaError] = {}
         for spec, isolation in (
             (OffsetSpec.earliest, IsolationLevel.READ_UNCOMMITTED),
             (OffsetSpec.latest, IsolationLevel.READ_COMMITTED),
             (OffsetSpec.latest, IsolationLevel.READ_UNCOMMITTED),
+            (OffsetSpec.latest, IsolationLevel.READ_COMMITTED),
         ):
             for name, result in self.admin.list_offsets(list(offsets), spec, isolation).items():
                 if isinstance(result, KafkaError) or result.offset < 0:
@@ -166,7 +170,9 @@ class SourceCluster:
                     del offsets[name]
                 else:
                     offsets[name].append(result.offset)
-        return found | {name: SourceLog(*bounds) for name, bounds in offsets.items()}
+        for name, (start, stable, stop, later_stable) in offsets.items():
+            found[name] = SourceLog(start, stable, stop, has_open_transaction=stable == later_stable < stop)
+        return found
 
     def _query(
         self, query: Callable[[Collection[Key]], Mapping[Key, Value | KafkaError]], keys: Iterable[Key]

@@ -13,6 +13,8 @@ PATTERNS = Html(
     '<svg class="patterns" aria-hidden="true"><defs>'
     '<pattern id="both" width="6" height="6" patternUnits="userSpaceOnUse" patternTransform="rotate(45)">'
     '<rect width="6" height="6"/><path d="M3 0v6"/></pattern>'
+    '<pattern id="logged" width="6" height="6" patternUnits="userSpaceOnUse">'
+    '<rect width="6" height="6"/><path d="M3 0v6"/></pattern>'
     '<pattern id="local" width="7" height="7" patternUnits="userSpaceOnUse">'
     '<rect width="7" height="7"/><circle cx="3.5" cy="3.5" r="1.2"/></pattern>'
     '<pattern id="gap" width="7" height="7" patternUnits="userSpaceOnUse">'
@@ -22,11 +24,12 @@ PATTERNS = Html(
 """Each location has its own texture, so that the bars do not depend on color."""
 
 
-def render_legend(*, has_unknown: bool) -> Html:
+def render_legend(offsets: Mapping[Location, int]) -> Html:
+    """The locations that many installations never have are listed only if there are *offsets* in them."""
     items = (
         tag("li", tag("svg", _render_rect(location, 0, 100), aria_hidden="true"), location)
         for location in Location
-        if has_unknown or location is not Location.UNKNOWN
+        if offsets.get(location) or location not in (Location.LOGGED, Location.UNKNOWN)
     )
     return tag("ul", *items, class_="legend", aria_label="Legend")
 

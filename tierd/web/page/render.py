@@ -15,6 +15,7 @@ from tierd.status.findings import Cause
 from tierd.status.recovery_point import RecoveryText
 from tierd.status.summary import Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
 from tierd.status.text import age, describe_prices, format_lag, format_time, money, shorten, size
+from tierd.status.wal import WAL_NAME
 from tierd.web.page.bars import PATTERNS, render_usage
 from tierd.web.page.markup import Html, join, tag
 from tierd.web.page.tables import PAGE_ROWS, render_number, render_partitions, render_state, render_topics
@@ -155,11 +156,7 @@ def _render_tiles(snapshot: Snapshot) -> Iterator[Html]:
         least = min((row["free_bytes"] for row in directories if row["free_bytes"] is not None), default=None)
         free_text = f"{size(least)} free{' on the fullest disk' if len(directories) > 1 else ''}"
         yield _render_tile("On local disk", size(totals.local_bytes), free_text)
-    has_gaps = any(row["remote_gaps"] for row in summary.document["partitions"])
-    contents = "uploaded segments, including lost ones" if has_gaps else "uploaded segments"
-    yield _render_tile(
-        "In the bucket", size(totals.remote_bytes), "not known" if totals.remote_bytes is None else contents
-    )
+    yield _render_tile("In the bucket", size(totals.bucket_bytes), _explain_bucket_size(summary))
     if (cost := snapshot.cost) is None:
         yield _render_tile("Estimated cost", "-", "not available")
         return
@@ -177,7 +174,8 @@ def _render_tiles(snapshot: Snapshot) -> Iterator[Html]:
 def _render_recovery(text: RecoveryText) -> Html:
     figure = tag("dd", text.figure, tag("small", _render_text(text.meaning)))
     details = tag("dd", *(tag("p", _render_text(detail)) for detail in text.details), class_="details")
-    return tag("div", tag("dt", "Recovery point"), figure, details if text.details else None, class_="recovery")
+    style = "recovery doubtful" if text.is_doubtful else "recovery"
+    return tag("div", tag("dt", "Recovery point"), figure, details if text.details else None, class_=style)
 
 
 def _format_cost(amount: float, currency: str) -> str:
@@ -189,9 +187,18 @@ def _explain_lag(totals: Totals) -> str:
         return "not known" if totals.is_tiered else "no topic is archived"
     if totals.lag_ms == 0:
         return "nothing is waiting for upload"
-    return (
-        "at least; not known for some partitions" if totals.has_unknown_lag else "oldest record in no uploaded segment"
-    )
+    if totals.has_unknown_lag:
+        return "at least; not known for some partitions"
+    return "oldest record that is not in the bucket"
+
+
+def _explain_bucket_size(summary: Summary) -> str:
+    totals = summary.totals
+    if totals.remote_bytes is None:
+        return "not known"
+    has_gaps = any(row["remote_gaps"] for row in summary.document["partitions"])
+    segments = "uploaded segments, including lost ones" if has_gaps else "uploaded segments"
+    return f"{size(totals.logged_bytes)} in the {WAL_NAME}, the rest in {segments}" if totals.logged_bytes else segments
 
 
 def _render_tile(title: str, value: str, detail: str) -> Html:

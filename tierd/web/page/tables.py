@@ -6,8 +6,8 @@ from typing import TypeVar
 from tierd.base.text import counted
 from tierd.remote.status.views import WaitReason
 from tierd.status.document import PartitionRow
-from tierd.status.offset_ranges import Location, find_offset_ranges
-from tierd.status.summary import Summary, TopicState, TopicSummary, Totals
+from tierd.status.offset_ranges import find_offset_ranges
+from tierd.status.summary import Summary, TopicState, TopicSummary, Totals, rank_state
 from tierd.status.text import format_lag, format_wait, shorten, size
 from tierd.web.page.bars import render_legend, render_ranges, render_shares
 from tierd.web.page.markup import Html, join, tag
@@ -21,7 +21,6 @@ _MAX_INLINE_PARTITIONS = 48
 """The list of topics includes the partitions of small topics if there are no more than these in all."""
 _MAX_DETAIL_CHARS = 160
 _ROUTINE_REASONS = (WaitReason.ACTIVE, WaitReason.UNTIERED, WaitReason.INTERNAL)
-_RANKS: dict[TopicState | None, int] = {TopicState.PROBLEM: 0, TopicState.BLOCKED: 1}
 
 
 def render_topics(summary: Summary, view: View) -> Html:
@@ -31,7 +30,7 @@ def render_topics(summary: Summary, view: View) -> Html:
             hidden += 1
         elif search in topic.name.lower():
             topics.append(topic)
-    topics.sort(key=lambda topic: _RANKS.get(topic.state, len(_RANKS)))
+    topics.sort(key=lambda topic: rank_state(topic.state))
     shown, pager = _paginate(topics, view)
     small = {topic.name: len(topic.rows) for topic in shown if 1 < len(topic.rows) <= _SMALL_TOPIC_PARTITIONS}
     inline = small if sum(small.values()) <= _MAX_INLINE_PARTITIONS else {}
@@ -58,7 +57,7 @@ def render_partitions(summary: Summary, view: View) -> Html:
     back = tag("a", "All topics", href=View().link())
     if (topic := summary.topics.get(view.topic)) is None:
         return tag("section", tag("p", f"There is no topic {view.topic}.", class_="empty"), tag("footer", back))
-    ranked = sorted(topic.rows, key=lambda row: _RANKS.get(_find_state(summary, row), len(_RANKS)))
+    ranked = sorted(topic.rows, key=lambda row: rank_state(_find_state(summary, row) or TopicState.OK))
     shown, pager = _paginate(ranked, view)
     rows = [_render_partition(summary, row) for row in shown]
     return tag(
@@ -71,7 +70,7 @@ def render_partitions(summary: Summary, view: View) -> Html:
 
 
 def _render_legend(summary: Summary) -> Html:
-    return render_legend(has_unknown=bool(summary.totals.offsets[Location.UNKNOWN]))
+    return render_legend(summary.totals.offsets)
 
 
 def _paginate(items: Sequence[_T], view: View) -> tuple[Sequence[_T], Html | None]:
@@ -110,7 +109,7 @@ def _find_state(summary: Summary, row: PartitionRow) -> TopicState | None:
 def _render_partition(summary: Summary, row: PartitionRow, *, is_nested: bool = False) -> Html:
     totals, waiting = Totals.of_partition(row, summary.mode), row["waiting"]
     bar = render_ranges(find_offset_ranges(row, summary.mode), totals.offsets)
-    state = _find_state(summary, row) or summary.find_default_state(totals)
+    state = _find_state(summary, row) or summary.find_default_state(row, totals)
     if is_nested:
         return _render_row(f"partition {row['partition']}", state, bar, tag("td"), totals, class_="nested")
     if waiting and waiting["reason"] not in _ROUTINE_REASONS and state is not TopicState.UNKNOWN:
@@ -127,7 +126,7 @@ def _render_row(name: str, state: str, bar: Html, extent: Html, totals: Totals, 
         tag("td", bar, class_="wide"),
         extent,
         render_number(size(totals.local_bytes), "Local"),
-        render_number(size(totals.remote_bytes), "Remote"),
+        render_number(size(totals.bucket_bytes), "Remote"),
         render_number(format_lag(totals.lag_ms), "Lag"),
         render_state(state),
         class_=class_,

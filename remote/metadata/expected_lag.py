@@ -22,11 +22,11 @@ class ArchiveIntervals:
 
 def find_max_record_lag_ms(nodes: Iterable[ArchiveIntervals | None]) -> int | None:
     """Return the largest normal age of a recovery point, or None if a node has no limit or does not report it."""
-    return _add_margin([node and node.records_ms for node in nodes])
+    return _add_margin([None if node is None else node.records_ms for node in nodes])
 
 
 def find_max_group_lag_ms(nodes: Iterable[ArchiveIntervals | None]) -> int | None:
-    return _add_margin([node and node.groups_ms for node in nodes])
+    return _add_margin([None if node is None else node.groups_ms for node in nodes])
 
 
 def _add_margin(intervals_ms: list[int | None]) -> int | None:

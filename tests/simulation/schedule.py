@@ -35,6 +35,7 @@ _FULL_CASES = (
     "producers_outlive_the_disk_with_the_groups_with_bucket_acks",
     "producers_outlive_the_disk_with_the_coordinator_with_wal",
     "mirror-plan",
+    "watch_reports_the_overdue_recovery_point_of_another_node",
     "watch-plan*",
     "watch_has_no_false_alarm_from_*",
     "mirror_has_no_false_alarm_from_retention",

@@ -53,7 +53,7 @@ class PartitionRow(TypedDict):
     oldest_unarchived_ms: int | None
     """Unlike `oldest_uncopied_ms`, it includes Kafka's active segment in watch mode, and the source in mirror mode."""
     logged_to: int | None
-    """The offset below which the bucket has the log, in segments or in the write-ahead log. None without a WAL."""
+    """The offset below which the bucket has the log, in segments or in the write-ahead log. None if unknown."""
     logged_bytes: int | None
     """An estimate of what the WAL adds to the segments."""
     at_risk_ms: int | None

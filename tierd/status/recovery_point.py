@@ -6,11 +6,14 @@ from enum import StrEnum
 
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
+from tierd.config.topic_settings import HOUR_MS
 from tierd.status.document import Row
 from tierd.status.text import age
 
 _NOTABLE_STEP_MS = 10_000
 """Transactions alone can move a cut back by this much."""
+_UNBOUNDED_FIRST_POINT_MS = HOUR_MS
+"""How long a first point may take if the settings do not limit the age of later ones."""
 
 
 class RecoveryState(StrEnum):
@@ -63,7 +66,13 @@ class RecoveryStatus:
         return asdict(self) | {
             "age_ms": _find_age_ms(self.time_ms, now_ms),
             "group_snapshot_age_ms": _find_age_ms(self.group_snapshot_ms, now_ms),
+            "awaits_first_point": self.awaits_first_point(now_ms),
         }
+
+    def awaits_first_point(self, now_ms: int) -> bool:
+        """Return whether a refusal is only due to a daemon, topic or partition within its first interval."""
+        limit_ms = self.max_age_ms or _UNBOUNDED_FIRST_POINT_MS
+        return self.awaited_since_ms is not None and now_ms - self.awaited_since_ms <= limit_ms
 
 
 def _find_age_ms(time_ms: int | None, now_ms: int) -> int | None:
@@ -112,6 +121,8 @@ def _list_details(row: Row) -> Iterator[str]:
         yield "includes the write-ahead log"
     elif (hold := describe_hold(row)) is not None:
         yield hold
+    if row.get("awaits_first_point"):
+        yield "this is normal until the first upload of a new daemon, topic or partition"
     if topics := row["unarchived_topics"]:
         others = f" and {counted(len(topics) - 1, 'more topic')}" if topics[1:] else ""
         yield f"incomplete: nothing is archived of {topics[0]}{others}"

@@ -1,13 +1,10 @@
 """Decides whether the recovery point of a Kafka cluster's archive is a problem. No I/O."""
 
-from tierd.config.topic_settings import HOUR_MS
 from tierd.status.problems import Problem, ProblemKind
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus, describe_hold
 from tierd.status.text import age
 
 _PLACE = "recovery point"
-_UNBOUNDED_FIRST_POINT_MS = HOUR_MS
-"""How long a first point may take if the settings do not limit the age of later ones."""
 
 
 def find_recovery_problem(status: RecoveryStatus, now_ms: int) -> Problem | None:
@@ -28,14 +25,9 @@ def _describe_fault(status: RecoveryStatus, now_ms: int) -> str | None:
     match status.state:
         case RecoveryState.UNKNOWN:
             return f"cannot be determined: {status.error}"
-        case RecoveryState.REFUSED if not _awaits_first_point(status, now_ms):
+        case RecoveryState.REFUSED if not status.awaits_first_point(now_ms):
             return f"a consistent recovery of all topics is refused{cause}"
         case RecoveryState.AVAILABLE if status.time_ms is not None and status.max_age_ms is not None:
             if (age_ms := now_ms - status.time_ms) > status.max_age_ms:
                 return f"{age(age_ms)} old, although the settings explain at most {age(status.max_age_ms)}{cause}"
     return None
-
-
-def _awaits_first_point(status: RecoveryStatus, now_ms: int) -> bool:
-    limit_ms = status.max_age_ms or _UNBOUNDED_FIRST_POINT_MS
-    return status.awaited_since_ms is not None and now_ms - status.awaited_since_ms <= limit_ms

@@ -5,7 +5,7 @@ Messages may contain any text from users and servers. Pass them through `text.sa
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import TypeVar
 
@@ -270,8 +270,8 @@ class Summary:
             topic = self.topics[row["topic"]] = TopicSummary(row["topic"])
         topic.rows.append(row)
         topic.totals.add(totals)
-        self.totals.add(totals)
         topic.state = self.find_default_state(row, topic.totals)
+        self.totals.add(replace(totals, has_unknown_lag=False) if topic.state is TopicState.DELETED else totals)
 
     def _mark_delaying_partition(self) -> None:
         row, text = self.document["recovery_point"], self.recovery

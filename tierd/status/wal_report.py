@@ -43,6 +43,16 @@ def build_running_row(status: WalStatus, partitions: Sequence[PartitionRow], now
     )
 
 
+def set_logged_end(row: PartitionRow, logged_end: int) -> None:
+    """Set `logged_to`, and `logged_bytes` as if all local records had one size."""
+    local_start, end = row["local_start"], row["log_end"]
+    if local_start is None or end is None:
+        return
+    uploaded_end = max(row["copied_to"] or 0, local_start)
+    logged_to = row["logged_to"] = min(max(logged_end, row["copied_to"] or 0, row["log_start"] or 0), end)
+    row["logged_bytes"] = (row["local_bytes"] or 0) * max(0, logged_to - uploaded_end) // max(1, end - local_start)
+
+
 def find_largest_lag_ms(partitions: Iterable[PartitionRow]) -> int | None:
     """Return the age of their oldest record that is in no uploaded segment: 0 if there is none, or None if unknown."""
     totals = Totals()

@@ -11,7 +11,13 @@ from tierd.base.ids import TopicPartition
 from tierd.remote.store_factory import Bucket
 from tierd.status.document import PartitionRow, WalRow
 from tierd.status.problems import Problem
-from tierd.status.wal_report import create_wal_problem, create_wal_row, find_largest_lag_ms, name_lagging
+from tierd.status.wal_report import (
+    create_wal_problem,
+    create_wal_row,
+    find_largest_lag_ms,
+    name_lagging,
+    set_logged_end,
+)
 
 
 def read_current_tail(bucket: Bucket) -> WalTail:
@@ -37,13 +43,26 @@ def build_remote_row(tail: WalTail, now_ms: int) -> WalRow | None:
     return create_wal_row(now_ms, last_cut_ms=tail.cut_ms, behind=names)
 
 
-def build_stopped_row(tail: WalTail, partitions: Iterable[PartitionRow], interval_ms: int, now_ms: int) -> WalRow:
-    """Compare the local logs with the last cut. If the WAL is damaged, only the uploaded segments count."""
+def _find_logged_ends(tail: WalTail) -> dict[tuple[str | None, int], int]:
+    """By topic id and partition. If the WAL is damaged, only the uploaded segments count."""
     states = () if list_tail_problems(tail) else tail.state.values()
-    logged_ends = {(str(state.part.topic_id), state.part.partition): state.logged_end for state in states}
-    behind = [
-        row for row in partitions if row["log_end"] != logged_ends.get((str(row["topic_id"]), row["partition"]), 0)
-    ]
+    return {(str(state.part.topic_id), state.part.partition): state.logged_end for state in states}
+
+
+def add_logged_ends(tail: WalTail, partitions: Iterable[PartitionRow], *, is_mirror: bool) -> None:
+    """Add what the WAL has of a stopped daemon's logs. A mirror's source may have had more since."""
+    logged_ends = _find_logged_ends(tail)
+    for row in partitions:
+        if (logged_end := logged_ends.get((row["topic_id"], row["partition"]))) is not None:
+            set_logged_end(row, logged_end)
+            if logged_end == row["log_end"] and not is_mirror:
+                row["at_risk_ms"] = 0
+
+
+def build_stopped_row(tail: WalTail, partitions: Iterable[PartitionRow], interval_ms: int, now_ms: int) -> WalRow:
+    """Compare the local logs with the last cut."""
+    logged_ends = _find_logged_ends(tail)
+    behind = [row for row in partitions if row["log_end"] != logged_ends.get((row["topic_id"], row["partition"]), 0)]
     return create_wal_row(
         now_ms,
         interval_ms=interval_ms,

@@ -10,7 +10,7 @@ from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.archive.inventory.scan_depth import FOR_LISTING
 from tierd.archive.inventory.scan_options import FOR_STATUS
 from tierd.archive.inventory.temporary_inventory import open_inventory
-from tierd.archive.inventory.wal_status import build_stopped_row, list_tail_problems, read_current_tail
+from tierd.archive.inventory.wal_status import add_logged_ends, build_stopped_row, list_tail_problems, read_current_tail
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.config.model import Settings
@@ -52,6 +52,7 @@ def _add_wal_status(document: StatusDocument, settings: Settings, interval_ms: i
         document["wal"] = create_wal_row(clock.now_ms(), interval_ms=interval_ms, error=str(error))
     else:
         document["wal"] = build_stopped_row(tail, document["partitions"], interval_ms, clock.now_ms())
+        add_logged_ends(tail, document["partitions"], is_mirror=describe_mode(document["mode"]).mirrors_cluster)
         document["problems"] += [problem.row() for problem in list_tail_problems(tail)]
 
 

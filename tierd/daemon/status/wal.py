@@ -6,10 +6,9 @@ from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN
 from tierd.broker.monitoring.refused_writes import list_unacknowledged_topics
-from tierd.broker.partitions.partition import Partition
 from tierd.status.document import PartitionRow, WalRow
 from tierd.status.problems import Problem
-from tierd.status.wal_report import build_running_row, find_wal_problem
+from tierd.status.wal_report import build_running_row, find_wal_problem, set_logged_end
 from tierd.tierer.client import TiererClient
 from tierd.web.metrics import Sample
 
@@ -26,26 +25,13 @@ async def add_logged_offsets(broker: Broker, rows: Sequence[PartitionRow]) -> No
         return
     async for row in iter_yielding(rows, PARTITIONS_PER_TURN):
         partition = broker.partitions.get(row["topic"], row["partition"])
-        if partition is None or not partition.tiered or row["offline"] or row["log_end"] is None:
+        if partition is None or not partition.tiered or row["offline"]:
             continue
-        row["logged_to"] = min(
-            max(partition.logged_end, partition.copied_to or 0, partition.log.log_start), row["log_end"]
-        )
-        row["logged_bytes"] = _estimate_logged_bytes(partition)
+        set_logged_end(row, partition.logged_end)
         is_logged = row["logged_to"] == row["log_end"]
         if partition.id not in status.behind and (is_logged or status.pending_ms):
             unfetched_ms = 0 if broker.source is None else broker.source.find_unfetched_ms(partition.id)
             row["at_risk_ms"] = max(unfetched_ms, 0 if is_logged else status.pending_ms)
-
-
-def _estimate_logged_bytes(partition: Partition) -> int:
-    """Assume that the records which are in no uploaded segment have equal sizes."""
-    log = partition.log
-    start = max(partition.copied_to or 0, log.local_start)
-    if partition.logged_end <= start or log.log_end <= start:
-        return 0
-    uploaded_bytes = sum(segment.size_bytes for segment in log.closed() if segment.base < start)
-    return (log.size_bytes - uploaded_bytes) * (min(partition.logged_end, log.log_end) - start) // (log.log_end - start)
 
 
 def list_wal_problems(broker: Broker, tierer: TiererClient | None) -> list[Problem]:

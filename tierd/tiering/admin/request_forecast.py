@@ -35,6 +35,7 @@ _HEADS_PER_EXPIRY = 3
 _LISTS_PER_POLL = 4
 """Group offsets, topic settings, ACLs and topic ids."""
 _LISTS_PER_RECOVERY_READ = 4
+"""Node reports, topic files, topic settings and group offsets."""
 _LISTS_PER_SCAN = 4
 """Claims, topic files, topic ids and notices."""
 

@@ -198,7 +198,7 @@ def _explain_bucket_size(summary: Summary) -> str:
         return "not known"
     has_gaps = any(row["remote_gaps"] for row in summary.document["partitions"])
     segments = "uploaded segments, including lost ones" if has_gaps else "uploaded segments"
-    return f"{size(totals.logged_bytes)} in the {WAL_NAME}, the rest in {segments}" if totals.logged_bytes else segments
+    return f"{segments}, and {size(totals.logged_bytes)} in the {WAL_NAME}" if totals.logged_bytes else segments
 
 
 def _render_tile(title: str, value: str, detail: str) -> Html:

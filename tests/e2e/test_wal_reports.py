@@ -50,7 +50,11 @@ def test_every_report_knows_the_wal(daemon, bucket, address, capsys):
     def run(*words):
         return tierd(capsys, *words, *daemon.location_args).out
 
+    def check_logged(row):
+        assert (row["logged_to"], row["logged_bytes"], row["at_risk_ms"]) == (row["log_end"], row["local_bytes"], 0)
+
     assert daemon.partition("orders")["oldest_unarchived_ms"] is not None
+    check_logged(daemon.partition("orders"))
     assert "write-ahead log: every 200ms, last cut" in get(address, "/")
     assert "\ntierd_wal_at_risk_seconds " in get(address, "/metrics")
     assert "billed indefinitely" in doctor(capsys, *daemon.location_args).text("wal")
@@ -61,6 +65,7 @@ def test_every_report_knows_the_wal(daemon, bucket, address, capsys):
 
     assert daemon.stop() == 0
     assert "Recovery point: now" in run("status")
+    check_logged(json.loads(run("status", "--json"))["partitions"][0])
     assert "write-ahead log: last cut" in tierd(capsys, "status", "--remote", bucket.url).out
 
     store = bucket.bucket.store

@@ -323,6 +323,8 @@ class WatchLedger(ClusterLedger):
         if partition.is_rewound:
             self._follow_truncations(history, partition)
         self._follow_lost_epochs(history, partition)
+        if partition.topic.is_deleted:
+            self._follow_last_records(history, partition)
         if erased_to := self._erased_to[history, partition.number]:
             # After a truncation, a batch that spans the offset is in a displaced topic. The next one may span its end.
             start = erased_to
@@ -330,6 +332,12 @@ class WatchLedger(ClusterLedger):
                 start = max(start, batch.stop) if batch.base < start else start
             self.deleted_below[history, partition.number] = start
         super()._follow_partition(history, partition)
+
+    def _follow_last_records(self, history, partition):
+        """The archive may have an unacknowledged record of the last leader's log, and any other as unverified."""
+        for item in (item for item in partition.written if not item.is_acknowledged and item.record.value is not None):
+            if partition.is_current(item) or self._is_unverified(self.describe(history, partition, item)):
+                self._follow_record(history, partition, item).removed_by = Removal.DELETION.value
 
     def _follow_truncations(self, history, partition):
         discarded = (batch.base for batch in partition.appended if not partition.has_batch(batch))

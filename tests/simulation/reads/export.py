@@ -1,5 +1,6 @@
 """`tierd export` to a directory, interrupted and resumed while the archive changes."""
 
+import json
 import shutil
 from collections import defaultdict
 from datetime import UTC, datetime
@@ -47,11 +48,22 @@ def check_export(topic, rng, advance, selection=None):
     shutil.rmtree(directory, ignore_errors=True)
 
 
+def _find_unrenamed(directory):
+    """Return the temporary files that a killed run has committed, by their final path. The next run renames them."""
+    progress = directory / ".tierd-export"
+    lines = progress.read_text().splitlines(keepends=True) if progress.exists() else []
+    commits = (json.loads(line) for line in lines[1:] if line.endswith("\n"))
+    final_paths = (directory / file["name"] for commit in commits for file in commit["files"])
+    temporary = {path: directory / f".{path.stem}.tmp" for path in final_paths}
+    return {path: source for path, source in temporary.items() if source.exists()}
+
+
 def _read_files(directory):
-    """Return the records that a query of all files sees, by partition and in the order of the file names."""
+    """Return the records of all committed files, by partition and in the order of the file names."""
     written = defaultdict(list)
-    for path in sorted(directory.rglob("part-*.jsonl"), key=lambda path: path.name):
-        for partition, record in parse_lines(path.read_text()):
+    files = {**_find_unrenamed(directory), **{path: path for path in directory.rglob("part-*.jsonl")}}
+    for path in sorted(files, key=lambda path: path.name):
+        for partition, record in parse_lines(files[path].read_text()):
             date = datetime.fromtimestamp(record.timestamp_ms / 1000, UTC).strftime("date=%Y-%m-%d")
             if path.parent not in (directory, directory / date):
                 raise Violation(f"8: {path} has {record}")

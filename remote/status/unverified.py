@@ -38,7 +38,8 @@ _DESCRIPTIONS: dict[str, str] = {
         "the log lacked them when tierd first saw the partition, but Kafka may have had them after archiving began"
     ),
     UnverifiedReason.UNKNOWN_END: (
-        "Kafka deleted the topic before tierd had confirmed its end, so its last records may be missing"
+        "Kafka deleted the topic before tierd had confirmed its end, so its last records may be missing, or may not "
+        "have been acknowledged"
     ),
     UnverifiedReason.CONTINUITY: (
         "they could not be compared with Kafka's log after an interruption, so a truncation may have replaced them"

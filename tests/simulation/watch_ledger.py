@@ -334,9 +334,9 @@ class WatchLedger(ClusterLedger):
         super()._follow_partition(history, partition)
 
     def _follow_last_records(self, history, partition):
-        """The archive may have an unacknowledged record of the last leader's log, and any other as unverified."""
+        """The archive may have an unacknowledged record of a deleted topic, but only in an unverified range."""
         for item in (item for item in partition.written if not item.is_acknowledged and item.record.value is not None):
-            if partition.is_current(item) or self._is_unverified(self.describe(history, partition, item)):
+            if self._is_unverified(self.describe(history, partition, item)):
                 self._follow_record(history, partition, item).removed_by = Removal.DELETION.value
 
     def _follow_truncations(self, history, partition):

@@ -74,8 +74,10 @@ def require_no_false_alarm(reader, topics, selection, report):
     for partition, start, stop in report.missing:
         references = [topic.read(is_committed=selection.is_committed) for topic in topics]
         known = (one for reference in references for one in reference.report.missing if one.partition == partition)
-        is_deleted = len(topics) > 1 and any(start < topic.offsets.get(partition, range(0)).start for topic in topics)
-        if not is_deleted and not any(one.start < stop and start < one.stop for one in known):
+        archived = [topic.offsets.get(partition, range(0)) for topic in topics]
+        is_deleted = len(topics) > 1 and any(start < offsets.start for offsets in archived)
+        is_truncated = archived[-1].stop <= start < archived[0].stop  # between two runs
+        if not (is_deleted or is_truncated) and not any(one.start < stop and start < one.stop for one in known):
             raise Violation(f"5: {reader} cannot read {topics[-1]}-{partition} from offset {start}, but cat can")
 
 

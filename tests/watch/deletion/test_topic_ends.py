@@ -241,7 +241,7 @@ async def test_last_leader_uploads_the_unconfirmed_records_at_once(watched, is_b
     assert watched.failures == []
     await watched.cycle()
     assert (watched.segments[-1].next_base, watched.failures) == (5, [])
-    assert await report(watched) == ([], [])
+    assert await report(watched) == ([], [("orders", 0, 2, None, "unknown end")])
 
 
 async def strand_records_of_hidden_topic(watched):

@@ -1,7 +1,8 @@
 """Has the last records of a deleted topic uploaded, which the cluster can no longer confirm. Event loop only.
 
-The last leader's log has no record that an election could still truncate, so its pins need no confirmation. The pins of
-any other replica wait for that node. If they are still needed then, they are uploaded as an unverified range.
+The last leader's node uploads its log at once. The pins of any other replica wait for that node, and are uploaded only
+if they are still needed then. The unconfirmed records are an unverified range, unless the leader had no in-sync
+follower: otherwise they may be above the high watermark, or an election may just have discarded them.
 """
 
 from collections.abc import Sequence
@@ -29,12 +30,9 @@ class DeletedPins:
     poller: ClusterPoller
     pin_manager: PinManager
 
-    async def accept_final_log(self, part: PartitionId, *, is_confirmed: bool) -> None:
-        """Call this for a partition that the broker led until its deletion. Raises DiskFull, OSError.
-
-        *is_confirmed* states that no other broker can have replaced it as the leader.
-        """
-        if not is_confirmed:
+    async def accept_final_log(self, part: PartitionId, *, is_replicated: bool) -> None:
+        """Call this for a partition that the broker led until its deletion. Raises DiskFull, OSError."""
+        if is_replicated:
             await self._record_unverified([item for item in self.pin_manager.stranded.records if item.part == part])
         await self.poller.run_in_thread(partial(self.pin_manager.vouch_for_final_log, part))
 

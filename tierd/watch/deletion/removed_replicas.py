@@ -88,6 +88,7 @@ class _Removal(NamedTuple):
     replica: Replica
     log: FinalLog
     seen_ms: int
+    is_replicated: bool
 
 
 @dataclass(slots=True)
@@ -128,7 +129,8 @@ class RemovedReplicas:
             if not is_known and not replica.is_provisional and (not state or state.is_in_sync):
                 with suppress(OSError):  # Kafka has deleted the files, so the end is unknown
                     log = await self.poller.run_in_thread(partial(self._read_log, replica, state))
-                    self._undecided[replica.id] = _Removal(replica, log, self.context.clock.monotonic_ms())
+                    now_ms, is_replicated = self.context.clock.monotonic_ms(), not state or state.is_replicated
+                    self._undecided[replica.id] = _Removal(replica, log, now_ms, is_replicated)
             self._states.pop(replica.id, None)
         self._read = {replica.directory for replica in removed}
         if self._undecided and self.poller.error is None:
@@ -193,7 +195,7 @@ class RemovedReplicas:
                 if log.left_out_to:
                     await self.poller.run_in_thread(partial(self.pin_manager.release_unconfirmed, part))
                 elif log.was_leader:
-                    await self.deleted_pins.accept_final_log(part, is_confirmed=log.was_in_sync)
+                    await self.deleted_pins.accept_final_log(part, is_replicated=self._undecided[part].is_replicated)
         self.deleted |= deleted
         self._undecided = {
             part: item

@@ -71,12 +71,16 @@ class ReplayPlanner:
         self.metadata: SourceMetadata
         """Set if there are `topics`."""
 
-    def plan(self, results: list[ReplayResult]) -> list[TopicReplay]:
-        """Return the topics that pass the checks which need no progress. *results* changes as in `plan_sources`."""
+    def plan(self, results: list[ReplayResult], *, is_rehearsal: bool = False) -> list[TopicReplay]:
+        """Return the topics that pass the checks which need no progress. *results* changes as in `plan_sources`.
+
+        A rehearsal for `--thaw` does not look for schema logs, because it would try every frozen segment.
+        """
         topics = self.plan_sources(results, reads_records=True)
         if not topics:
             return []
-        self._mark_schema_logs(topics)
+        if not is_rehearsal:
+            self._mark_schema_logs(topics)
         targets = self.existing | self._plan_missing(topics, self.existing)
         self._progress_topic = unless_error(targets[self._request.progress_topic])
         for topic in topics:

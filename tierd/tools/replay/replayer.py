@@ -100,7 +100,7 @@ class Replayer:
     def rehearse(self, results: list[ReplayResult], needed: NeededObjects) -> None:
         """In place of `run`, add what it would read. Raises the first error of a topic that fails its checks."""
         with self._writer:
-            if topics := self._planner.plan(results):
+            if topics := self._planner.plan(results, is_rehearsal=True):
                 self._planner.load_progress(topics, is_fenced=False)
         self._planner.refusals.raise_all()
         for result in results:

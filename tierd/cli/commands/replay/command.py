@@ -198,7 +198,11 @@ class _ReplayCommand:
             if wal is not None:
                 needed.problems += wal.failures
             replayer = Replayer(context, on_progress=lambda _: None)
-            replayer.rehearse(self._choose_topics(context.archive), needed)
+            results = self._choose_topics(context.archive)
+            if self._options.apply_settings is None:
+                replayer.rehearse(results, needed)
+            elif replayer.apply_settings(results, self._options.apply_settings) is None:  # only its cut reads segments
+                raise Refusals([*filter(None, (result.error for result in results)), *replayer.refusals]).join()
 
     def _warn(self, text: str) -> None:
         if text not in self._notes:

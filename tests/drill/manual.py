@@ -20,7 +20,7 @@ class Operator:
     def __init__(self, home, endpoint, archive_url):
         self._home = home
         endpoint.write_client_config(home, "admin").rename(home / "client.properties")
-        java = ["java", *kafka.FLAGS, "-cp", f"{kafka.jars()}/*"]
+        java = ["java", *kafka.FLAGS, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{kafka.jars()}/*"]
         programs = {"tierd": [sys.executable, "-m", "tierd"], "kafka-configs.sh": [*java, "kafka.admin.ConfigCommand"]}
         (home / "bin").mkdir()
         for name, words in programs.items():

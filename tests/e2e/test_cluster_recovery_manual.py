@@ -89,6 +89,7 @@ def shell(tmp_path: Path, cluster: Cluster) -> Shell:
         "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}",
         "ARCHIVE": build_archive(tmp_path / "bucket"),
         "PASSWORD": "secret",
+        "CLIENT_CONFIG": "client.properties",
         "LOG_DIR": str(first.data),
         "BOOTSTRAP": first.address,
         "CLUSTER_ID": str(Uuid(b"\1" * 16)),
@@ -143,7 +144,7 @@ def test_restored_broker_grows_into_a_cluster_that_survives_its_loss(cluster: Cl
     format_node, add_controller, reassign, verify, finish = code_blocks("Adding brokers")
     (describe_quorum,) = re.findall(r"`(kafka-metadata-quorum\.sh [^`]*)`", PAGES)
 
-    (retention,) = re.findall(r"to apply later: (.*)", shell.run(first, restore))
+    (retention,) = re.findall(r"(tierd replay .*)", shell.run(first, restore))
     commit_transaction(first.start().address)
     for number, node in enumerate(others, 2):
         shell.run(node, format_node)
@@ -155,7 +156,8 @@ def test_restored_broker_grows_into_a_cluster_that_survives_its_loss(cluster: Cl
     shell.run(first, reassign)
     until("the throttle is removed", lambda: "Clearing" in shell.run(first, verify), timeout_s=START_S)
     shell.run(first, finish)
-    shell.run(first, retention.replace("HOST:PORT", first.address))
+    (first.home / "client.properties").write_text("security.protocol=PLAINTEXT\n")
+    shell.run(first, retention)
 
     for topic in TOPICS:
         assert all(partition.in_sync == {1, 2, 3} for partition in cluster.partitions(topic).values())

@@ -108,6 +108,7 @@ def test_advice_after_a_failure_applies_the_acls(replay, archive, target, capsys
     assert list_acls(target) == ACLS
 
 
+@pytest.mark.full
 def test_topic_of_an_earlier_run_does_not_block_the_acls(replay, target):
     replay("temporary")
     replay(*MANUAL)

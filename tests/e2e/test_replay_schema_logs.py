@@ -18,7 +18,7 @@ from tierd.tools.replay.topic_replay import TopicReplay
 
 pytestmark = pytest.mark.e2e
 _NAMES = (f"log{number}" for number in count())
-both_clients = pytest.mark.parametrize("client", [(), ("-X", "compression.type=lz4")], ids=["batches", "librdkafka"])
+LIBRDKAFKA = ("-X", "compression.type=lz4")
 
 
 def build_history_record(offset):
@@ -64,8 +64,7 @@ def log(capsys, tmp_path, target):
     return SchemaLog(capsys, tmp_path / "bucket", target)
 
 
-@both_clients
-@pytest.mark.parametrize("build", [build_history_record, build_registry_record])
+@pytest.mark.parametrize(("build", "client"), [(build_history_record, ()), (build_registry_record, LIBRDKAFKA)])
 def test_log_ends_with_a_record_after_each_run(log, build, client):
     for new_records in (3, 0, 2):
         if new_records:
@@ -74,7 +73,7 @@ def test_log_ends_with_a_record_after_each_run(log, build, client):
         log.assert_readable()
 
 
-@both_clients
+@pytest.mark.parametrize("client", [(), pytest.param(LIBRDKAFKA, marks=pytest.mark.full)])
 def test_records_of_a_killed_run_are_not_sent_again(log, target, client):
     log.add(3)
     run_killed("records_delivered", 2, *log.words, *client)

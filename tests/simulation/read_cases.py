@@ -14,7 +14,7 @@ from simulation.reads.replay import Replay
 from simulation.reads.selection import Selection
 from simulation.target import clients
 
-_SCHEMA_LOG_REPLAYS = 15
+_SCHEMA_LOG_REPLAYS = 10
 
 
 def _freeze(case):

@@ -60,6 +60,21 @@ def check_consistent(reader, topics, recovered, cut):
                 raise Violation(f"9: {reader} lacks {entry}, acknowledged at {entry.acknowledged_ms}. Its cut: {cut}")
 
 
+def check_omitted(reader, topics, live, cut):
+    """`--live-only` names each of *topics* that is not among the *live* ones, and none was in use around the cut."""
+    named = {row["topic_id"] for row in cut["omitted_topics"]}
+    end_ms = min(cut["time_ms"], cut["end_ms"])
+    for topic in (topic for topic in topics if topic not in live):
+        kernel.count("--live-only: omitted topic")
+        if topic.id not in named:
+            raise Violation(f"9: {reader} leaves out {topic} without naming it. Its cut: {cut}")
+        if kernel.has_had_wrong_clock or any(other.ledger_name == topic.ledger_name for other in live):
+            continue
+        times_ms = [entry.acknowledged_ms for entry in topic.list_written()]
+        if times_ms and min(times_ms) + CLOCK_SKEW_MS < end_ms < max(times_ms) - CLOCK_SKEW_MS:
+            raise Violation(f"9: {reader} leaves out {topic}, which was written before and after its cut: {cut}")
+
+
 def _require_known_partitions(reader, topics, time_ms):
     """The recovery claims that everything before *time_ms* is archived, even if it then ends earlier."""
     for topic in topics:

@@ -1,9 +1,10 @@
 """`tierd replay` into a model of a cluster: killed, overtaken by a second run, and resumed on a later archive."""
 
+import shlex
 from collections import defaultdict
 
 from simulation.kernel import Violation, kernel
-from simulation.reads.cuts import check_consistent
+from simulation.reads.cuts import check_consistent, check_omitted
 from simulation.reads.frozen_archive import EXIT_FAILED, EXIT_REFUSED, Report, parse_document
 from simulation.reads.omissions import Output
 from simulation.reads.selection import Selection
@@ -13,6 +14,7 @@ from simulation.target.cluster import TargetCluster
 
 _ATTEMPTS = 3
 """A run without faults still fails if a late request of an earlier run fences it, or if a day passes."""
+_DRY_RUN_S = 300
 _LATE_REQUEST_S = 5
 """After this time, no request of an ended run takes effect."""
 
@@ -33,9 +35,13 @@ class Replay:
         self._topics = archive.topics
         self._selection = Selection()
         self._names = ["--all"]
+        self._target_names = {}
+        """By topic id, where they differ from the names in the archive."""
         self._flags = ["--groups"] * (rng.random() < 0.5)
         if is_consistent:
             self._flags.append("--consistent")
+            if rng.random() < 0.5:
+                self._select_live()
         else:
             self._flags += [flag for flag, share in _SHARES_OF_FLAGS.items() if rng.random() < share]
             if search:
@@ -47,6 +53,7 @@ class Replay:
         self._flags += rng.choice([[], [], ["-X", "batch.size=150"]])
         self._reader = " ".join(map(str, ["replay", *self._names[:1], *self._selection.words, *self._flags]))
         self._has_interrupted_run = False
+        self._next_steps = []
         self._outputs = defaultdict(self._create_output)
 
     def _select(self, topic, selection):
@@ -56,6 +63,24 @@ class Replay:
         if selection.latest_per_key and "--groups" in self._flags:
             self._flags.remove("--groups")
         selection.count("replay")
+
+    def _select_live(self):
+        """A dry run names the topics, and every later run must have the same ones."""
+        words = "--all", *self._archive.exclusions, "--consistent", "--live-only", "--bootstrap", self._target.address
+        process = self._archive.start("replay", *words, "--dry-run")
+        process.wait(_DRY_RUN_S)
+        document = {} if process.is_alive else parse_document(process)
+        if "topics" not in document:
+            return
+        targets = {row["topic"]: row["target"] for row in document["topics"]}
+        live = [topic for topic in self._topics if topic.name in targets]
+        check_omitted("replay --live-only", self._topics, live, document["consistent"])
+        self._topics = live
+        self._target_names = {topic.id: targets[topic.name] for topic in live}
+        self._flags.append("--live-only")
+
+    def _name_target(self, topic):
+        return self._target_names.get(topic.id, topic.name)
 
     def _create_output(self):
         if self._selection.latest_per_key:
@@ -71,18 +96,41 @@ class Replay:
         standby = ["--standby"] * is_standby
         for _ in range(rng.randint(0, 4)):
             rng.choice([self._run_interrupted] * 5 + [self._run_overtaken, self._run])(*standby)
-            if is_standby or not self._is_consistent:  # only a standby can continue to a later cut
+            can_continue = is_standby or not self._is_consistent  # only a standby can continue to a later cut
+            if can_continue and "--live-only" not in self._flags:
                 self._follow(self._advance())
         if "--groups" not in self._flags and not self._selection.latest_per_key:
             self._run(*standby)  # the offsets are then inside the spans that the checkpoints describe
             self._flags.append("--groups")
         self._run()
+        if rng.random() < 0.2:
+            self._apply_settings()
 
     def check_rerun(self):
         """Complete one run, and another on the next archive."""
         self._run()
         self._follow(self._advance())
         self._run()
+
+    def _apply_settings(self):
+        """The printed commands change nothing but settings, and leave none to apply."""
+        commands = [shlex.split(command) for step in self._next_steps for command in step["commands"]]
+        commands = [words[1:] for words in commands if "--apply-settings" in words]
+        if not commands:
+            return
+        kernel.sleep(_LATE_REQUEST_S)
+        before = self._read_target()
+        for words in (*commands, commands[-1]):
+            process = self._archive.run(*words)
+            if process.exit_code != 0:
+                raise Violation(
+                    f"3: {words}, printed by {self._reader}, exited with {process.exit_code}: {process.err}"
+                )
+        if any(row["applied"] for row in parse_document(process)["topics"]) or self._read_target() != before:
+            raise Violation(
+                f"3: {commands}, printed by {self._reader}, changed records or left settings: {process.out}"
+            )
+        kernel.count("replay --apply-settings")
 
     def _follow(self, archive):
         """An operator must delete the target of a topic that was replaced. The replay keeps the old archive instead."""
@@ -100,7 +148,7 @@ class Replay:
             self._outputs[topic.id].add_run(topic)
             if self._is_consistent:
                 self._outputs[topic.id].add_hidden(topic)
-            self._target.add_partitions(topic.name, len(topic.offsets))
+            self._target.add_partitions(self._name_target(topic), len(topic.offsets))
         options = *self._selection.words, *self._flags, *flags
         exclusions = self._archive.exclusions if "--all" in self._names else ()
         return "replay", *self._names, *exclusions, "--bootstrap", self._target.address, *options
@@ -150,6 +198,9 @@ class Replay:
         if "complete" not in document or "refused" in document:
             return False
         results = {result["topic"]: result for result in document.get("topics", [document])}
+        self._next_steps = document["next_steps"]
+        if "--live-only" in self._flags and results.keys() != {topic.name for topic in self._topics}:
+            raise Violation(f"9: {self._reader} selected {list(results)}, unlike its dry run")
         for topic in self._topics:
             if not results[topic.name].get("error"):
                 self._check_topic(topic, results[topic.name], written[topic], document["consistent"])
@@ -162,7 +213,7 @@ class Replay:
         if self._is_consistent:
             records = {topic: _without_positions(written[topic]) for topic in self._topics}
             check_consistent(self._reader, self._topics, records, document["consistent"])
-        for flag in (flag for flag in ("--consistent", *_SHARES_OF_FLAGS) if flag in self._flags):
+        for flag in (flag for flag in ("--consistent", "--live-only", *_SHARES_OF_FLAGS) if flag in self._flags):
             kernel.count(f"replay {flag}")
         is_resumed = any(result["earlier_records"] and result["records"] for result in results.values())
         kernel.count("replay: resumed" if is_resumed else "replay: complete")
@@ -178,7 +229,9 @@ class Replay:
         for topic in self._topics:
             output = self._outputs[topic.id]
             written[topic] = {
-                partition: self._match(topic, partition, self._target.read_committed(topic.name, partition))
+                partition: self._match(
+                    topic, partition, self._target.read_committed(self._name_target(topic), partition)
+                )
                 for partition in topic.offsets
             }
             output.check_written(_without_positions(written[topic]))
@@ -209,15 +262,16 @@ class Replay:
             self._check_prefix(topic, records, report)
         if self._is_schema_log(topic) and written[0]:
             self._check_schema_log(topic, result)
+        name = self._name_target(topic)
         rows = {(row["group"], row["partition"]): row for row in result["groups"]}
         for partition, pairs in written.items():
             for group in self._commits.GROUPS:
                 row = rows.get((group, partition))
-                offset = self._target.group_offsets[group].get((topic.name, partition))
+                offset = self._target.group_offsets[group].get((name, partition))
                 where = f"{self._reader} gives {group} offset {offset} in {topic}-{partition}"
                 if offset is not None:
                     kernel.count("replay: group offset")
-                    unread = {one[1:] for one in self._target.read_committed(topic.name, partition) if one[0] >= offset}
+                    unread = {one[1:] for one in self._target.read_committed(name, partition) if one[0] >= offset}
                     passed = [record for at, record in pairs if at < offset and record[1:] not in unread]
                     self._commits.require_read(where, group, topic, partition, passed, self._find_groups_ms(row, cut))
                 self._check_translation(where, (group, topic.id, partition), row, offset, pairs)
@@ -228,7 +282,7 @@ class Replay:
 
     def _check_schema_log(self, topic, result):
         """Only a killed or overtaken run can leave its marker at the end, and the next one must say so."""
-        partition = self._target.topics[topic.name].partitions[0]
+        partition = self._target.topics[self._name_target(topic)].partitions[0]
         if any(transaction for _, transaction in partition.batches):
             raise Violation(f"3: {self._reader} wrote the schema log {topic} in a transaction")
         is_reported = result["final_marker"] is not None

@@ -107,6 +107,15 @@ class _Admin(_Client):
 
         return {topic.topic: self._request(create, topic) for topic in topics}
 
+    def incremental_alter_configs(self, resources, *, validate_only, **_):
+        def alter(resource):
+            topic = self._find(resource.name)
+            changed = topic.settings | {entry.name: entry.value for entry in resource.incremental_configs}
+            if not validate_only:
+                topic.settings = {name: value for name, value in changed.items() if value is not None}
+
+        return {resource: self._request(alter, resource) for resource in resources}
+
     def list_offsets(self, specs, isolation_level, **_):
         def find(name):
             partition = self._find(name.topic).partitions[name.partition]

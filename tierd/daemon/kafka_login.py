@@ -15,6 +15,7 @@ Both problems have a grace period, so the password can be changed first in Kafka
 
 import asyncio
 import logging
+import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
@@ -133,7 +134,7 @@ class KafkaLoginMonitor:
     def _read_if_changed(self) -> _Login | None:
         """Blocks. Raises UsageError. A file that is gone is not read, nor a pipe, which the startup has emptied."""
         file = self._source.client_config
-        if file is not None and not file.is_file():
+        if file is not None and not os.path.isfile(file):  # unlike Path.is_file, it never raises
             return None
         properties = load_source_properties(self._source)
         if properties == self._in_use.properties:

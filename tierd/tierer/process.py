@@ -47,8 +47,10 @@ class TiererProcess:
         """Unwound on Stop, after all background tasks have ended."""
         self.tasks: list[asyncio.Task[None]] = []
         """Background tasks, which are cancelled on Stop."""
+        self._mode = mode
+        self._reconfigured: m.Reconfigure | None = None
         rpc.register(
-            m.Configure.handled_by(lambda request, _: mode(self, request.options)),
+            m.Configure.handled_by(self._configure),
             m.Reconfigure.handled_by(self._reconfigure),
             m.Ping.handled_by(self._get_health),
             m.Stop.handled_by(self._stop),
@@ -89,7 +91,13 @@ class TiererProcess:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fatal(error)
 
+    async def _configure(self, request: m.Configure, call: Call) -> None:
+        await self._mode(self, request.options)
+        if self._reconfigured is not None:  # it has arrived before all hooks were registered
+            self._reconfigure(self._reconfigured, call)
+
     def _reconfigure(self, request: m.Reconfigure, _: Call) -> None:
+        self._reconfigured = request
         for hook in self.reconfigure_hooks:
             hook(request.options)
 

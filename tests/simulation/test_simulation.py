@@ -157,6 +157,18 @@ def test_checker_notices_offsets_from_a_snapshot(scenario):
 
 
 @pytest.mark.slow
+def test_routine_work_raises_no_alarm():
+    assert_passed(simulate("mirror_routine:1", "watch_routine:1"))
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("seed", ["mirror_routine:2", "watch_routine:2"])
+def test_a_day_of_routine_work_raises_no_alarm(seed, monkeypatch):
+    monkeypatch.setenv("ROUTINE_MINUTES", str(24 * 60))
+    assert_passed(simulate(seed))
+
+
+@pytest.mark.slow
 def test_fixed_short_seeds_pass():
     versioned = "own_versions:15", "mirror_versions:2", "watch_versions:31"
     assert_passed(simulate(*versioned, "own_clients:1", "mirror_outages:1", "watch_outages:1"))

@@ -4,13 +4,16 @@ import json
 
 import pytest
 
+from kit.fault_injection.killed_replay import run_killed
 from kit.harnesses.cli import tierd
 from kit.harnesses.kafka_metadata import commit
+from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import WAIT_S, SourceTopic, Target, topic_acl
 from kit.harnesses.source_check import produce
 from kit.servers import daemon, secured_daemon
 from tierd.kafka_client.cluster_requests import ClusterRequests, ErrorResponse
 from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.storage.format.records import Record
 from tierd.tools.replay.topic_replay import TopicReplay
 from tierd.wire.errors import ErrorCode
 
@@ -134,3 +137,11 @@ def test_what_the_archive_or_the_target_lacks_is_named(source, tmp_path, capsys)
         assert [Target(running.address).committed(group, "t") for group in ("app", "workers")] == [{0: 1}, {}]
         done = tierd(capsys, *words, "--group", "app")
         assert (done.code, "secret" in done.err) == (0, False)
+
+
+def test_uncounted_records_of_a_schema_log_are_not_foreign(replay, source, target, requests):
+    source.add([Record(3, T0_MS, b'{"keytype":"NOOP"}', None)])
+    run_killed("records_delivered", 2, "replay", "t", "--remote", source.url, "--bootstrap", target.address)
+    assert target.read("t")
+    replay("--acls")
+    assert set(requests.describe_acls()) == {ALLOW, DENY}

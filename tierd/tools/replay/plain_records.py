@@ -4,7 +4,7 @@ See `progress.py` for the whole rule and its terms. Such *plain* records go only
 (`schema_logs.py`). They are in the target before the checkpoint that counts them, so a run that is killed leaves
 *uncounted* records after the last span. These steps take the place of the transaction:
 
-1. Before the first plain record, a checkpoint says that the replay has such records.
+1. Before the first plain record, a checkpoint stores the target's end offset, from which such records may follow.
 2. They are sent with the producer id and epoch of the transactions, so the leader drops a retried batch.
 3. A later run compares the uncounted records with those that it has to send. It adds the ones that it finds to its
    checkpoints, and does not send them.

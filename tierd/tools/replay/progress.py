@@ -199,8 +199,8 @@ class Progress:
     The first checkpoint and the first one of each summary have it."""
     after_unknown: bool = False
     """Whether records were sent after committed ones that no checkpoint describes, which they may repeat."""
-    has_plain_records: bool = False
-    """Whether records may have been sent outside of the transactions, and so before their checkpoint."""
+    plain_from: int | None = None
+    """The target offset from which records may have been sent outside of transactions, before their checkpoint."""
 
     @property
     def records(self) -> int:
@@ -228,7 +228,7 @@ class Progress:
         self.unevaluated += later.unevaluated
         self.bounds = self.bounds or later.bounds
         self.after_unknown |= later.after_unknown
-        self.has_plain_records |= later.has_plain_records
+        self.plain_from = later.plain_from if self.plain_from is None else self.plain_from
 
     def replace_with(self, summary: Iterable["Progress"]) -> None:
         """Continue with the checkpoints of a *summary* that has been stored."""
@@ -260,6 +260,8 @@ class TargetHistory:
     """Set if this run restarts. It must be stored before anything else."""
     start_offsets: Mapping[int, int] = field(default_factory=dict)
     """The target's log start offsets."""
+    end_offsets: Mapping[int, int] = field(default_factory=dict)
+    """The target's end offsets before this run."""
     empty_ends: Mapping[int, int] | None = None
     """The target's end offsets, if this run has required it to be empty."""
     has_unknown_records: bool = False
@@ -337,8 +339,8 @@ def encode_checkpoint(
         document["bounds"] = asdict(step.bounds)
     if step.after_unknown:
         document["after_unknown"] = True
-    if step.has_plain_records:
-        document["plain"] = True
+    if step.plain_from is not None:
+        document["plain_from"] = step.plain_from
     if step.left_out:
         document |= {"version": _EXTENDED_VERSION, "left_out": sorted(step.left_out)}
     if summary is not None:
@@ -526,7 +528,7 @@ def _parse_step(document: dict[str, Any]) -> Progress:
         unevaluated=int(document.get("unevaluated", 0)),
         bounds=_parse_bounds(document["bounds"]) if "bounds" in document else None,
         after_unknown=bool(document.get("after_unknown")),
-        has_plain_records=bool(document.get("plain")),
+        plain_from=int(document["plain_from"]) if "plain_from" in document else None,
     )
 
 

@@ -74,7 +74,7 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
         unevaluated=progress.unevaluated,
         bounds=progress.bounds,
         after_unknown=progress.after_unknown,
-        has_plain_records=progress.has_plain_records,
+        plain_from=progress.plain_from,
     )
     return [
         totals,

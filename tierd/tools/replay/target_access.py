@@ -12,6 +12,7 @@ from tierd.base.text import counted, list_some
 from tierd.config.topic_precedence import COMPACTED_INTERNAL_TOPICS
 from tierd.remote.metadata.topic_files import list_topic_keys
 from tierd.remote.store_factory import Bucket
+from tierd.tools.replay.plain_records import PLAIN_PARTITION
 from tierd.tools.replay.progress import ProgressRecord, parse_history
 from tierd.tools.replay.request import AccessResult
 from tierd.tools.replay.target_cluster import TargetError
@@ -181,6 +182,7 @@ def _find_first_offsets(
         replays = parse_history(records, target.name, target.topic_id, is_unwritten=False).replays
     except StartRefused:
         return {}
-    spans = (span for key, progress in replays.items() if key.topic_id in source_ids for span in progress.spans)
-    starts = [(span.partition, span.target_start) for span in spans]
+    own = [progress for key, progress in replays.items() if key.topic_id in source_ids]
+    starts = [(span.partition, span.target_start) for progress in own for span in progress.spans]
+    starts += [(PLAIN_PARTITION, progress.plain_from) for progress in own if progress.plain_from is not None]
     return dict(sorted(starts, reverse=True))  # the lowest offset of a partition comes last, and wins

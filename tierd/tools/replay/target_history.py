@@ -60,6 +60,7 @@ class _TargetState:
         is_unwritten = not any(self.ends.values())
         history = parse_history([*self.records, *more], topic.name, topic.topic_id, is_unwritten=is_unwritten)
         history.start_offsets = self.starts
+        history.end_offsets = self.ends
         return history
 
 
@@ -165,7 +166,7 @@ class HistoryLoader:
         starts: dict[tuple[str, int], int] = {}
         for key, history in resumed.items():
             for partition, start in rerun_checks.find_unknown_starts(history, states[key].ends).items():
-                is_compared_later = partition == PLAIN_PARTITION and history.replays[key].has_plain_records
+                is_compared_later = partition == PLAIN_PARTITION and history.replays[key].plain_from is not None
                 if not is_compared_later:
                     starts[key.target, partition] = start
         resumed_states = {key.target: states[key] for key in resumed}

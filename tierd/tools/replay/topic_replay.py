@@ -247,15 +247,15 @@ class TopicReplay:
         selection = self._request.selection
         if selection.limit is not None:
             selection = replace(selection, limit=max(0, selection.limit - self._progress.records))
-        return self._read(
-            replace(selection, partitions=partitions or selection.partitions), self._starts, self._progress
-        )
+        if partitions is not None:
+            selection = replace(selection, partitions=partitions)
+        return self._read(selection, self._starts, self._progress)
 
     def _match_uncounted(self) -> None:
         """Find the plain records that earlier runs have stored after their last checkpoint."""
-        if not self._progress.has_plain_records:
+        if self._progress.plain_from is None:
             return
-        start = self.history.find_span_ends().get(PLAIN_PARTITION, 0)
+        start = max(self._progress.plain_from, self.history.find_span_ends().get(PLAIN_PARTITION, 0))
         stored = read_partition(self._context.cluster, self.target, PLAIN_PARTITION, start)
         reader = self._read_remaining((PLAIN_PARTITION,))
         reader.stop_counting()
@@ -269,9 +269,8 @@ class TopicReplay:
     def _list_records(self, events: Iterator[Event]) -> Iterator[RecordColumns]:
         """Yield the records of *events* as they are sent."""
         for block in (event for event in events if isinstance(event, RecordBlock)):
-            yield (
-                schema_records.rewrite_records(block.records, self._context.warn) if self.has_schemas else block.records
-            )
+            records = block.records
+            yield schema_records.rewrite_records(records, self._context.warn) if self.has_schemas else records
 
     def check_oldest_records(self) -> None:
         """Refuse before anything is written if a partition starts with records that are too old for the target."""
@@ -330,6 +329,7 @@ class TopicReplay:
                 left_out=self._left_out,
                 bounds=self.reader.bounds,
                 after_unknown=self.history.has_unknown_records,
+                plain_from=None if self.schema_log is None else self.history.end_offsets.get(PLAIN_PARTITION, 0),
             )
             # Store the starts even if no record follows. Otherwise, a later run without --groups would send the purged
             # records.

@@ -115,15 +115,12 @@ class TopicWriter:
     failed. A writer that is ended without `begin` has only fenced.
     """
 
-    def __init__(
-        self, context: WriterContext, key: ReplayKey, target: TargetTopic, producer: Producer[Any], *, is_plain: bool
-    ) -> None:
-        """Start fencing the earlier runs of this replay. *is_plain*: the *producer* sends plain records to *target*."""
+    def __init__(self, context: WriterContext, key: ReplayKey, target: TargetTopic, producer: Producer[Any]) -> None:
+        """Start fencing the earlier runs of this replay."""
         self._context = context
         self._key = key
         self._target = target
         self._producer = producer
-        self._is_plain = is_plain
 
         # Set by `begin`, and then used only on the event loop.
         self._progress = Progress()
@@ -174,11 +171,12 @@ class TopicWriter:
         left_out: Collection[tuple[int, int, int]] = (),
         bounds: StateBounds | None = None,
         after_unknown: bool = False,
+        plain_from: int | None = None,
     ) -> None:
         """Allow writes, and delete the checkpoints *stale_keys*. Each commit is added to *progress*, on another thread.
 
         A checkpoint lists the transactions of *left_out* that begin below its positions. The first one has *bounds*.
-        Those with records have *after_unknown*.
+        Those with records have *after_unknown*. *plain_from* is committed before any record, unless *progress* has it.
         """
         self._target = target
         self._progress = progress
@@ -188,6 +186,7 @@ class TopicWriter:
         self._left_out = left_out
         self._after_unknown = after_unknown
         self._step.bounds = None if progress.bounds else bounds
+        self._step.plain_from = plain_from if progress.plain_from is None else None
         self._joiner = SpanJoiner(self._step.spans, cuts)
         partition_entries = max(_MAX_STORED_ENTRIES // self._context.partitions.total(), _MIN_PARTITION_ENTRIES)
         self._max_stored_entries = partition_entries * target.partitions
@@ -298,8 +297,7 @@ class TopicWriter:
     async def _write_until_end(self) -> None:
         await self._await_with_timeout(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
         await self._delete_progress_records(self._stale_keys)
-        self._step.has_plain_records = self._is_plain and not self._progress.has_plain_records
-        if self._step.has_plain_records or (self._context.at_least_once and not self._progress.checkpoints):
+        if self._step.plain_from is not None or (self._context.at_least_once and not self._progress.checkpoints):
             await self._commit_step()  # so that the next run recognizes the records as those of this replay
         has_ended = False
         while not has_ended:

@@ -93,7 +93,7 @@ class Writer:
         transactional_id = None if self._context.at_least_once else key.transactional_id
         plain_topic = target.name if is_plain else None
         producer = self._create_producer(len(self._topics), transactional_id, target.max_batch_bytes, plain_topic)
-        self._topics.append(TopicWriter(self._context, key, target, producer, is_plain=is_plain))
+        self._topics.append(TopicWriter(self._context, key, target, producer))
         return self._topics[-1]
 
     def check(self, keys: Sequence[ReplayKey]) -> None:

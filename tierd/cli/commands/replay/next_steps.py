@@ -61,8 +61,7 @@ class ReplaySteps:
             yield from list_password_steps(self.access.plan, options.bootstrap, options.properties_file)
         if count := self._count_postponed(SettingsScope.SAFE):
             topics = counted(count, "topic")
-            description = f"After the last replay, and before producers start, apply the settings of {topics}"
-            description += " that delete no record:"
+            description = f"After the last replay, and before producers start, apply the safe settings of {topics}:"
             yield NextStep(description, [self._format_settings_command(SettingsScope.SAFE)])
         if options.consistent and options.has_groups:
             yield NextStep(f"Start the applications. {STREAMS_ADVICE}")

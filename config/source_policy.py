@@ -2,12 +2,18 @@
 
 A *general* limit is a total retention limit that does not come from the topic's own table. As in Kafka, it applies only
 if the policy includes `delete`, because the oldest segment of a compacted topic may have the only value of a key.
+Nor does it apply to a topic that its application keeps forever, such as Debezium's schema history.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from enum import StrEnum
 
 from tierd.base.text import list_some
+from tierd.config.cleanup_policy import CleanupPolicy
+from tierd.config.topic_names import is_repartition_topic
+from tierd.config.value_types import LONG_MAX
+
+_UNLIMITED = ("-1", str(LONG_MAX))
 
 
 class SourcePolicy(StrEnum):
@@ -16,14 +22,24 @@ class SourcePolicy(StrEnum):
     DELETE = "delete"
     """Also `compact,delete`."""
     COMPACT = "compact"
-    """Also the empty policy, under which Kafka deletes nothing."""
+    """Kafka deletes nothing by age or size. Also the empty policy, and a topic with unlimited retention of its own."""
     UNKNOWN = "unknown"
 
     @classmethod
     def parse(cls, cleanup_policy: str | None) -> "SourcePolicy":
-        if cleanup_policy is None:
+        if (policy := CleanupPolicy.parse(cleanup_policy)) is CleanupPolicy.UNKNOWN:
             return cls.UNKNOWN
-        return cls.DELETE if "delete" in map(str.strip, cleanup_policy.split(",")) else cls.COMPACT
+        return cls.DELETE if policy.has_retention else cls.COMPACT
+
+    @classmethod
+    def of(cls, topic: str, inherited: Mapping[str, str], overrides: Mapping[str, str]) -> "SourcePolicy":
+        """*overrides* are the topic's own settings in Kafka, and *inherited* those of the brokers."""
+        settings = {**inherited, **overrides}
+        has_no_time_limit = overrides.get("retention.ms") in _UNLIMITED
+        has_no_size_limit = settings.get("retention.bytes", "-1") in _UNLIMITED
+        if has_no_time_limit and has_no_size_limit and not is_repartition_topic(topic):  # Streams purges those
+            return cls.COMPACT
+        return cls.parse(settings.get("cleanup.policy"))
 
 
 def list_omitted(unknown: Collection[str]) -> list[str]:
@@ -35,8 +51,9 @@ def describe_exemption(topics: Collection[str], policy: SourcePolicy) -> str:
     """Say why the general limits do not apply to *topics*, and how to set a limit."""
     names = sorted(topics)
     subject = f"{'topic' if len(names) == 1 else 'topics'} {list_some(names)}"
-    cause = "is unknown" if policy is SourcePolicy.UNKNOWN else "does not include delete"
+    is_unknown = policy is SourcePolicy.UNKNOWN
+    cause = "cleanup policy in Kafka is unknown" if is_unknown else "old records Kafka does not delete"
     return (
-        f"general retention limits do not apply to {subject}, whose cleanup policy in Kafka {cause}; "
+        f"general retention limits do not apply to {subject}, whose {cause}; "
         f'only those in [topics."{names[0] if len(names) == 1 else "NAME"}"] do'
     )

@@ -13,6 +13,8 @@ from pydantic import TypeAdapter
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.base.text import counted, parse_unsigned
+from tierd.config.cleanup_policy import CleanupPolicy
+from tierd.config.source_policy import SourcePolicy
 from tierd.remote.metadata.json_document import VERSION, DocumentCodec, Id, check_version
 from tierd.remote.metadata.json_lines import describe_parse_error, read_lines, write_lines
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
@@ -59,7 +61,11 @@ class KafkaTopicSettings:
     @property
     def is_compacted(self) -> bool:
         """False if that is unknown."""
-        return "compact" in self.effective.get("cleanup.policy", "")
+        return CleanupPolicy.of(self.effective).is_compacted
+
+    @property
+    def source_policy(self) -> SourcePolicy:
+        return SourcePolicy.of(self.topic, self.inherited, self.overrides or {})
 
     @property
     def delete_retention_ms(self) -> int | None:

@@ -15,6 +15,8 @@ from simulation.kernel import Violation, kernel
 from simulation.programs import command
 
 INIT_SETTINGS = {"remote.compression": "zstd"}
+_SHORTENED_SETTINGS = ("transaction.state.log.num.partitions", "remote.retry.max.ms")
+"""Every node of the simulation has these. `init` leaves them at their defaults."""
 _DURATION_S = 60 * float(os.environ.get("ROUTINE_MINUTES", "10"))
 """Virtual time. A day takes about half an hour."""
 _EVENT_INTERVAL_S = 40
@@ -50,15 +52,19 @@ class Scenario(ClusterHosts):
     def fail_over(self, node):
         raise AssertionError("tierd has no faults in this scenario")
 
-    def run(self):
-        signal.alarm(signal.alarm(0) + int(_DURATION_S / 10))  # the seed's limit in real time
-        self._checkpoint()
+    def start_nodes(self):
+        self.checkpoint()
         for node in self.nodes:
-            del node.settings["transaction.state.log.num.partitions"], node.settings["remote.retry.max.ms"]
+            for name in _SHORTENED_SETTINGS:
+                node.settings.pop(name, None)
             self.start_node(node)
             assert node.wait_until_ready(), node.daemon.err
+
+    def run(self):
+        signal.alarm(signal.alarm(0) + int(_DURATION_S / 10))  # the seed's limit in real time
+        self.start_nodes()
         kernel.sleep(130)  # for the first node reports
-        actors = [self.repeat(10, self._write), self.repeat(5, self._checkpoint)]
+        actors = [self.repeat(10, self._write), self.repeat(5, self.checkpoint)]
         actors.append(self.repeat(_EVENT_INTERVAL_S / 2, self._check_health))
         end_ms = kernel.now_ms + 1000 * _DURATION_S
         while kernel.now_ms < end_ms:
@@ -79,19 +85,19 @@ class Scenario(ClusterHosts):
         for partition in self.rng.sample([*self._orders.partitions, *self._table.partitions], 2):
             self._produce(partition, transaction)
         self.cluster.end_transaction(transaction, commit=self.rng.random() < 0.9)
-        self._replicate()
+        self.replicate()
         self._groups.commit("billing", self._orders.partitions[0], self._orders.partitions[0].leader.last_stable)
 
     def _produce(self, partition, transaction=None, records=1):
         self.cluster.produce(partition, self.rng.choices([b"a", b"b", b"c"], k=records), transaction, roll_bytes=20_000)
-        self._replicate([partition])
+        self.replicate([partition])
 
-    def _replicate(self, partitions=None):
+    def replicate(self, partitions=None):
         for partition in partitions or self.cluster.all_partitions:
             for follower in [*self.cluster.brokers] * 2:  # the second fetch brings the high watermark
                 self.cluster.fetch(partition, follower, roll_bytes=20_000)
 
-    def _checkpoint(self):
+    def checkpoint(self):
         for broker in self.cluster.brokers.values():
             if broker.is_running:
                 self.cluster.checkpoint(broker)
@@ -107,7 +113,7 @@ class Scenario(ClusterHosts):
                 self.cluster.shrink_in_sync(partition, broker.id)
             kernel.sleep(self.rng.uniform(5, 30))
             self.cluster.reconnect(broker)
-            self._replicate()
+            self.replicate()
             kernel.sleep(self.rng.uniform(1, 10))
 
     def elect_leaders(self):
@@ -120,7 +126,7 @@ class Scenario(ClusterHosts):
         self._produce(partition)
         self.cluster.replace_replica(partition, self.cluster.brokers[follower])
         kernel.sleep(self.rng.uniform(0, 10))
-        self._replicate()
+        self.replicate()
 
     def add_partition(self):
         if len(self._orders.partitions) < _MAX_PARTITIONS:

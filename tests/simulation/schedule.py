@@ -35,6 +35,8 @@ _FULL_CASES = (
     "producers_outlive_the_disk_with_the_groups_with_bucket_acks",
     "producers_outlive_the_disk_with_the_coordinator_with_wal",
     "mirror-plan",
+    "*_source_expires_records_before_the_first_start",
+    "*_source_keeps_a_tombstone_through_an_outage",
     "watch_reports_the_overdue_recovery_point_of_another_node",
     "watch-plan*",
     "watch_has_no_false_alarm_from_*",

@@ -7,6 +7,7 @@ from tierd.mirror.partition import MirroredPartition
 from tierd.mirror.partition_task import PartitionTask
 from tierd.mirror.saved_state import PendingRefetch
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.tiering.model.source_rules import judge_end
 from tierd.wire.errors import ErrorCode
 
 _MAX_SILENCE_MS = MAX_WAIT_MS + 400
@@ -29,14 +30,19 @@ def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int) -
     """
     partition = task.partition
     was_idle = not partition.is_behind and not partition.is_stopped
-    stop = max(partition.last_stable or 0, partition.high_watermark or 0)
-    if partition.position < stop:
-        first = partition.start if partition.first_offset is None else partition.first_offset
-        logs.append(partition.local, memoryview(b""), (), fetch_offset=stop, high_watermark=stop, first_offset=first)
     cluster = task.source.metadata
     has_live_leader = cluster is not None and partition.metadata.leader in cluster.brokers
-    if has_live_leader and was_idle and _was_followed_until(partition, missing_ms):
+    verdict = judge_end(
+        archived_to=partition.position,
+        seen_to=max(partition.last_stable or 0, partition.high_watermark or 0),
+        is_confirmed=has_live_leader and was_idle and _was_followed_until(partition, missing_ms),
+    )
+    if verdict.gap is not None:
+        first, stop = partition.start if partition.first_offset is None else partition.first_offset, verdict.gap[1]
+        logs.append(partition.local, memoryview(b""), (), fetch_offset=stop, high_watermark=stop, first_offset=first)
+    if verdict.unverified_from is None:
         return []
+    # After a truncation in the source, the history lacks its records from an earlier offset on.
     return [partition.unverified(task.find_missing_offset(), None, UnverifiedReason.UNKNOWN_END)]
 
 

@@ -16,6 +16,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from tierd.base.errors import TierdError
 from tierd.base.text import parse_unsigned
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.kafka_client.source_cluster import (
     EpochOffset,
     FetchedPartition,
@@ -44,9 +45,8 @@ class Compaction(NamedTuple):
 
     @classmethod
     def parse(cls, config: Mapping[str, str | None]) -> "Compaction":
-        policy = config.get(_POLICY) or "compact"
         retention_ms = parse_unsigned(config.get(_DELETE_RETENTION)) or 0
-        return cls(is_possible="compact" in policy, delete_retention_ms=retention_ms)
+        return cls(is_possible=CleanupPolicy.of(config).may_be_compacted, delete_retention_ms=retention_ms)
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,7 @@ from tierd.mirror.partition import MirroredPartition, NotFetchable
 from tierd.mirror.start_offsets import StartOffsets
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.storage.errors import MarkerInDoubt, OffsetsSkipped
+from tierd.tiering.model.source_rules import judge_start
 
 _BUCKET_TIMEOUT_S = 10
 
@@ -87,12 +88,13 @@ class ResumeCheck:
         """Start a topic that predates the archive at the source's log start offset. What expires later is a gap."""
         partition = self.partition
         offset = partition.log_start or 0
-        lacks_earlier_offsets = offset != 0 and partition.local.log.log_end == 0
-        if lacks_earlier_offsets and not self.starts.is_certain(partition):
-            await self._record(0, offset, UnverifiedReason.UNKNOWN_START)
-        self.starts.set_first_offset(partition, offset)
+        is_certain = self.starts.is_certain(partition) or partition.local.log.log_end != 0
+        verdict = judge_start(first_offset=offset, predates_archive=is_certain or None)
+        if verdict.unverified is not None:
+            await self._record(*verdict.unverified, UnverifiedReason.UNKNOWN_START)
+        self.starts.set_first_offset(partition, verdict.expected_from)
         await self.starts.state.save()
-        partition.first_offset = offset
+        partition.first_offset = verdict.expected_from
 
     def _require_appendable(self) -> None:
         if not self.logs.has_space(self.partition.local):

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from tierd.storage.format.batch_header import BatchHeader
+from tierd.tiering.model.source_rules import DeleteHorizon, find_lowest_retention_ms, may_have_lost_tombstone
 
 _SETTINGS_MAX_AGE_MS = 300_000
 """The window closes after this time at the latest, so that a lowered `delete.retention.ms` is noticed."""
@@ -35,16 +36,21 @@ class TombstoneWindow:
     """The offsets that are still to be fetched below this one are in an unverified range."""
     _allowed_to: int = 0
     """Skips below this offset are allowed even while the window is closed. See `allow_skips_below`."""
-    _open_until_ms: int = 0
+    _retention_ms: int = 0
+    _renewed_start_ms: int = 0
+    _renew_at_ms: int = 0
+    """The inputs of the last `renew`, and when they become too old."""
     _revealed_retention_ms: int | None = None
-    """A fetched batch has shown that the setting was at most this at some time since `start_ms`."""
+    """A fetched batch has shown that the setting may have been this low at some time since `start_ms`."""
 
     @property
     def start_ms(self) -> int:
         return max(self.created_ms, self.since_ms)
 
     def _is_open(self, now_ms: int) -> bool:
-        return now_ms < self._open_until_ms
+        return now_ms < self._renew_at_ms and not may_have_lost_tombstone(
+            complete_ms=self._renewed_start_ms, now_ms=now_ms, lowest_retention_ms=self._retention_ms
+        )
 
     def keeps_markers(self, offset: int, now_ms: int) -> bool:
         """Return whether the source cannot have removed a tombstone or a transaction marker from a response.
@@ -60,25 +66,14 @@ class TombstoneWindow:
 
     def check_batches(self, offset: int, now_ms: int, headers: Iterable[BatchHeader]) -> bool:
         """Like `allows_skips`, but first shorten the window if the response's *headers* reveal a lower setting."""
-        for header in headers:
-            if header.delete_horizon:
-                self._apply_delete_horizon(header)
+        horizons = [
+            DeleteHorizon(header.max_timestamp_ms, header.base_timestamp_ms)
+            for header in headers
+            if header.delete_horizon and self.start_ms <= header.max_timestamp_ms <= now_ms
+        ]
+        if (lowest_ms := find_lowest_retention_ms([self._retention_ms], horizons, now_ms)) < self._retention_ms:
+            self._retention_ms = self._revealed_retention_ms = lowest_ms
         return self.allows_skips(offset, now_ms)
-
-    def _apply_delete_horizon(self, header: BatchHeader) -> None:
-        """Kafka's delete horizon is the time of a compaction plus the setting, and replaces the base timestamp.
-
-        The batch was written before that compaction, so its age at the horizon is an upper limit of the setting.
-        """
-        horizon_ms = header.base_timestamp_ms
-        written_ms = header.max_timestamp_ms
-        is_written_in_window = self.start_ms <= written_ms <= horizon_ms
-        if not is_written_in_window:
-            return
-        max_retention_ms = horizon_ms - written_ms
-        if self.start_ms + max_retention_ms < self._open_until_ms:
-            self._revealed_retention_ms = max_retention_ms
-            self._open_until_ms = self.start_ms + max_retention_ms
 
     def advance(self, time_ms: int | None) -> None:
         """Note a time at which the source had nothing that is still to be fetched. `renew` applies it."""
@@ -93,12 +88,11 @@ class TombstoneWindow:
     def renew(self, delete_retention_ms: int, now_ms: int) -> None:
         """Set the end of the window from the lowest setting that the topic has had since `start_ms`."""
         is_clock_behind = self.start_ms > now_ms
-        if is_clock_behind:  # The age of the window is unknown.
-            self._open_until_ms = 0
-            return
+        self._renew_at_ms = 0 if is_clock_behind else now_ms + _SETTINGS_MAX_AGE_MS  # the window's age is then unknown
+        self._renewed_start_ms = self.start_ms
+        self._retention_ms = delete_retention_ms
         if self._revealed_retention_ms is not None:
-            delete_retention_ms = min(delete_retention_ms, self._revealed_retention_ms)
-        self._open_until_ms = min(self.start_ms + delete_retention_ms, now_ms + _SETTINGS_MAX_AGE_MS)
+            self._retention_ms = min(delete_retention_ms, self._revealed_retention_ms)
 
     def allow_skips_below(self, stop: int, time_ms: int) -> None:
         """Stop checking the offsets below *stop*, which was the source's last stable offset at *time_ms*.

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from tierd.base.text import parse_unsigned
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.units import show_bytes, show_ms
 from tierd.status.text import age, size
 
@@ -25,7 +26,7 @@ class SourceRetention:
     @classmethod
     def parse(cls, config: Mapping[str, str | None]) -> Self:
         """*config* has the effective settings of a topic, as DescribeConfigs returns them."""
-        if "delete" not in (config.get("cleanup.policy") or "delete"):
+        if not CleanupPolicy.of(config).may_have_retention:
             return cls()
         return cls(
             retention_ms=parse_unsigned(config.get("retention.ms")),

@@ -19,6 +19,7 @@ from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.clock import format_timestamp
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted, printable
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.status.views import ArchivedTopic
@@ -244,7 +245,7 @@ def _describe_compacted_start(
     """
     described = contents.inventory.coverage.kafka_topics.get(topic.topic_id)
     settings = {**topic.config, **(described.effective if described else {})}
-    is_whole_table = settings.get("cleanup.policy", "").strip() == "compact" and selection.since_ms is None
+    is_whole_table = CleanupPolicy.of(settings) is CleanupPolicy.COMPACT and selection.since_ms is None
     if not (is_whole_table or selection.latest_per_key):
         return None
     starts = {}

@@ -12,6 +12,7 @@ from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.base.text import counted
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.remote.metadata.heads import ALL_OFFSETS, HeadFields
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.storage.format.batch_header import BatchHeader
@@ -43,11 +44,11 @@ class LossEvidence:
 
         The head takes precedence over a `delete` policy in *config*, which has only the topic's current settings.
         """
-        policy = config.get("cleanup.policy")
+        policy = CleanupPolicy.of(config)
         compacted_below = None if head is None else head.compacted_below
-        if policy is not None and "compact" in policy:
+        if policy.is_compacted:
             compacted_below = ALL_OFFSETS
-        elif policy is not None and compacted_below is None:
+        elif policy is not CleanupPolicy.UNKNOWN and compacted_below is None:
             compacted_below = 0
         if head is None:
             return cls(compacted_below=compacted_below)

@@ -84,7 +84,7 @@ class Promotion:
     def _plan_row(self, row: TopicRow, source: KafkaTopicSettings | None, defaults: TopicDefaults) -> TopicRow:
         """Own mode never compacts what is uploaded, so the cleanup policy applies. Retention stays the mirror's."""
         row = replace(row, adopted=False)
-        policy = SourcePolicy.parse(None if source is None else source.effective.get("cleanup.policy"))
+        policy = SourcePolicy.UNKNOWN if source is None else source.source_policy
         mirrored = defaults.apply_source_policy(row.name, replace(defaults, mirrored=True).resolve(row.name), policy)
         if source is None:
             log.warning("the bucket does not have the source's settings of a topic", extra={"topic": row.name})

@@ -3,7 +3,8 @@
 This is part of the rule in `tierd/tiering/retention/manager.py`, for mirror and watch mode. A *general limit* is a
 `retention.ms` or `retention.bytes` that does not come from the topic's own table in the configuration. It applies only
 if the topic's `cleanup.policy` in Kafka includes `delete`, because the oldest segment of a compacted topic may have the
-only value of a key. An operator can change the policy at any time, so it is used twice:
+only value of a key, and not if the topic has unlimited retention of its own (`config/source_policy.py`). An operator
+can change the policy at any time, so it is used twice:
 
 1. To plan. `restrict` removes the general limits from a partition's view, unless the last known policy is DELETE.
 2. To delete. Before anything expires under a general limit, `confirm` queries Kafka with a request that starts after
@@ -77,7 +78,7 @@ class _LeaderlessTopic(NamedTuple):
 
 def index_policies(topics: Iterable[KafkaTopicSettings]) -> dict[Uuid, SourcePolicy]:
     """Return the policies of a snapshot by the id under which each topic is archived. Unknown ones are omitted."""
-    policies = {topic.topic_id: SourcePolicy.parse(topic.effective.get("cleanup.policy")) for topic in topics}
+    policies = {topic.topic_id: topic.source_policy for topic in topics}
     return {
         topic_id: policy
         for topic_id, policy in policies.items()

@@ -13,6 +13,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.wal.mirror_section_reader import add_coverage, apply_wal_points
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.archive_id import ARCHIVE
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -234,4 +235,5 @@ class MirrorTierer(OwnTierer):
 
 def _is_compacted(topic: KafkaTopicSettings) -> bool:
     """A schema registry refuses to start unless its topic is compacted, so that policy can be assumed."""
-    return "compact" in topic.effective.get("cleanup.policy", "compact" if topic.topic == SCHEMAS_TOPIC else "")
+    policy = CleanupPolicy.of(topic.effective)
+    return policy.may_be_compacted if topic.topic == SCHEMAS_TOPIC else policy.is_compacted

@@ -194,8 +194,7 @@ class MetadataReader:
         found = {}
         for name, config in readable.items():
             if isinstance(topic := topics[name], TopicDescription):
-                settings = {**config.inherited, **config.overrides}
-                found[name] = DescribedPolicy(topic.kafka_id, SourcePolicy.parse(settings.get("cleanup.policy")))
+                found[name] = DescribedPolicy(topic.kafka_id, SourcePolicy.of(name, config.inherited, config.overrides))
         return found
 
     async def _query(

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_definitions import BY_NAME, TopicConfigError, check_overrides
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -65,12 +66,14 @@ def split_settings(settings: KafkaTopicSettings, topic_config: Mapping[str, str]
         for name, text in settings.inherited.items()
         if name in _RETENTION_LIMITS or text != _KAFKA_DEFAULTS.get(name, text)
     }
-    was_compacted = "compact" in topic_config.get(_POLICY, "")
+    was_compacted = CleanupPolicy.of(topic_config).is_compacted
     applied, retention, unsupported = dict[str, str](), dict[str, str](), dict[str, str]()
     for name, text in sorted({**inherited, **(settings.overrides or {})}.items()):
         if explain_unsupported(name, text) is not None:
             unsupported[name] = text
-        elif name in _RETENTION_LIMITS or (name == _POLICY and "compact" in text and not was_compacted):
+        elif name in _RETENTION_LIMITS or (
+            name == _POLICY and CleanupPolicy.parse(text).is_compacted and not was_compacted
+        ):
             retention |= check_overrides({name: text})
         else:
             applied |= check_overrides({name: text})

@@ -26,6 +26,7 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.base.text import counted
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.state_files import IMPORT_STAGING
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head
@@ -308,7 +309,7 @@ class _Importer:
             kafka_log = KafkaLog(directory=partition.directory, may_be_compacted=plan.may_be_compacted)
             upload_view = KafkaLogView.of(replace(view, log_start=plan.log_start), kafka_log)
             await self._segments.upload(upload_view, pending, workspace)
-        if partition.cleanup_policy == "delete" and not plan.errors:
+        if CleanupPolicy.parse(partition.cleanup_policy) is CleanupPolicy.DELETE and not plan.errors:
             self._report_sparse_segments(view.id, plan)
         self._ownership.completed[view.id] = replace(plan, uploads=[], intact=merge_spans(plan.intact))
         await self._blocking(partial(self._catalog.mark_head_dirty, view.id))

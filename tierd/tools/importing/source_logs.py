@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_names import matches_any
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS, Source, TopicDefaults
 from tierd.config.topic_settings import TopicSettings
@@ -284,7 +285,7 @@ def _inspect(directory: Path, deep_from: int | None) -> tuple[ResolvedFiles, Par
 
 
 def _apply_policy(partition: SourcePartition, hole: Hole) -> Hole:
-    if hole.evidence is None and partition.cleanup_policy == "delete":
+    if hole.evidence is None and CleanupPolicy.parse(partition.cleanup_policy) is CleanupPolicy.DELETE:
         return replace(hole, evidence="no segment has them, and cleanup.policy=delete rules out compaction")
     return hole
 

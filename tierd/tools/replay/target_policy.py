@@ -7,12 +7,12 @@ from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.tools.restore.topic_settings import SkipKind
 
 RENAME_TARGET = "choose another target with --to-topic or --topic-prefix"
 _LONG_MAX = 2**63 - 1
 _KAFKA_MAX_MESSAGE_BYTES = 1_048_588
-_POLICY = "cleanup.policy"
 _BEFORE, _AFTER, _DIFFERENCE = (f"message.timestamp.{name}.max.ms" for name in ("before", "after", "difference"))
 
 
@@ -40,7 +40,7 @@ class TargetTopic:
 
     @property
     def is_compacted(self) -> bool:
-        return "compact" in self.settings.get(_POLICY, "")
+        return CleanupPolicy.of(self.settings).is_compacted
 
     @property
     def max_message_bytes(self) -> int:
@@ -69,7 +69,7 @@ class TargetTopic:
         return _lowest({name: self._limit(name) for name in (_AFTER, _DIFFERENCE)})
 
     def _retention(self, name: str) -> int | None:
-        return self._limit(name) if "delete" in self.settings.get(_POLICY, "delete") else None
+        return self._limit(name) if CleanupPolicy.of(self.settings).may_have_retention else None
 
     def _limit(self, name: str) -> int | None:
         value = int(self.settings.get(name, -1))
@@ -108,7 +108,7 @@ def check_size(target: TargetTopic, partition: int, size_bytes: int) -> None:
 
 def check_progress_topic(topic: TargetTopic) -> None:
     """Raise StartRefused unless the topic keeps every checkpoint."""
-    if topic.settings.get(_POLICY) != "compact":
+    if CleanupPolicy.of(topic.settings) is not CleanupPolicy.COMPACT:
         raise StartRefused(
             f"the progress topic {topic.name} must have cleanup.policy=compact, or it could lose progress; "
             "change that, or choose another with --progress-topic"
@@ -121,7 +121,7 @@ def target_warnings(target: TargetTopic, partitions: int, archived: Mapping[str,
             f"{target.name} has {target.partitions} partitions and the archived topic {partitions}, so producers will "
             "send a key to another partition than its replayed records"
         )
-    if target.is_compacted and "compact" not in archived.get(_POLICY, ""):
+    if target.is_compacted and not CleanupPolicy.of(archived).is_compacted:
         yield f"{target.name} is compacted, unlike the archived topic, so it will keep only the last record of each key"
 
 

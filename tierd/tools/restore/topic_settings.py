@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_definitions import TopicConfigError, check_overrides
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.topic_precedence import is_internal
@@ -135,7 +136,7 @@ def may_delete_records(name: str, value: str) -> bool:
 
 def find_ineffective(settings: Mapping[str, str]) -> set[str]:
     """Return the names of the retention limits if the cleanup policy ignores them."""
-    return set(_NO_RETENTION) if settings.get("cleanup.policy") == "compact" else set()
+    return set(_NO_RETENTION) if CleanupPolicy.of(settings) is CleanupPolicy.COMPACT else set()
 
 
 def _plan_topic(planned: TopicPlan, source: KafkaTopicSettings | None, request: RestoreRequest) -> RestoredSettings:

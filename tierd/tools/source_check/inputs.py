@@ -7,6 +7,7 @@ from enum import Enum, auto
 from tierd.archive.verify.request_budget import Budget
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.node_reports import ReportedSelection
@@ -55,15 +56,15 @@ class SourceTopic:
 
     @property
     def is_compacted(self) -> bool:
-        return "compact" in (self.cleanup_policy or "")
+        return CleanupPolicy.parse(self.cleanup_policy).is_compacted
 
     @property
     def may_be_compacted(self) -> bool:
-        return self.cleanup_policy is None or self.is_compacted
+        return CleanupPolicy.parse(self.cleanup_policy).may_be_compacted
 
     @property
     def is_only_compacted(self) -> bool:
-        return self.is_compacted and "delete" not in (self.cleanup_policy or "")
+        return CleanupPolicy.parse(self.cleanup_policy) is CleanupPolicy.COMPACT
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

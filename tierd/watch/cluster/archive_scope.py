@@ -18,6 +18,7 @@ from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.remote.metadata.watch_scope import LeftOutTopic, NodeScope, TrimmedTopic, WatchScope, update_watch_scope
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.model.source_rules import judge_start
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.pins.pin_store import PinStore
 
@@ -167,18 +168,25 @@ class ArchiveScope:
         entry = scope.find_trimmed(name.topic, kafka_id)
         if entry is not None and entry.kafka_topic_id is None and histories and history is None:
             entry = None  # it describes an earlier topic of this name, which had no id
-        if history is not None and history.reason is not None:
-            reason = UnverifiedReason.UNRECOGNIZED_LOG
-        elif entry and name.partition in entry.doubtful:
-            reason = UnverifiedReason.UNKNOWN_START
-        elif self._is_outside(scope, name.topic, kafka_id) or (entry and name.partition in entry.partitions):
-            return first_offset
-        elif not scope.nodes and not scope.is_complete:
-            reason = UnverifiedReason.UNKNOWN_START
-        else:
-            return 0 if scope.nodes else first_offset
-        self.context.unverified.store_now(UnverifiedOffsets(name.topic, part, 0, first_offset, reason))
-        return first_offset
+        is_unrecognized = history is not None and history.reason is not None
+        predates_archive = None if is_unrecognized else self._predates_archive(scope, name, kafka_id, entry)
+        verdict = judge_start(first_offset=first_offset, predates_archive=predates_archive)
+        if verdict.unverified is not None:
+            reason = UnverifiedReason.UNRECOGNIZED_LOG if is_unrecognized else UnverifiedReason.UNKNOWN_START
+            self.context.unverified.store_now(UnverifiedOffsets(name.topic, part, *verdict.unverified, reason))
+        return verdict.expected_from
+
+    def _predates_archive(
+        self, scope: WatchScope, name: TopicPartition, kafka_id: Uuid | None, entry: TrimmedTopic | None
+    ) -> bool | None:
+        """Return None if that is unknown."""
+        if entry and name.partition in entry.doubtful:
+            return None
+        if self._is_outside(scope, name.topic, kafka_id) or (entry and name.partition in entry.partitions):
+            return True
+        if scope.nodes:
+            return False
+        return True if scope.is_complete else None
 
     def _is_outside(self, scope: WatchScope, topic: str, kafka_id: Uuid | None) -> bool:
         """Return whether the topic has entered the scope without being recorded yet."""

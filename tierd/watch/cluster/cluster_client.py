@@ -14,6 +14,7 @@ from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, ConfigEntry, 
 
 from tierd.base.clock import Clock
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.kafka_client.admin import TIMEOUT_S, create_admin, describe_names, omit_errors, require
 from tierd.remote.metadata.watch_scope import TrimmedTopic
@@ -37,9 +38,9 @@ _Assignment = list[int]
 class _Details(NamedTuple):
     fetched_ms: int
     id: Uuid
-    cleanup_policy: str | None
-    """None, like `delete_delay_ms`, if this client may not read the topic's settings."""
+    cleanup_policy: CleanupPolicy
     delete_delay_ms: int | None
+    """None if this client may not read the topic's settings."""
     delete_retention_ms: int | None
     is_tiered: bool
 
@@ -94,9 +95,9 @@ class ClusterClient:
         return {
             name: ClusterTopic(
                 id=cached.id,
-                compacted="compact" in (cached.cleanup_policy or ""),
-                deletes=cached.cleanup_policy is None or "delete" in cached.cleanup_policy,
-                is_policy_known=cached.cleanup_policy is not None,
+                compacted=cached.cleanup_policy.is_compacted,
+                deletes=cached.cleanup_policy.may_have_retention,
+                is_policy_known=cached.cleanup_policy is not CleanupPolicy.UNKNOWN,
                 partitions=self._placements[name],
                 delete_retention_ms=cached.delete_retention_ms,
                 is_tiered=cached.is_tiered,
@@ -201,7 +202,7 @@ class ClusterClient:
         cached = self._details.get(name)
         if cached is None or (cached.id != NO_ID and on_disk not in (None, cached.id)):
             return True
-        may_be_compacted = cached.cleanup_policy is None or "compact" in cached.cleanup_policy
+        may_be_compacted = cached.cleanup_policy.may_be_compacted
         ttl_ms = _SHORT_TTL_MS if may_be_compacted else TOPIC_DETAILS_TTL_MS
         return self._clock.monotonic_ms() - cached.fetched_ms >= ttl_ms
 
@@ -220,7 +221,7 @@ class ClusterClient:
                     raise
                 continue
             is_same_topic = before is not None and before.id == topic_id != NO_ID
-            if policy is None and before and is_same_topic and "compact" in (before.cleanup_policy or ""):
+            if policy is CleanupPolicy.UNKNOWN and before and is_same_topic and before.cleanup_policy.is_compacted:
                 policy, delay_ms = before.cleanup_policy, before.delete_delay_ms  # the permission was revoked
             self._details[name] = _Details(
                 self._clock.monotonic_ms(), topic_id, policy, delay_ms, retention_ms, _is_tiered(settings[name])
@@ -268,13 +269,13 @@ def _format_address(broker: BrokerMetadata) -> str:
     return f"[{broker.host}]:{broker.port}" if ":" in str(broker.host) else f"{broker.host}:{broker.port}"
 
 
-def _read_settings(response: Mapping[str, ConfigEntry] | KafkaError) -> tuple[str | None, int | None, int | None]:
+def _read_settings(response: Mapping[str, ConfigEntry] | KafkaError) -> tuple[CleanupPolicy, int | None, int | None]:
     """Return the topic's cleanup policy, delete delay and delete retention, or None for each if access is denied."""
     if isinstance(response, KafkaError) and response.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-        return None, None, None
+        return CleanupPolicy.UNKNOWN, None, None
     found: Mapping[str, Any] = require(response)
     retention_ms = int(found["delete.retention.ms"].value) if "delete.retention.ms" in found else None
-    return found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value), retention_ms
+    return CleanupPolicy.parse(found["cleanup.policy"].value), int(found["file.delete.delay.ms"].value), retention_ms
 
 
 def _is_tiered(response: Mapping[str, ConfigEntry] | KafkaError) -> bool:

@@ -29,6 +29,7 @@ from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.kafka_metadata.missed_topics import list_missed_ends
+from tierd.tiering.model.source_rules import EndVerdict, judge_end
 from tierd.watch.cluster.deletion_evidence import TopicLookup, is_deleted, is_superseded
 from tierd.watch.deletion.removed_replicas import FinalLog, RemovedReplicas
 from tierd.watch.leader.leadership import LeadershipManager
@@ -275,11 +276,11 @@ class TopicEnds:
         for number in sorted(set(range(self._count_partitions(absent, settings))) - ended):
             name, part = TopicPartition(topic, number), PartitionId(topic_id, number)
             head = self._read_head(name, part)
-            if head is not None and _has_final_end(head):
+            end = 0 if head is None else _judge(head, self._find_pinned_end(head)).unverified_from
+            if end is None:
                 continue
             if head is not None and head.may_end_later and not has_waited:
                 return False
-            end = 0 if head is None else max(head.end_offset, head.ended_at or 0, self._find_pinned_end(head))
             self.context.unverified.store_now(UnverifiedOffsets(topic, part, end, None, reason))
             if head is None or head.node is not None:
                 self._update_head(name, part, partial(_with_end, end, is_final=True), head, 0)
@@ -357,10 +358,15 @@ class TopicEnds:
         ).head
 
 
+def _judge(head: HeadFields, pinned_to: int = 0) -> EndVerdict:
+    seen_to = max(head.ended_at or 0, pinned_to)
+    return judge_end(archived_to=head.end_offset, seen_to=seen_to, is_confirmed=_has_final_end(head))
+
+
 def _is_short(head: HeadFields) -> bool:
     """Return whether the archive ends before the log did."""
     is_expected = head.node is not None and not head.erased_all
-    return is_expected and (head.ended_at or 0) > head.end_offset
+    return is_expected and head.ended_at is not None and _judge(head).gap is not None
 
 
 def _has_final_end(head: HeadFields) -> bool:

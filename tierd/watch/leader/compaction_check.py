@@ -12,16 +12,14 @@ from pathlib import Path
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
-from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.node_reports import read_recovery_points
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import SegmentView
+from tierd.tiering.model.source_rules import DeleteHorizon, find_lowest_retention_ms, may_have_lost_tombstone
 from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.tiering.upload.log_boundaries import open_log
-
-_KAFKA_DEFAULT_MS = DAY_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,14 +31,15 @@ class CompactionCheck:
     """A time before which Kafka had not cleaned the records to check."""
     now_ms: int
 
-    @property
-    def _retention_ms(self) -> int:
-        retention_ms = self.kafka_log.delete_retention_ms
-        return _KAFKA_DEFAULT_MS if retention_ms is None else retention_ms
-
     def has_expired(self) -> bool:
         """Return whether Kafka may have removed a tombstone under the current retention. No I/O."""
-        return self.now_ms - self.written_after_ms > self._retention_ms
+        return self._may_have_lost_tombstone(self.written_after_ms, [self.kafka_log.delete_retention_ms], ())
+
+    def _may_have_lost_tombstone(
+        self, complete_ms: int, retentions_ms: Iterable[int | None], horizons: Iterable[DeleteHorizon]
+    ) -> bool:
+        lowest_ms = find_lowest_retention_ms(retentions_ms, horizons, self.now_ms)
+        return may_have_lost_tombstone(complete_ms=complete_ms, now_ms=self.now_ms, lowest_retention_ms=lowest_ms)
 
     def find_removed(
         self,
@@ -61,28 +60,18 @@ class CompactionCheck:
             return None
         point_ms = self._read_recovery_point_ms() if is_end else 0
         headers = (header for segment in segments for header in _read_headers(directory, segment, span))
-        retention_ms = self._find_shortest_retention_ms(headers, point_ms)
         uncleaned_ms = max(self.written_after_ms, point_ms, self._read_first_upload_ms(oldest))
-        if (earlier_ms := self.kafka_log.find_earlier_retention_ms(uncleaned_ms)) is not None:
-            retention_ms = min(retention_ms, earlier_ms)
-        if self.now_ms - uncleaned_ms <= retention_ms:
+        retentions_ms = [self.kafka_log.find_retention_ms(uncleaned_ms)]
+        if not self._may_have_lost_tombstone(uncleaned_ms, retentions_ms, self._list_horizons(headers, point_ms)):
             return None
         return min(start for start, _ in holes), max(stop for _, stop in holes)
 
-    def _find_shortest_retention_ms(self, headers: Iterable[BatchHeader], point_ms: int) -> int:
-        """Return a lower limit for the retention with which these batches were cleaned. They postdate *point_ms*.
-
-        A delete horizon is the time of a cleaning plus the retention at that time.
-        """
-        shortest_ms = self._retention_ms
+    def _list_horizons(self, headers: Iterable[BatchHeader], point_ms: int) -> Iterator[DeleteHorizon]:
+        """The batches postdate *point_ms*."""
         for header in (header for header in headers if header.delete_horizon):
-            horizon_ms = header.base_timestamp_ms
             is_timestamp_plausible = header.max_timestamp_ms <= self.now_ms
             written_ms = max(point_ms, header.max_timestamp_ms if is_timestamp_plausible else 0)
-            was_retention_shorter = horizon_ms - written_ms < self._retention_ms
-            if was_retention_shorter:
-                shortest_ms = min(shortest_ms, horizon_ms - self.now_ms)
-        return shortest_ms
+            yield DeleteHorizon(written_ms, header.base_timestamp_ms)
 
     def _read_recovery_point_ms(self) -> int:
         """The records after the archive's end were written after this time."""

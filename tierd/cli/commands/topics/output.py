@@ -6,6 +6,7 @@ from typing import Any
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
 from tierd.cli.common.output import format_offsets, plain_table, size
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.modes import describe_mode
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import Source
@@ -29,7 +30,7 @@ def format_list(document: _Document) -> Iterator[str]:
             topic["name"],
             str(topic["partitions"]),
             topic["cleanup_policy"] or "-",
-            _format_limits(topic, "retention") if "delete" in topic["cleanup_policy"] else "-",
+            _format_limits(topic, "retention") if CleanupPolicy.parse(topic["cleanup_policy"]).has_retention else "-",
             _format_limits(topic, "local_retention") if topic["tiered"] else "local only",
         ]
         for topic in document["topics"]
@@ -101,7 +102,8 @@ def format_creation(topic: _Document) -> Iterator[str]:
     names = sorted({"retention.ms", *topic["overrides"], *(["local.retention.ms"] if topic["tiered"] else [])})
     values = ", ".join(f"{name}={_format_value(name, topic['settings'][name])}" for name in names)
     yield f"topic {topic['name']} {outcome}: {counted(topic['partitions'], 'partition')}, {values}"
-    if "delete" not in (policy := topic["settings"]["cleanup.policy"]["value"]):
+    policy = topic["settings"]["cleanup.policy"]["value"]
+    if not CleanupPolicy.parse(policy).has_retention:
         yield f"note: retention.ms does not apply, because cleanup.policy is {policy or 'empty'}"
 
 

@@ -59,6 +59,11 @@ class ShellCommand:
         return f"for {name} in {' '.join(map(quote, values))}; do {self}; done"
 
 
+def format_topic_command(subcommand: str, topic: str, options: OptionChanges | None = None) -> str:
+    """Return `tierd SUBCOMMAND TOPIC` in backquotes, for a sentence."""
+    return f"`{ShellCommand(f'tierd {subcommand}', (topic,)).with_options(options or {})}`"
+
+
 def quote(word: Word) -> str:
     """Control characters and bytes that are not UTF-8 are written as escapes, which bash and zsh read back."""
     if isinstance(word, Variable):

@@ -85,6 +85,7 @@ from dataclasses import dataclass
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID
 from tierd.base.offset_ranges import Span
+from tierd.base.shell_command import format_topic_command
 from tierd.broker.common.ports import RemoteTier
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind
 from tierd.mirror.batch_comparison import BatchComparison, RecordsUnavailable
@@ -296,8 +297,9 @@ class ContinuityCheck:
         else:
             offsets = f"its log below offset {evidence.log_end}"
         message = (
-            f"the source has truncated {offsets}, which the mirror had fetched; run `tierd refetch "
-            f"{self.partition.key.topic}` to keep them in the archive and fetch the topic again as a new history"
+            f"the source has truncated {offsets}, which the mirror had fetched; run "
+            f"{format_topic_command('refetch', self.partition.key.topic)} to keep them in the archive and fetch the "
+            "topic again as a new history"
         )
         has_found_no_agreement = evidence.search.last_match is None and truncated_from == evidence.search_start
         has_uncompared_offsets = evidence.archive_start < evidence.search_start

@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import TypeVar
 
 from tierd.base.clock import format_timestamp
+from tierd.base.shell_command import format_topic_command
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
@@ -372,7 +373,7 @@ def describe_unverified(rows: Iterable[Row], partitions: Iterable[PartitionRow] 
         groups.setdefault((name, row["reason"], *row.get("groups", ())), []).append(row)
     for (name, *_), (first, *others) in groups.items():
         more = f" (and {counted(len(others), 'more range')}; see --json)" if others else ""
-        remedy = f"`tierd gaps acknowledge {name} --why TEXT` ends this note"
+        remedy = f"{format_topic_command('gaps acknowledge', name, {'--why': 'TEXT'})} ends this note"
         yield f"{name}-{first['partition']}{more}: {first['detail']}; {remedy}"
 
 

@@ -7,6 +7,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.clock import format_timestamp
 from tierd.base.offset_ranges import covers
+from tierd.base.shell_command import format_topic_command
 from tierd.base.text import counted
 from tierd.config.topic_definitions import TopicConfigError, check_overrides
 from tierd.config.topic_settings import DAY_MS
@@ -131,7 +132,7 @@ def describe_deleted_records(topic: str, ranges: Sequence[DeletedRange], now_ms:
     """Yield a sentence for each range, or one for all if they are many."""
     if len(ranges) > _MAX_LISTED_PARTITIONS:
         offsets = counted(sum(item.stop - item.start for item in ranges), "offset")
-        where = f"in {counted(len(ranges), 'partition')} (`tierd ls {topic}` lists them)"
+        where = f"in {counted(len(ranges), 'partition')} ({format_topic_command('ls', topic)} lists them)"
         yield f"topic {topic}: {offsets} {where} are deleted, {describe_deadline(ranges, now_ms)}"
         return
     for item in ranges:

@@ -13,6 +13,7 @@ from tierd.archive.records.plan import may_match, plan_partition
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.offset_ranges import Span, uncovered
+from tierd.base.shell_command import format_topic_command
 from tierd.base.text import counted
 from tierd.remote.errors import NotFound
 from tierd.remote.status.views import ArchivedTopic
@@ -51,7 +52,7 @@ def look_up_key(
     if errors:
         return found, [_describe_unusable(topic, errors)]
     if scanned_bytes >= _NOTABLE_BYTES:
-        advice = f"`tierd index {topic.name}` makes reads by key faster"
+        advice = f"{format_topic_command('index', topic.name)} makes reads by key faster"
         return found, [f"scanning about {scanned_bytes >> 20} MiB that the key index does not cover; {advice}"]
     return found, []
 
@@ -59,7 +60,8 @@ def look_up_key(
 def _describe_unusable(topic: ArchivedTopic, errors: Sequence[TierdError]) -> str:
     cause = str(error := errors[0])
     if isinstance(error, CorruptFile):
-        cause = f"{error.where} is corrupt ({error.reason}); `tierd index {topic.name} --check` rebuilds such objects"
+        command = format_topic_command("index", topic.name, {"--check": True})
+        cause = f"{error.where} is corrupt ({error.reason}); {command} rebuilds such objects"
     objects = counted(len(errors), "unusable object")
     return f"the key index has {objects}, so the read is slower but still complete: {cause}"
 

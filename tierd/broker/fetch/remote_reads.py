@@ -14,6 +14,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.shell_command import ShellCommand
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.fetch.limits import DESCRIPTORS_PER_READ, DescriptorBudget
@@ -293,5 +294,6 @@ def add_local_aborts(records: LogSlice, partition: Partition, offset: int) -> No
 def _format_thaw_command(want: RemoteReadRequest) -> str:
     """Return the command that requests what the consumer has yet to read."""
     name = want.partition.name
-    isolation = "" if want.committed else " --isolation read_uncommitted"
-    return f"tierd cat {name.topic} --partition {name.partition} --from-offset {want.offset}{isolation} --thaw"
+    position = {"--partition": str(name.partition), "--from-offset": str(want.offset)}
+    options = {**position, "--isolation": None if want.committed else "read_uncommitted", "--thaw": True}
+    return str(ShellCommand("tierd cat", (name.topic,)).with_options(options))

@@ -10,6 +10,7 @@ from tierd.base.clock import format_utc
 from tierd.base.errors import TierdError
 from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import PartitionId
+from tierd.base.shell_command import format_topic_command
 from tierd.base.text import printable
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -290,7 +291,7 @@ class SourceMonitor:
             if (start := fetched.unmarked_offset) is not None:
                 detail = (
                     f"uploads wait for the marker of the transaction at offset {start}, which the source no longer "
-                    f"has; run `tierd refetch {fetched.name.topic}`"
+                    f"has; run {format_topic_command('refetch', fetched.name.topic)}"
                 )
                 yield Problem.of_partition(ProblemKind.NOT_FETCHED, fetched.name, detail, (start, fetched.position))
 

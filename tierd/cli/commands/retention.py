@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import format_timestamp
+from tierd.base.shell_command import ShellCommand
 from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
@@ -133,7 +134,8 @@ def _format_partition(partition: Mapping[str, Any], now_ms: int) -> Iterator[str
     if retained is not None and not retained["copied"] and retained["due_ms"] is not None:
         name = f"{partition['topic']}-{partition['partition']}"
         summary = f"{format_offsets(retained['start'], retained['stop'])} stay on local disk until they are uploaded"
-        yield f"{summary}; {retained['rule']} is due {_format_due(retained['due_ms'], now_ms)} (tierd why {name})"
+        why = ShellCommand("tierd why", (name,))
+        yield f"{summary}; {retained['rule']} is due {_format_due(retained['due_ms'], now_ms)} ({why})"
 
 
 def _format_due(at_ms: int | None, now_ms: int) -> str:

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterable, Sequence
 
+from tierd.base.shell_command import format_topic_command
 from tierd.base.text import counted, list_some
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -100,7 +101,7 @@ def _describe_loss(repair: Repair) -> str | None:
     if repair.kind is RepairKind.REPORT_HIDDEN_TOPIC and repair.state is not None:
         return (
             f"{offsets} are assigned again, because an outdated host created the topic without the bucket; read the "
-            f"earlier records with `tierd cat {repair.topic}.{repair.state.topic_id}`"
+            f"earlier records with {format_topic_command('cat', f'{repair.topic}.{repair.state.topic_id}')}"
         )
     if repair.kind is RepairKind.KEEP_ORPHANED_RECORDS:
         return (

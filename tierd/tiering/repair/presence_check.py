@@ -13,6 +13,7 @@ from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.base.shell_command import format_topic_command
 from tierd.remote.errors import ClaimLost, NotFound
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import read_archive
@@ -116,10 +117,11 @@ class PresenceCheck:
             yield Failure(operation=Operation.ARCHIVE, error=error)
         damaged = (context.views.get(part) for part in self._reported if context.losses.ids(part))
         for topic in sorted({view.name.topic for view in damaged if view is not None}):
-            refetch = "" if context.options.mirror is None else f"run `tierd refetch {topic}` if Kafka has them, "
+            is_mirror = context.options.mirror is not None
+            refetch = f"run {format_topic_command('refetch', topic)} if Kafka has them, " if is_mirror else ""
             error = (
                 "segments have been deleted or overwritten in the bucket (see `tierd gaps list`); put the objects back "
-                f"(see docs/recover/damaged-bucket.md), {refetch}or run `tierd gaps accept {topic}`"
+                f"(see docs/recover/damaged-bucket.md), {refetch}or run {format_topic_command('gaps accept', topic)}"
             )
             yield Failure(operation=Operation.ARCHIVE, error=error, topic=topic)
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.clock import Clock
+from tierd.base.shell_command import format_topic_command
 from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
 from tierd.storage.fs.disk_space import FILES_PER_SEGMENT, DiskSpace, measure_disk_space
@@ -91,7 +92,8 @@ class DiskSpaceMonitor:
             return f"{text}; no closed segment awaits upload"
         largest = max(by_name, key=lambda name: by_name[name])
         waiting = f"{_mib(sum(by_name.values()))} in {counted(len(by_name), 'partition')} await upload"
-        return f"{text}; {waiting}, the most in {largest}: {_mib(by_name[largest])} (see `tierd why {largest}`)"
+        why = format_topic_command("why", largest)
+        return f"{text}; {waiting}, the most in {largest}: {_mib(by_name[largest])} (see {why})"
 
 
 def _mib(size_bytes: int) -> str:

@@ -23,6 +23,7 @@ from functools import cache, partial
 from tierd.archive.inventory.open_notices import OpenNotices
 from tierd.base.backoff import Backoff
 from tierd.base.ids import PartitionId
+from tierd.base.shell_command import format_topic_command
 from tierd.remote.errors import BucketFull
 from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.status.unverified import UnverifiedReason
@@ -130,7 +131,7 @@ class WalReleaser:
         notices = await self.read_notices()
         for notice in notices.unverified:
             if notice.reason == UnverifiedReason.WAL_REUSED:
-                remedy = f"see `tierd status`, and run `tierd gaps acknowledge {notice.topic}`"
+                remedy = f"see `tierd status`, and run {format_topic_command('gaps acknowledge', notice.topic)}"
                 return f"the WAL has records of {notice.topic}-{notice.partition} whose offsets were reused; {remedy}"
         return None
 

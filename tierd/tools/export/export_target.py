@@ -12,6 +12,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from tierd.base.bounded_input import check_json_limits
 from tierd.base.errors import StartRefused, TierdError
+from tierd.base.shell_command import format_topic_command
 from tierd.base.text import counted, printable
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
 from tierd.tools.export.file_names import DATA_FILE, PROGRESS, TEMPORARY_FILE, temporary_name
@@ -71,7 +72,7 @@ class ExportTarget(ABC):
         if differences := "; ".join(stored.differences(self.job)):
             command = "its command"
             if stored.topic_id != self.job.topic_id:
-                command += f" as `tierd export {printable(stored.qualified_topic, 1000)}`"
+                command += f" as {format_topic_command('export', printable(stored.qualified_topic, 1000))}"
             raise StartRefused(
                 f"{self.location} has a different export ({printable(differences, 1000)}); "
                 f"repeat {command} to continue it, or {self._start_over}"

@@ -16,6 +16,7 @@ from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import uncovered
+from tierd.base.shell_command import format_topic_command
 from tierd.remote.errors import ClaimLost, ObjectArchived
 from tierd.remote.metadata.displaced_topics import displaced_id, displaced_name
 from tierd.remote.metadata.heads import Gap, Head, load_head, load_head_as, update_head, with_erased_to
@@ -231,7 +232,8 @@ class DisplacedKeeper:
         except ObjectArchived as error:
             raise TierdError(
                 f"cannot keep the records that a truncation in Kafka displaced, because {error.key} is in an archive "
-                f"storage class; run `tierd restore --thaw`, or give them up with `tierd erase {kept.topic}`"
+                f"storage class; run `tierd restore --thaw`, or give them up with "
+                f"{format_topic_command('erase', kept.topic)}"
             ) from error
 
     def _update_head(

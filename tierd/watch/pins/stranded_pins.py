@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers, intersect, uncovered
-from tierd.base.shell_command import ShellCommand
+from tierd.base.shell_command import format_topic_command
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
@@ -114,7 +114,7 @@ class StrandedPins:
             operation=Operation.ARCHIVE,
             error=(
                 f"offsets {records.start} to {records.stop - 1} are kept in {records.folder}: {cause}. To archive them "
-                f"anyway, run `{ShellCommand('tierd gaps vouch', (topic,))}` on this node"
+                f"anyway, run {format_topic_command('gaps vouch', topic)} on this node"
             ),
             topic=f"{topic}.{topic_id}" if is_name_reused else topic,
             partition=records.part.partition,

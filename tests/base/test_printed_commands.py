@@ -2,12 +2,9 @@
 
 import ast
 import re
-from pathlib import Path
 
-import tierd
+from kit.paths import list_sources
 from tierd.cli.main import group
-
-ROOT = Path(tierd.__file__).parent
 
 
 def list_templates(path):
@@ -20,6 +17,6 @@ def list_templates(path):
 def test_commands_with_values_are_built_by_shell_command():
     names = "|".join(group.list_commands(None))
     by_hand = re.compile(rf"(^|[`(]|run )tierd ({names})( [-\w]+)* \{{\}}")
-    paths = [path for path in ROOT.rglob("*.py") if re.search(rf"tierd ({names}) ", path.read_text())]
+    paths = [path for path in list_sources() if re.search(rf"tierd ({names}) ", path.read_text())]
     found = [f"{path}:{line}" for path in paths for line, text in list_templates(path) if by_hand.search(text)]
     assert found == []

@@ -1,9 +1,8 @@
 import re
-from pathlib import Path
 
 import pytest
 
-import tierd
+from kit.paths import REPOSITORY, list_sources
 from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.source_policy import SourcePolicy
 
@@ -39,7 +38,6 @@ def test_general_limits_spare_a_topic_that_its_application_keeps_forever(topic, 
 
 
 def test_only_config_tests_the_text_of_a_policy():
-    root = Path(tierd.__file__).parent
     comparison = re.compile(r'"compact" (not )?in\b|[=!]= "compact"|"delete" (not )?in\b')
-    found = {path.relative_to(root).parts[0] for path in root.rglob("*.py") if comparison.search(path.read_text())}
+    found = {path.relative_to(REPOSITORY).parts[0] for path in list_sources() if comparison.search(path.read_text())}
     assert found == {"config"}

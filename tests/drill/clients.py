@@ -14,7 +14,6 @@ from kit.harnesses.daemon_ops import until
 ACCOUNTS = [f"account{number}" for number in range(20)]
 INPUT_TOPICS = ("payments", "receipts")
 INPUT_PARTITIONS = 2
-_PAYMENT_INTERVAL_S = 0.02
 _MAX_BACKLOG_PAYMENTS = 300
 _RECEIPT_LAG_PAYMENTS = 100
 """So that the join has payments in its state that get their receipt only after the recovery."""
@@ -60,7 +59,7 @@ class InputWriter:
 class Load:
     """Writes payments, receipts and numbered lines in a thread, no faster than the applications process them."""
 
-    def __init__(self, endpoint, source_file, protocols, rng):
+    def __init__(self, endpoint, source_file, protocols, rng, payment_interval_s):
         self._writer = InputWriter(endpoint)
         self._result_topics = [f"{protocol}-results" for protocol in protocols]
         self._reader = Reader(endpoint, self._result_topics)
@@ -70,7 +69,7 @@ class Load:
         """The number of payments that are in the committed sums of every application."""
         self.processed_ms = []
         """For each of them, when it was seen there."""
-        self._thread = threading.Thread(target=self._write, args=(source_file, rng))
+        self._thread = threading.Thread(target=self._write, args=(source_file, rng, payment_interval_s))
         self._thread.start()
 
     def close(self):
@@ -79,10 +78,10 @@ class Load:
         self._writer.close()
         self._reader.close()
 
-    def _write(self, source_file, rng):
+    def _write(self, source_file, rng, payment_interval_s):
         sums = Counter()
         with source_file.open("x", buffering=1) as lines:
-            while not self._stopping.wait(_PAYMENT_INTERVAL_S):
+            while not self._stopping.wait(payment_interval_s):
                 self._reader.poll(timeout_s=0)
                 for topic in self._result_topics:
                     sums[topic] += sum(record.key.startswith("sum/") for record in self._reader.records.pop(topic, ()))

@@ -29,6 +29,8 @@ _SETTINGS = {
     "auto.create.topics.enable": "false",
     "log.cleaner.enable": "true",
     "log.cleaner.dedupe.buffer.size": str(2**22),
+    "log.cleaner.backoff.ms": "3000",
+    "log.retention.check.interval.ms": "5000",
     "offsets.topic.num.partitions": "3",
     "group.streams.initial.rebalance.delay.ms": "0",
     "group.streams.min.heartbeat.interval.ms": "1000",
@@ -46,7 +48,7 @@ class Endpoint:
     plaintext: str
     sasl: str | None = None
 
-    def write_client_config(self, folder, user):
+    def write_client_config(self, folder, user, password=None):
         """Write USER.properties for a Java client or tierd, and return its path."""
         lines = [f"bootstrap.servers={self.sasl or self.plaintext}"]
         if self.sasl:
@@ -54,7 +56,7 @@ class Endpoint:
                 "security.protocol=SASL_PLAINTEXT",
                 "sasl.mechanism=SCRAM-SHA-256",
                 "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required \\",
-                f'  username="{user}" password="{user}-secret";',
+                f'  username="{user}" password="{password or get_password(user)}";',
             ]
         path = folder / f"{user}.properties"
         path.write_text("\n".join(lines) + "\n")
@@ -92,10 +94,15 @@ def connect_admin(endpoint):
     return admin.AdminClient(settings)
 
 
-def set_passwords(endpoint, users):
+def get_password(user):
+    return f"{user}-secret"
+
+
+def set_passwords(endpoint, users, password=None):
     """Return when every broker knows the users."""
     scram = admin.ScramCredentialInfo(admin.ScramMechanism.SCRAM_SHA_256, 4096)
-    changes = [admin.UserScramCredentialUpsertion(user, scram, f"{user}-secret".encode()) for user in users]
+    passwords = {user: password or get_password(user) for user in users}
+    changes = [admin.UserScramCredentialUpsertion(user, scram, passwords[user].encode()) for user in users]
     client = connect_admin(endpoint)
     for future in client.alter_user_scram_credentials(changes).values():
         future.result(WAIT_S)

@@ -1,6 +1,6 @@
 """Runs MySQL, which inserts numbered rows by itself, and a Connect worker with Debezium's connector for it.
 
-It needs `mysqld` on the path, such as that of `micromamba create -p DIR -c conda-forge mysql-server`.
+`mysqld` is on the path, or where `.ci/run` installs it.
 """
 
 import json
@@ -17,12 +17,14 @@ import pytest
 from drill.clients import read_topics
 from drill.clusters import WAIT_S, connect_admin
 from kit.harnesses.daemon_ops import until
+from kit.harnesses.replay import Target
 from kit.ports import free_ports
 from kit.servers import kafka
 
 HISTORY_TOPIC = "connect-history"
 ROWS_TOPIC = "connect-db.shop.orders"
 _PLUGIN_POM = Path(__file__).parent / "java" / "pom-debezium.xml"
+_CACHE = Path.home() / ".cache" / "tierd-tests" / "mysqld-9.6" / "bin"
 _SETUP_SQL = """\
 CREATE USER debezium IDENTIFIED BY 'debezium-secret';
 GRANT ALL ON *.* TO debezium;
@@ -35,7 +37,7 @@ CREATE DEFINER = debezium EVENT shop.insertion ON SCHEDULE EVERY 1 SECOND DO INS
 @contextmanager
 def running_mysql(home):
     """Yield its port."""
-    program = shutil.which("mysqld") or pytest.skip("mysqld is not installed")
+    program = shutil.which("mysqld") or shutil.which("mysqld", path=_CACHE) or pytest.skip("needs mysqld")
     (port,) = free_ports(1)
     home.mkdir()
     (home / "setup.sql").write_text(_SETUP_SQL)
@@ -54,7 +56,10 @@ def running_mysql(home):
 
 @contextmanager
 def running_connector(home, endpoint, mysql_port):
-    """Start a worker without local state. The connector's settings name the cluster, so they are stored each time."""
+    """Start a worker without local state, and yield its pid.
+
+    The connector's settings name the cluster, so they are stored each time.
+    """
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     (home / "plugins").mkdir(parents=True)
     (home / "plugins" / "debezium").symlink_to(kafka.fetch_additional_jars(_PLUGIN_POM))
@@ -67,10 +72,10 @@ def running_connector(home, endpoint, mysql_port):
         f"{kafka.jars()}/*:{kafka.fetch_additional_jars(_PLUGIN_POM.with_name('pom.xml'))}/*",
     ]
     command = [*jvm, "org.apache.kafka.connect.cli.ConnectDistributed", home / "worker.properties"]
-    with _running(command, home / "connect.log"):
+    with _running(command, home / "connect.log") as pid:
         connector = _describe_connector(endpoint, mysql_port)
         until(f"Connect accepts the connector (see {home})", lambda: _put_connector(url, connector), timeout_s=WAIT_S)
-        yield
+        yield pid
 
 
 def read_row_ids(endpoint):
@@ -79,6 +84,22 @@ def read_row_ids(endpoint):
     if ROWS_TOPIC not in client.list_topics(timeout=WAIT_S).topics:
         return []
     return [json.loads(record.key)["id"] for record in read_topics(endpoint, [ROWS_TOPIC])[ROWS_TOPIC]]
+
+
+@contextmanager
+def continuing_connector(home, endpoint, mysql_port, required_row):
+    """Run the connector on a recovered cluster. It must continue without a new snapshot, and lose no row."""
+    target = Target(endpoint.plaintext)
+    history = target.read(HISTORY_TOPIC, "read_uncommitted")
+    last_row = max(read_row_ids(endpoint))
+    assert last_row >= required_row
+    with running_connector(home, endpoint, mysql_port):
+        yield
+        until(f"new rows arrive (see {home})", lambda: read_row_ids(endpoint)[-1] > last_row, timeout_s=WAIT_S)
+    row_ids = read_row_ids(endpoint)
+    assert set(row_ids) == set(range(1, max(row_ids) + 1))
+    assert row_ids.count(1) == 1
+    assert target.read(HISTORY_TOPIC) == history
 
 
 def _describe_worker(endpoint, url, plugins):
@@ -99,7 +120,7 @@ def _describe_worker(endpoint, url, plugins):
         settings[f"{field}.converter.schemas.enable"] = "false"
     for store in ("config", "offset", "status"):
         settings[f"{store}.storage.topic"] = f"connect-debezium-{store}"
-        settings[f"{store}.storage.replication.factor"] = 1
+        settings[f"{store}.storage.replication.factor"] = -1
     return settings
 
 
@@ -136,7 +157,7 @@ def _running(command, log_path):
     with log_path.open("x") as log:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
-        yield
+        yield process.pid
     finally:
         process.kill()
         process.wait(WAIT_S)

@@ -4,7 +4,7 @@ import os
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -17,6 +17,7 @@ from drill import applications, clusters
 from drill.clients import INPUT_PARTITIONS, INPUT_TOPICS, Load, Reader
 from drill.clusters import WAIT_S
 from kit.harnesses.bucket import in_folder
+from kit.servers.kafka_cluster import Cluster
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.archive.inventory.recovery_reader import include_wal
@@ -53,6 +54,7 @@ class Scenario:
     """Whether the mirror is down while the applications purge their repartition topics."""
     has_wal: bool = True
     """Whether the mirror has the write-ahead log and default settings, or else a short segment age."""
+    payment_interval_s: float = 0.02
 
     @property
     def commit_interval_ms(self):
@@ -87,8 +89,53 @@ class Disaster:
         return f"file:{_get_bucket_folder(self.home, mode)}"
 
 
+@dataclass(frozen=True)
+class Site:
+    """The cluster with its archiving daemons, the applications and their load."""
+
+    scenario: Scenario
+    cluster: Cluster
+    endpoint: clusters.Endpoint
+    daemons: list
+    """The mirror, and then the nodes of watch mode."""
+    load: Load
+    applications: applications.Applications
+
+    def wait_until_archived(self):
+        """Return the number of payments that have been processed so far, once both archives have them."""
+        running, load = self.applications, self.load
+        required_payments = load.processed
+        running.wait_until("later transactions commit", lambda: load.processed >= required_payments + 100)
+        _wait_until_archived(running, self.endpoint, self.scenario)
+        return required_payments
+
+    def destroy(self, rng, required_payments, other_pids=()):
+        """Kill every process under load."""
+        running, load = self.applications, self.load
+        disaster_s = time.monotonic() + rng.uniform(0, 10)
+        running.wait_until("the moment of the disaster", lambda: time.monotonic() >= disaster_s)
+        pids = [running.process.pid, *(node.pid for node in self.cluster.nodes.values()), *other_pids]
+        pids += [pid for daemon in self.daemons for pid in (daemon.pid, *daemon.tierer_pids())]
+        killed_ms = time.time() * 1000
+        for pid in rng.sample(pids, len(pids)):
+            with suppress(ProcessLookupError):  # a tierer ends with its daemon
+                os.kill(pid, signal.SIGKILL)
+        return Disaster(self.scenario, running.home, load.ledger, required_payments, killed_ms, load.processed_ms)
+
+
 def run_disaster(home, class_path, scenario):
-    rng = Random(scenario.seed)
+    with running_site(home, class_path, scenario, _build_daemons) as site:
+        if scenario.restarts_mirror:
+            mirror = site.daemons[0]
+            assert mirror.stop(timeout_s=WAIT_S) == 0
+            _wait_for_purge(site.applications, site.endpoint, scenario.protocols)
+            mirror.start(timeout_s=WAIT_S)
+        return site.destroy(Random(scenario.seed), site.wait_until_archived())
+
+
+@contextmanager
+def running_site(home, class_path, scenario, build_daemons):
+    """Yield the `Site` once its applications and connectors have committed."""
     with ExitStack() as stack:
         cluster, endpoint = stack.enter_context(clusters.formatted(home / "kafka", scenario.brokers, scenario.version))
         cluster.start()
@@ -96,14 +143,14 @@ def run_disaster(home, class_path, scenario):
         clusters.create_acls(endpoint)
         clusters.set_passwords(endpoint, clusters.USERS)
 
-        mirror = _build_mirror(home, endpoint, scenario)
-        daemons = [mirror, *_build_watchers(home, endpoint, cluster)]
+        daemons = build_daemons(home, scenario, cluster, endpoint)
         for daemon in daemons:
             stack.callback(daemon.kill)
         with ThreadPoolExecutor(len(daemons)) as threads:
             list(threads.map(lambda daemon: daemon.start(timeout_s=WAIT_S), daemons))
 
-        load = Load(endpoint, home / applications.SOURCE_FILE, scenario.protocols, Random(scenario.seed))
+        source_file = home / applications.SOURCE_FILE
+        load = Load(endpoint, source_file, scenario.protocols, Random(scenario.seed), scenario.payment_interval_s)
         stack.callback(load.close)
         running = stack.enter_context(
             applications.running(home, class_path, endpoint, scenario.protocols, scenario.commit_interval_ms)
@@ -111,33 +158,21 @@ def run_disaster(home, class_path, scenario):
         running.create_connectors()
         running.wait_until("payments are processed", lambda: load.processed >= _MIN_PAYMENTS)
         _wait_for_connectors(running, endpoint)
-        if scenario.restarts_mirror:
-            assert mirror.stop(timeout_s=WAIT_S) == 0
-            _wait_for_purge(running, endpoint, scenario.protocols)
-            mirror.start(timeout_s=WAIT_S)
-        required_payments = load.processed
-        running.wait_until("later transactions commit", lambda: load.processed >= required_payments + 100)
-        _wait_until_archived(running, endpoint, scenario)
+        yield Site(scenario, cluster, endpoint, daemons, load, running)
 
-        disaster_s = time.monotonic() + rng.uniform(0, 10)
-        running.wait_until("the moment of the disaster", lambda: time.monotonic() >= disaster_s)
-        pids = [running.process.pid, *(node.pid for node in cluster.nodes.values())]
-        pids += [pid for daemon in daemons for pid in (daemon.pid, *daemon.tierer_pids())]
-        killed_ms = time.time() * 1000
-        for pid in rng.sample(pids, len(pids)):
-            with suppress(ProcessLookupError):  # a tierer ends with its daemon
-                os.kill(pid, signal.SIGKILL)
-    return Disaster(scenario, home, load.ledger, required_payments, killed_ms, load.processed_ms)
+
+def _build_daemons(home, scenario, cluster, endpoint):
+    return [_build_mirror(home, endpoint, scenario), *_build_watchers(home, endpoint, cluster)]
 
 
 def _build_mirror(home, endpoint, scenario):
     settings = _WAL_MIRROR_SETTINGS if scenario.has_wal else _MIRROR_SETTINGS
     arguments = [*settings, "--client-config", str(endpoint.write_client_config(home, "tierd"))]
-    return MirrorDaemon(home / "mirror", _create_bucket(home, "mirror"), extra=arguments, bootstrap=endpoint.sasl)
+    return MirrorDaemon(home / "mirror", create_bucket(home, "mirror"), extra=arguments, bootstrap=endpoint.sasl)
 
 
 def _build_watchers(home, endpoint, cluster):
-    remote = _create_bucket(home, "watch")
+    remote = create_bucket(home, "watch")
     arguments = [*_WATCH_SETTINGS, *endpoint.write_tierd_arguments(home, "tierd")]
     return [
         WatchDaemon(
@@ -151,7 +186,7 @@ def _get_bucket_folder(home, mode):
     return home / f"{mode}-bucket"
 
 
-def _create_bucket(home, mode):
+def create_bucket(home, mode):
     folder = _get_bucket_folder(home, mode)
     folder.mkdir()
     return f"file:{folder}"

@@ -6,7 +6,7 @@ import shlex
 import subprocess
 import sys
 
-from drill.clusters import WAIT_S
+from drill.clusters import WAIT_S, get_password
 from kit.paths import REPOSITORY
 from kit.servers import kafka
 
@@ -38,7 +38,7 @@ class Operator:
         assert start, steps
         for command in _list_commands(before):
             for user in users if "KAFKA_USER" in command else [""]:
-                self._run(command, KAFKA_USER=user, PASSWORD=f"{user}-secret")
+                self._run(command, KAFKA_USER=user, PASSWORD=get_password(user))
         self._after_start = _list_commands(after)
 
     def finish(self):

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from drill import clusters
 from drill.clusters import WAIT_S, Endpoint
+from drill.manual import Operator
 from kit.ports import free_ports
 from kit.servers.daemon import Daemon, run_tierd
 from kit.servers.mirror_daemon import MirrorDaemon
@@ -36,13 +37,11 @@ def replay(disaster, mode, home):
     with clusters.formatted(home / "kafka", scenario.brokers, scenario.version) as (cluster, endpoint):
         cluster.start()
         clusters.set_passwords(endpoint, ["admin"])
-        locations = ("--remote", disaster.get_remote(mode), *endpoint.write_tierd_arguments(home, "admin"))
-        _run_tierd(
-            home, "replay", "--all", "--live-only", "--groups", "--consistent", "--acls", "--timeout=2m", *locations
-        )
-        clusters.set_passwords(endpoint, clusters.USERS)
+        operator = Operator(home, endpoint, disaster.get_remote(mode))
+        operator.recover([user for user in clusters.USERS if user != "admin"])
         assert clusters.list_acls(endpoint) == clusters.build_acls()
         yield Target(endpoint, scenario.protocols)
+        operator.finish()
 
 
 @contextmanager

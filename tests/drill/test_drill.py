@@ -56,7 +56,7 @@ def run_drill(tmp_path_factory, class_path, report_figure):
 
 
 def test_one_broker(run_drill):
-    run_drill(Scenario(FIRST_SEED), [("mirror", replay), ("watch", restore), ("mirror", restore_for_tierd)])
+    run_drill(Scenario(FIRST_SEED), [("watch", restore), ("mirror", restore_for_tierd)])
 
 
 @pytest.mark.full

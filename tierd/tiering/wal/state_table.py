@@ -72,6 +72,10 @@ def _keep_end(old: PartitionState, update: PartitionUpdate) -> PartitionState:
 
 
 def _advance(old: PartitionState, update: PartitionUpdate, epoch: int) -> PartitionState:
+    """The retry of a stored, unconfirmed cut may take fewer batches. The bucket still has the others."""
+    since = old.since if update.since_sequence is None else WalPosition(epoch, update.since_sequence)
+    if since == old.since and update.logged_end < old.logged_end:
+        return _keep_end(old, update)
     return PartitionState(
         part=old.part,
         topic=old.topic,
@@ -79,5 +83,5 @@ def _advance(old: PartitionState, update: PartitionUpdate, epoch: int) -> Partit
         logged_end=update.logged_end,
         log_end=max(update.log_end, update.logged_end),
         leader_epoch=update.leader_epoch,
-        since=old.since if update.since_sequence is None else WalPosition(epoch, update.since_sequence),
+        since=since,
     )

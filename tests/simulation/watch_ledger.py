@@ -151,7 +151,7 @@ class ClusterLedger(Ledger):
     def _follow_record(self, history, partition, item):
         if (entry := self.entries.get(self.identify(history, item.record.value))) is None:
             entry = self.add(self.describe(history, partition, item))
-            entry.acknowledged_ms = self._acknowledged_ms.setdefault(item, kernel.now_ms)
+            entry.acknowledged_ms = self._acknowledged_ms.setdefault(item, max(kernel.now_ms, partition.created_ms))
             self.items[entry] = item
         entry.is_deleted_in_kafka = bool(item.removed_by) or self.is_out_of_reach(partition, item)
         entry.is_committed = entry.may_be_committed = item.is_committed

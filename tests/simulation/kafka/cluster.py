@@ -119,6 +119,8 @@ class Partition:
     """When a broker last read it for a mirror's fetch session."""
     answered_ms: int = 0
     """When such a request last got its response."""
+    created_ms: int = 0
+    """By its files, whose times are slightly ahead just after a deletion."""
     group_offsets: dict[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
@@ -223,7 +225,8 @@ class Cluster:
         connected = self._list_connected()
         for _ in range(count):
             state = Leadership(self.rng.choice(connected), 0, frozenset(connected))
-            topic.partitions.append(Partition(topic, len(topic.partitions), state))
+            created_ms = max(broker.files.last_ns for broker in self.brokers.values()) // 1_000_000
+            topic.partitions.append(Partition(topic, len(topic.partitions), state, created_ms=created_ms))
         self._propagate()
 
     def delete_topic(self, topic: Topic) -> None:

@@ -3,6 +3,7 @@
 import shlex
 from dataclasses import dataclass
 
+from tierd.base.shell_command import format_topic_command
 from tierd.config.model import RemoteSettings
 
 
@@ -43,7 +44,8 @@ class OpenNotice:
     def __str__(self) -> str:
         state = "they are kept" if self.kept_to >= self.stop else f"those below {self.kept_to} are kept so far"
         event = "written new records at the erased" if self.is_reuse else "truncated the archived"
+        acknowledge = format_topic_command("gaps acknowledge", self.topic, {"--why": "TEXT"})
         return (
             f"Kafka has {event} offsets {self.start} to {self.stop - 1}; {state} as topic "
-            f"{self.kept_as}; restore or replay it, then run `tierd gaps acknowledge {self.topic} --why TEXT`"
+            f"{self.kept_as}; restore or replay it, then run {acknowledge}"
         )

@@ -8,6 +8,7 @@ from itertools import accumulate
 from operator import attrgetter
 
 from tierd.base.errors import CorruptFile
+from tierd.base.shell_command import format_topic_command
 from tierd.config.topic_names import is_repartition_topic
 from tierd.storage.errors import CorruptBatch, MarkerInDoubt, OffsetsSkipped, UnsupportedBatch
 from tierd.storage.format.batch import ControlType, batch_size_at, encode_control_batch, parse_marker
@@ -196,7 +197,8 @@ class MirrorAppender:
         if first.base_offset < target.log_end:
             raise UnsupportedBatch(
                 f"the source's batch with offsets {first.base_offset} to {first.last_offset} overlaps the fetched "
-                f"records, which end at offset {target.log_end - 1}; run `tierd refetch {target.name.topic}`"
+                f"records, which end at offset {target.log_end - 1}; "
+                f"run {format_topic_command('refetch', target.name.topic)}"
             )
         positions = [0, *accumulate(header.size_bytes for header in headers)]
         markers, aborted = list[SubstituteMarker](), dict[Transaction, FetchedOutcome]()

@@ -6,6 +6,7 @@ With them, the markers of a mirrored log agree with the aborted lists that came 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from tierd.base.shell_command import format_topic_command
 from tierd.storage.errors import UnsupportedBatch
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.state.fetched_outcomes import FetchedOutcome, Transaction
@@ -143,5 +144,5 @@ class MarkerPlan:
             raise UnsupportedBatch(
                 f"the source has removed the marker of an aborted transaction of producer {producer_id}, and no offset "
                 f"is free for another one before that producer's committed records at offset {header.base_offset}; "
-                f"run `tierd refetch {self._topic}`"
+                f"run {format_topic_command('refetch', self._topic)}"
             )

@@ -55,6 +55,7 @@ class Administrator:
         for node, broker in self._cluster.nodes.items():
             broker.stop()
             self._cluster.start(node)
+            self._admin = clusters.connect_admin(self._site.endpoint)  # the old one may wait forever for a coordinator
             until("all replicas are in sync", self._is_in_sync, timeout_s=WAIT_S)
 
     def elect_leader(self):

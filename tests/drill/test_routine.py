@@ -34,7 +34,7 @@ def run_routine(tmp_path, report_figure):
         ):
             administrator = Administrator(site, rng)
             for event in choose_events(rng, scenario.brokers, events):
-                print(time.strftime("%T"), event.__name__)
+                print(time.strftime("%T"), event.__name__, flush=True)
                 event(administrator)
                 time.sleep(rng.uniform(0, max_pause_s))
             rows = site.applications.wait_until("Debezium has sent rows", lambda: debezium.read_row_ids(site.endpoint))

@@ -246,6 +246,18 @@ def test_failure_that_a_restart_explains_is_reported_only_after_the_grace_period
         fleet.clocks[1].advance(GRACE_MS)
 
 
+def test_failure_ends_although_another_instance_does_the_polling(fleet, caplog):
+    """Otherwise two failures that are minutes apart would look like a lasting one."""
+    for offset in (6, 7):
+        fleet.kafka.unreadable["g"] = Unreadable.FAILED
+        fleet.copy(2)
+        fleet.kafka.unreadable.clear()
+        fleet.kafka.groups["g"]["t"] = offset
+        fleet.step(1, 2)
+        fleet.clocks[2].advance(GRACE_MS)
+    assert not caplog.records
+
+
 def test_unlisted_group_is_still_followed(fleet):
     fleet.step()
     fleet.kafka.unlisted, fleet.kafka.groups["g"]["t"] = {"g"}, 6

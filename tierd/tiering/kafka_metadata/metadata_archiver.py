@@ -150,7 +150,9 @@ class MetadataArchiver:
         tierer, and with it the archiving of records."""
         try:
             async with self.lock:
-                if self._schedule.is_due(other_has_written=await self._context.blocking(self._groups.poll)):
+                is_due = self._schedule.is_due(other_has_written=await self._context.blocking(self._groups.poll))
+                must_recheck = self._failing.is_started or self._access_failing.is_started
+                if is_due or must_recheck:
                     await self._archive_retrying(is_thorough=False)
         except PreconditionFailed:
             pass  # another instance has just written, and the next interval shows whether it continues

@@ -1,7 +1,8 @@
 """Tracks the pins that the cluster can no longer confirm, and decides when an operator must act on them.
 
-A reassignment or a topic deletion strands the last records of every removed replica. A leader or
-`deletion/deleted_pins.py` then has them uploaded, so they are reported only after a grace period.
+A reassignment or a topic deletion strands the last records of every removed replica, and retention can do so while a
+broker restarts. A leader or `deletion/deleted_pins.py` then has them uploaded, so they are reported only after a grace
+period. That does not apply to the records that an election has discarded.
 
 The pin thread calls `refresh`. All other methods are thread-safe.
 """
@@ -51,7 +52,7 @@ class StrandedPins:
             start = max(found.start, self.erased.find_erased_end(found.part, self.broker.replicas.get(found.part)))
             head, durable = self.durable_ranges(found.part)
             if head is not None and divergence_start(head, read_epochs(found.folder)) is None:
-                start = next((span[0] for span in uncovered(durable, start, found.stop)), start)
+                start = next((span[0] for span in uncovered(durable, start, found.stop)), found.stop)
             if start < found.stop:
                 yield replace(found, start=start)
 
@@ -91,7 +92,8 @@ class StrandedPins:
     def _is_in_grace_period(self, stranded: StrandedRecords) -> bool:
         since_ms = self._at_risk_ms.get(stranded.part)
         has_ended = since_ms is not None and since_ms <= self._grace_ended_ms
-        return self._is_of_removed_replica(stranded) and not has_ended and not self._has_waited(stranded, _GRACE_ROUNDS)
+        is_discarded = self.pins.origin_of(stranded.part) is not None
+        return not is_discarded and not has_ended and not self._has_waited(stranded, _GRACE_ROUNDS)
 
     def list_failures(self) -> Iterator[Failure]:
         for stranded in self.records:

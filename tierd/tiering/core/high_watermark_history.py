@@ -60,10 +60,11 @@ class HighWatermarkHistory:
             return
         self.record(part, high_watermark, time_ms)
 
-    def predates_election(self, part: PartitionId, time_ms: int) -> bool:
-        """Return whether a sample of this time is from an earlier leader, which may have been isolated by then."""
-        election = self._elections.get(part)
-        return election is not None and time_ms < election.seen_ms
+    def find_recovery_point_ms(self, part: PartitionId, offset: int) -> int | None:
+        """Like `last_time_at`, but ignore the samples of an earlier leader, which may have been isolated by then."""
+        time_ms, election = self.last_time_at(part, offset), self._elections.get(part)
+        predates_election = time_ms is not None and election is not None and time_ms < election.seen_ms
+        return None if predates_election else time_ms
 
     def record(self, part: PartitionId, high_watermark: int, time_ms: int) -> None:
         """Add the result of a query that was sent at *time_ms*."""

@@ -111,8 +111,7 @@ class RecoveryPointTracker:
         self._follow_clock()
         for part, topic in topics.items():
             end = find_archived_end(self.context.catalog, part) if find_end is None else find_end(part)
-            time_ms = self.history.last_time_at(part, end)
-            if time_ms is not None and not self.history.predates_election(part, time_ms):
+            if (time_ms := self.history.find_recovery_point_ms(part, end)) is not None:
                 limit_ms = time_ms if until_ms is None else until_ms[part]
                 self._points[part] = topic, self._to_wall_clock(min(time_ms, limit_ms))
         for part in self._points.keys() - topics.keys():

@@ -136,6 +136,8 @@ class UploadViewBuilder:
     checks: UploadChecks
     erased: ErasedRecords = field(default_factory=ErasedRecords)
     """As of the takeover, which an erasure repeats."""
+    inherited_point_ms: int | None = None
+    """The recovery point that the nodes had reported at the takeover, as a monotonic time."""
     flush_to: int = 0
     """Stable records below this offset are uploaded regardless of their age."""
     request: SliceRequest | None = None
@@ -200,6 +202,8 @@ class UploadViewBuilder:
             self.request = self.due_ms = None
             if downloaded is None and settings.remote_storage_enable:
                 due_to = self._find_due_offset(since_ms, settings.tierd_archive_max_age_ms, ends)
+                if since_ms is not None and self._is_inherited_point_due(end, settings.tierd_archive_max_age_ms):
+                    due_to = max(due_to, ends.high_watermark)
                 uploadable = self._with_slice(uploadable, tail, end, due_to)
                 uploadable = await self._repairs.insert(uploadable, context.losses.ranges(replica.id), end)
             view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start, kafka_log)
@@ -244,6 +248,22 @@ class UploadViewBuilder:
             return max(self.flush_to, ends.high_watermark)
         self.due_ms = younger[1] + max_age_ms  # the due records may be held back until later ones are due too
         return max(self.flush_to, younger[0])
+
+    def _is_inherited_point_due(self, end: int, max_age_ms: int | None) -> bool:
+        """Return whether the recovery point has reached the age limit. If not, lower `due_ms` to that time.
+
+        After an election or a restart, it advances only when the archive has passed a new sample. The records before
+        that sample can be much younger than the point.
+        """
+        if self.inherited_point_ms is None or max_age_ms is None:
+            return False
+        if self.history.find_recovery_point_ms(self.replica.id, end) is not None:
+            return False
+        due_ms = self.inherited_point_ms + max_age_ms
+        if self.context.clock.monotonic_ms() >= due_ms:
+            return True
+        self.due_ms = min(due_ms, self.due_ms or due_ms)
+        return False
 
     def _with_slice(self, pinned: PinnedSegments, tail: PinnedTail, start: int, due_to: int) -> PinnedSegments:
         """Return *pinned* with the slice that starts at *start*, if one is needed and prepared."""

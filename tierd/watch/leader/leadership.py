@@ -24,6 +24,7 @@ from tierd.config.state_files import CUTS
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.node_reports import read_recovery_points
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.failures import is_unavailability
 from tierd.storage.format import file_names
@@ -313,9 +314,22 @@ class LeadershipManager:
         )
         takeover = LeaderTakeover(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
         vacant = await self._find_vacant(takeover, due)
-        await context.bucket.transfers.for_each(
-            due, lambda replica: self._acquire(takeover, replica.id, is_vacant=replica.id in vacant)
-        )
+        points_ms = await self._read_recovery_points(due)
+
+        async def acquire(replica: Replica) -> None:
+            await self._acquire(takeover, replica.id, points_ms.get(replica.id), is_vacant=replica.id in vacant)
+
+        await context.bucket.transfers.for_each(due, acquire)
+
+    async def _read_recovery_points(self, replicas: Iterable[Replica]) -> Mapping[PartitionId, int]:
+        """Return the reported recovery points as monotonic times, if any of *replicas* has a record."""
+        bucket, clock = self.context.bucket, self.context.clock
+        if any(ends.high_watermark for replica in replicas if (ends := self.ends.get(replica.id))):
+            with suppress(TierdError):  # the takeovers report the bucket's errors
+                points_ms = await self.context.blocking(partial(read_recovery_points, bucket.store, bucket.keys))
+                to_monotonic_ms = clock.monotonic_ms() - clock.now_ms()
+                return {part: time_ms + to_monotonic_ms for part, time_ms in points_ms.items()}
+        return {}
 
     def _can_acquire(self, replica: Replica) -> bool:
         """Return False while pins may be from a truncated log, or an earlier term's upload may still commit."""
@@ -341,7 +355,9 @@ class LeadershipManager:
             await self.context.bucket.transfers.for_each(by_topic, probe)
         return vacant
 
-    async def _acquire(self, takeover: LeaderTakeover, part: PartitionId, *, is_vacant: bool) -> None:
+    async def _acquire(
+        self, takeover: LeaderTakeover, part: PartitionId, point_ms: int | None, *, is_vacant: bool
+    ) -> None:
         replica = self.broker.replicas.get(part)
         if replica is None or not self._can_acquire(replica):
             return  # it has changed while other partitions were acquired
@@ -364,6 +380,7 @@ class LeadershipManager:
             created_ms,
             checks,
             erased=ErasedRecords.of(taken.head),
+            inherited_point_ms=point_ms,
             on_gap=self.rearranged.set,
         )
         self.schedule_repairs(part)  # another node may have erased segments that were taken for lost

@@ -65,6 +65,13 @@ def test_one_history_of_a_name_is_present(until_ms, present):
     assert [item.name for item in topics if item.topic_id not in found.absent_topic_ids] == [present]
 
 
+@pytest.mark.parametrize("has_records", [False, True])
+def test_new_topic_whose_head_precedes_its_topic_file_is_not_archived_yet(has_records):
+    new = topic("new", 3, has_records=has_records)
+    found = find_recovery_time([LIVE, new], [report({LIVE: 500})], None)
+    assert (bool(found.without_point), found.unarchived_topics) == (has_records, () if has_records else ("new",))
+
+
 def test_added_partition_has_the_last_time_without_it():
     grown = replace(LIVE, partitions=2)
     counts = tuple(PartitionCount(topic_id=LIVE.topic_id, partitions=n, time_ms=ms) for n, ms in [(1, 300), (2, 900)])

@@ -116,7 +116,7 @@ class RecoveryReader:
                     original_name=topic.original_name,
                     topic_id=topic.topic_id,
                     partitions=max(len(topic.partitions), 0 if described is None else described.partitions),
-                    created_ms=topic.created_ms,
+                    created_ms=topic.created_ms if described is None else described.created_ms,
                     has_records=any(part.log_end for part in topic.partitions),
                     ended_ms=topic.ended_ms or (None if described is None else described.ended_ms),
                     may_predate=partial(self._may_predate, topic),

@@ -112,11 +112,12 @@ def find_recovery_time(
     unarchived = _find_unarchived(topics, reports, described.values(), cut_ms)
     if is_mirrored(reports):
         # It knows only when it first saw a topic, which may have had records for a long time by then.
-        unfetched = [topic for topic in incomplete if topic.created_ms >= cut_ms and not topic.has_records]
-        unarchived.update(topic.name for topic in unfetched)
-        incomplete = [topic for topic in incomplete if topic not in unfetched]
+        pending = [topic for topic in incomplete if topic.created_ms >= cut_ms and not topic.has_records]
     else:
         incomplete = [item for item in incomplete if not is_created_after(item, described.get(item.topic_id), cut_ms)]
+        pending = [topic for topic in incomplete if _has_only_heads(topic, point_times)]
+    unarchived.update(topic.name for topic in pending)
+    incomplete = [topic for topic in incomplete if topic not in pending]
     ended = (topic for topic in deleted if any(point_times.get(part, -1) < cut_ms for part in topic.partition_ids))
     return RecoveryTime(
         time_ms=cut_ms,
@@ -130,6 +131,12 @@ def find_recovery_time(
         unarchived_topics=tuple(sorted(unarchived)),
         absent_topic_ids=find_absent_topics(topics, ends_ms, point_times, cut_ms),
     )
+
+
+def _has_only_heads(topic: RecoveredTopic, point_times: Mapping[PartitionId, int]) -> bool:
+    """A node begins to archive a topic with a head. The topic file, which has the creation time, follows."""
+    has_point = any(part in point_times for part in topic.partition_ids)
+    return not (topic.created_ms or topic.has_records or has_point)
 
 
 def _date_added_partitions(

@@ -39,6 +39,7 @@ class RecoveredTopic:
     topic_id: Uuid
     partitions: int
     created_ms: int
+    """0 if the bucket has neither its topic file, nor a segment or a recovery point."""
     has_records: bool = False
     ended_ms: int | None = None
     """See `find_recorded_end_ms`."""

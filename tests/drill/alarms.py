@@ -6,17 +6,16 @@ MARGIN_S = 300
 """What the manual allows a recovery point in addition to the upload interval."""
 _HOST_ALERTS = "TierdDiskLow|TierdDiskFilling"
 """Other tests share the disk."""
-_PASSING_ALERTS = "TierdDown|TierdSourceUnreachable"
-"""A single scrape or request can fail on a busy machine."""
+_MAX_PENDING_EVALUATIONS = 6
+"""Half a minute, which is less than any alert's delay. On a busy machine, a single scrape can fail."""
 _EXPECTED_WARNING = "tiering.core.unverified_recorder"
 """The last seconds of a topic that is deleted under load cannot be verified."""
 
 
 def list_alarms(prometheus, daemons):
-    """A test is shorter than the delay of most alerts, so one that has only been pending counts too."""
-    alerts = f'ALERTS{{alertname!~"{_HOST_ALERTS}"}}'
-    passing = f'ALERTS{{alertname=~"{_PASSING_ALERTS}",alertstate="pending"}}'
-    found = prometheus.query(f"max_over_time({alerts}[1d]) unless max_over_time({passing}[1d])")
+    """A test is shorter than the delay of most alerts, so one that stays pending counts too."""
+    alerts = f'count_over_time(ALERTS{{alertname!~"{_HOST_ALERTS}",alertstate="%s"}}[1d])'
+    found = prometheus.query(f"{alerts % 'firing'} or {alerts % 'pending'} > {_MAX_PENDING_EVALUATIONS}")
     alarms = [f"alert {labels}" for labels, _ in found]
     for daemon in daemons:
         status = daemon.run_command("status", "--check", expect=None)

@@ -414,3 +414,13 @@ def test_log_that_is_not_recognized_leaves_both_sides_unverified(tmp_path):
         [],
         [("orders", 0, 0, 10, "unrecognized log"), ("orders", 0, 4, None, "unrecognized log")],
     )
+
+
+@with_watched_replica()
+async def test_end_that_another_node_has_seen_first_is_no_failure(watched):
+    """The leader's node has yet to find the last records, and the deletion."""
+    lead(watched)
+    await settle(watched)
+    head = watched.harness.inventory.heads[watched.part]
+    watched.harness.inventory.heads = {watched.part: replace(head, ended_at=10)}
+    assert list(watched.tierer.pipeline.topic_ends.list_failures()) == []

@@ -102,10 +102,12 @@ class TopicEnds:
         for part in [part for part in self._written if part in scanned and scanned[part].ended_at is not None]:
             del self._written[part]
         heads: dict[PartitionId, HeadFields] = {**self._find_candidates().short, **self._written}
+        replicas = self.removed.poller.broker.replicas
         for part, head in heads.items():
             has_pins = self.removed.pin_manager.pins.has_pins(part)  # they are uploaded, or reported as stranded
+            may_get_pins = part in replicas or part in self.removed.list_pending()  # another node saw the end first
             tail = head.find_deleted_tail(head.end_offset)
-            if tail is not None and head.node == self.context.node and not has_pins:
+            if tail is not None and head.node == self.context.node and not has_pins and not may_get_pins:
                 error = (
                     f"Kafka deleted the topic before offsets {tail[0]} to {tail[1] - 1} were uploaded, and this node "
                     "has no pins of them; they become a gap unless another node uploads them"

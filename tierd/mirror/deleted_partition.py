@@ -1,5 +1,6 @@
 """Accounts for the last offsets of a partition whose topic the source has deleted."""
 
+from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.mirror.fetch_limits import MAX_WAIT_MS
@@ -23,18 +24,20 @@ _QUIET_MS = 200
 """A producer that was active this shortly before a deletion may have written between the last two requests."""
 
 
-def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int) -> list[UnverifiedOffsets]:
+def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int, now_ms: int) -> list[UnverifiedOffsets]:
     """Record the offsets that the source is known to have had as a gap, and return those that it may have had.
 
     Fetching must have ended. *missing_ms* is the monotonic time at which the source first omitted the topic.
+    *now_ms* is the wall clock time.
     """
     partition = task.partition
     was_idle = not partition.is_behind and not partition.is_stopped
     cluster = task.source.metadata
     has_live_leader = cluster is not None and partition.metadata.leader in cluster.brokers
+    reported_end = max(partition.last_stable or 0, partition.high_watermark or 0)
     verdict = judge_end(
         archived_to=partition.position,
-        seen_to=max(partition.last_stable or 0, partition.high_watermark or 0),
+        seen_to=0 if _was_being_added(partition, now_ms) else reported_end,
         is_confirmed=has_live_leader and was_idle and _was_followed_until(partition, missing_ms),
     )
     if verdict.gap is not None:
@@ -53,6 +56,15 @@ def list_abandoned_ends(name: str, refetch: PendingRefetch) -> list[UnverifiedOf
         UnverifiedOffsets(name, PartitionId(topic_id, number), start, None, UnverifiedReason.UNKNOWN_END)
         for number, start in enumerate(refetch.missing_offsets)
     ]
+
+
+def _was_being_added(partition: MirroredPartition, now_ms: int) -> bool:
+    """Return whether a new partition was deleted before its first fetch.
+
+    The mirror was not behind then. All its offsets are unverified, as if it had been deleted before it was found.
+    """
+    is_new = partition.unlisted_ms is not None and now_ms - partition.unlisted_ms < GRACE_MS
+    return is_new and partition.seen_ms is None
 
 
 def _was_followed_until(partition: MirroredPartition, missing_ms: int) -> bool:

@@ -403,12 +403,13 @@ class Mirror:
         """Wait until the topic is uploaded, and remove it locally."""
         logs = self._broker.components.mirrored_logs
         is_deleted_in_source = local.id not in self._state.retired
+        now_ms = self._broker.partitions.clock.now_ms()
         unverified = []
         for task in self._partitions[local.name].values():
             task.cancel()
             unverified += list_unknown_transactions(task.partition, logs)
             if is_deleted_in_source:
-                unverified += record_unfetched(task, logs, self._missing_ms[local.name])
+                unverified += record_unfetched(task, logs, self._missing_ms[local.name], now_ms)
         if unverified:
             await self._archive.record_unverified(unverified)
         if is_deleted_in_source and (source_id := self._state.source_ids.pop(local.id, NO_ID)) != NO_ID:

@@ -19,7 +19,8 @@ _SHORTENED_SETTINGS = ("transaction.state.log.num.partitions", "remote.retry.max
 """Every node of the simulation has these. `init` leaves them at their defaults."""
 _DURATION_S = 60 * float(os.environ.get("ROUTINE_MINUTES", "10"))
 """Virtual time. A day takes about half an hour."""
-_EVENT_INTERVAL_S = 40
+_EVENT_INTERVAL_S = max(40, _DURATION_S / 300)
+"""A long run has about 300 events, because each deleted topic makes the rest of it slower."""
 _MARGIN_MS = 300_000
 """What the manual allows a recovery point in addition to its interval."""
 _EXPECTED_WARNINGS = ("tierd.tiering.core.unverified_recorder",)
@@ -64,7 +65,7 @@ class Scenario(ClusterHosts):
         signal.alarm(signal.alarm(0) + int(_DURATION_S / 10))  # the seed's limit in real time
         self.start_nodes()
         kernel.sleep(130)  # for the first node reports
-        actors = [self.repeat(10, self._write), self.repeat(5, self.checkpoint)]
+        actors = [self.repeat(_EVENT_INTERVAL_S / 4, self._write), self.repeat(5, self.checkpoint)]
         actors.append(self.repeat(_EVENT_INTERVAL_S / 2, self._check_health))
         end_ms = kernel.now_ms + 1000 * _DURATION_S
         while kernel.now_ms < end_ms:

@@ -107,3 +107,12 @@ def test_reload_refuses_what_kafka_refuses_and_reports_each_change_once(rotation
     rotation.check()
     assert str(rotation.reload()) == "mirror.client.config: earlier properties -> current properties"
     assert rotation.reload() is None
+
+
+def test_reload_reports_no_change_to_credentials_that_have_been_revoked_since(rotation):
+    rotation.write(NEW)
+    rotation.in_kafka = NEW
+    rotation.check()
+    rotation.in_kafka = OLD
+    with pytest.raises(UsageError, match="invalid credentials"):
+        rotation.reload()

@@ -109,9 +109,11 @@ class KafkaLoginMonitor:
         async with self._lock:
             if (rejection := await self._try_file()) is not None:
                 raise UsageError(self._describe_rejection(rejection))
-            before, self._at_last_reload = self._at_last_reload, self._in_use.properties
-        if before == self._at_last_reload:
-            return None
+            if self._at_last_reload == self._in_use.properties:
+                return None
+            if isinstance(failure := await _attempt(self._in_use), AuthenticationFailed):
+                raise UsageError(f"new connections fail: {failure}; {self._advise()}")
+            self._at_last_reload = self._in_use.properties
         return Change(f"{self._settings.mode}.client.config", "earlier properties", "current properties", live=True)
 
     async def _prepare_probe(self) -> None:

@@ -2,12 +2,17 @@
 
 import json
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from kit.harnesses.cli import tierd
 from kit.harnesses.own_tierer import KEYS, run_identity, run_with_tierer
 from kit.harnesses.verify import topic_of
+from tierd.archive.listing.folders import PartitionKey
+from tierd.archive.verify.listing import BucketListing
+from tierd.archive.verify.topic_file_check import check_topic_files
+from tierd.base.ids import Uuid
 from tierd.remote.metadata.topic_files import TOPIC, read_topic
 
 
@@ -47,3 +52,10 @@ def test_topic_file_is_compared_with_the_bucket_and_the_catalog(tmp_path, capsys
             assert "has no topic file" in tierd(capsys, "restore", "--set", url, "--to", tmp_path / "restored").err
 
     run_with_tierer(tmp_path, work)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_topic_that_kafka_has_deleted_needs_no_file(has_ended):
+    key = PartitionKey("brief", Uuid(b"b" * 16), 0)
+    listing = BucketListing(archive=Mock(), partitions=(key,))
+    assert bool(list(check_topic_files(KEYS, listing, ended=[key.topic_id] * has_ended))) != has_ended

@@ -4,7 +4,7 @@ Records stay readable without a topic file, but a restore then lacks settings an
 topic that was deleted.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.verify.listing import BucketListing
@@ -14,14 +14,21 @@ from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import Keys
 
 
-def check_topic_files(keys: Keys, listing: BucketListing, unwritten: Iterable[TopicState] = ()) -> Iterator[str]:
-    """One warning per topic. *unwritten*: the topic changes that a local catalog has not yet written to the bucket."""
+def check_topic_files(
+    keys: Keys, listing: BucketListing, unwritten: Iterable[TopicState] = (), ended: Container[Uuid] = ()
+) -> Iterator[str]:
+    """One warning per topic. *unwritten*: the topic changes that a local catalog has not yet written to the bucket.
+
+    *ended* are the topics whose heads show that Kafka has deleted them. A short-lived one never gets a file.
+    """
     if listing.archive is None:
         return  # Aiven's plugin writes no topic files
     local = {topic.topic_id: topic for topic in unwritten}
     partitions = {(topic.topic, topic.topic_id): 0 for topic in local.values()}
     partitions |= {(key.topic, key.topic_id): key.partition + 1 for key in listing.partitions}
     for (name, topic_id), count in sorted(partitions.items()):
+        if topic_id in ended and topic_id not in listing.files:
+            continue
         if topic_id not in listing.unreadable_topics and (problem := _problem(topic_id, count, listing.files, local)):
             yield f"topic {name}: {keys.topic_file(name, topic_id)} {problem}"
 

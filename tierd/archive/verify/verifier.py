@@ -175,6 +175,7 @@ class Verifier:
         self._compaction = RoutineCompaction(self._listing)
         self._unverified: dict[PartitionId, list[UnverifiedRange]] = defaultdict(list)
         self._missing_heads: dict[PartitionKey, str] = {}
+        self._ended_topics: set[Uuid] = set()
         self._reports = {_key_of(report): report for report in checkpoint.reports}
         self._position = _resumed_partition(checkpoint.cursor)
         """The partition of the last recorded step."""
@@ -213,7 +214,7 @@ class Verifier:
         unverified = tuple(item for item in listing.unverified if not has_expired(item, starts.get(item.part, 0)))
         named = _qualify_ambiguous_names(unverified, listing.partitions)
         warnings = (
-            *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
+            *check_topic_files(self._bucket.keys, listing, self._local.unwritten, self._ended_topics),
             *self._missing_heads.values(),
             *self._wal.warnings,
             *filter(None, [listing.commit_history_warning]),
@@ -324,6 +325,8 @@ class Verifier:
         if listing.archive is not None and check.authoritative and not has_head:
             head_key = self._bucket.keys.head(key.topic, key.topic_id, key.partition)
             self._missing_heads[key] = f"{key}: {head_key} is missing; a loss at either end of the log may go unnoticed"
+        if partition.head is not None and partition.head.ended_at is not None:
+            self._ended_topics.add(key.topic_id)
         file = listing.files.get(key.topic_id)
         evidence = LossEvidence.of(partition.head, {} if file is None else file.config)
         transactions = TransactionCheck.of(check, evidence) if deep else None

@@ -65,3 +65,9 @@ def test_stopped_daemon_is_compared_with_the_last_cut_unless_its_object_is_missi
 def test_bucket_shows_backlogs():
     assert build_remote_row(WalTail(), 0) is None
     assert build_remote_row(make_tail(99), 0)["behind"] == [{"topic": "orders", "partition": 0}]
+
+
+def test_stopped_mirror_shows_no_lag_for_what_the_wal_has():
+    row = ROW | {"logged_to": ROW["log_end"]}
+    totals = summarize(status_document(row, mode="mirror")).totals
+    assert (totals.oldest_unarchived_ms, totals.has_unknown_lag) == (None, True)

@@ -106,6 +106,8 @@ class Totals:
         has_unknown_lag = is_tiered and (is_behind or is_bucket_only) and age_ms is None
         if row["at_risk_ms"] is not None:
             age_ms, has_unknown_lag = row["at_risk_ms"] or None, False
+        elif row["logged_to"] is not None and row["logged_to"] == row["log_end"]:
+            age_ms, has_unknown_lag = None, is_tiered  # a stopped mirror, whose source may have more
         local_bytes = None if in_kafka else row["local_bytes"]  # tierd does not measure Kafka's files
         return cls(
             1, local_bytes, row["remote_bytes"], age_ms, has_unknown_lag, is_tiered, offsets, row["logged_bytes"]

@@ -426,3 +426,9 @@ def test_outage_is_shown_once(capsys, tmp_path, flags):
 @pytest.mark.parametrize(("failures", "is_advised"), [([], True), ([{"operation": "claim"}], False)])
 def test_pending_claim_suggests_damage_only_if_no_request_has_failed(failures, is_advised) -> None:
     assert _may_be_damaged({**DOCUMENT, "claim": "pending", "problems": [], "failures": failures}) is is_advised
+
+
+def test_remedies_are_followed_by_the_options_that_find_the_daemon(capsys, tmp_path):
+    problem = {"kind": "lost", "where": "orders-3", "detail": "see `tierd gaps list`", "command": None}
+    with fake_daemon(tmp_path / "s", {"result": DOCUMENT | {"health": DEGRADED, "problems": [problem]}, "exit": 0}):
+        assert f"tierd COMMAND ... --state {tmp_path / 's'}" in tierd(capsys, "status", "--state", tmp_path / "s").err

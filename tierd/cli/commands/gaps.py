@@ -132,6 +132,10 @@ def vouch(options: CommandLineOptions, topic: str, dry_run: bool, as_json: bool)
     for row in reply.result:
         offsets = format_offsets(row["start"], row["stop"])
         click.echo(printable(f"{row['topic']}-{row['partition']}: {offsets}: {label} from {row['pin_folder']}"))
+    click.echo(
+        f"Records that contradict the archive are kept as a topic named {printable(topic)}.displaced-ID. "
+        "`tierd status` then reports it within a minute, with the remaining steps."
+    )
     return reply.exit
 
 

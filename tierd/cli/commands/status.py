@@ -13,6 +13,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.loading import loading_modules
 from tierd.cli.commands.status_text import Layout, format_details, format_overview
+from tierd.cli.common.command_line import build_location_command
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.options import has_files, json_option, location_options, remote_option, set_option, topic_option
@@ -25,7 +26,7 @@ from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import ClaimState
 from tierd.status.document import StatusDocument
 from tierd.status.problems import ProblemKind
-from tierd.status.summary import summarize
+from tierd.status.summary import Summary, summarize
 
 _MIN_WIDTH = 40
 _TOPIC_LISTS = ("partitions", "deleted_topics", "deleted_records", "excluded_topics")
@@ -88,10 +89,19 @@ def status(
     format_text = format_details if topics or show_partitions else format_overview
     summary = summarize(document)
     click.echo("\n".join(format_text(summary, layout)))
+    _print_location_options(summary)
     if _may_be_damaged(summary.document):
         with suppress(StartRefused, OSError):  # the registry is unreadable, so the bucket is unknown
             print_damage_advice(add_stored_remote(settings))
     return int(check and summary.has_problem)
+
+
+def _print_location_options(summary: Summary) -> None:
+    """The daemon writes the remedies, and does not know how this command has found it."""
+    has_remedies = summary.document["problems"] or summary.document.get("unverified")
+    command = build_location_command("COMMAND ...")
+    if has_remedies and command.options:
+        click.echo(f"note: run the commands above with the options of this one: {command}", err=True)
 
 
 def _may_be_damaged(document: Mapping[str, Any]) -> bool:

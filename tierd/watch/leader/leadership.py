@@ -322,9 +322,9 @@ class LeadershipManager:
         await context.bucket.transfers.for_each(due, acquire)
 
     async def _read_recovery_points(self, replicas: Iterable[Replica]) -> Mapping[PartitionId, int]:
-        """Return the reported recovery points as monotonic times, if any of *replicas* has a record."""
+        """Return the reported recovery points as monotonic times, unless all *replicas* are new to the archive."""
         bucket, clock = self.context.bucket, self.context.clock
-        if any(ends.high_watermark for replica in replicas if (ends := self.ends.get(replica.id))):
+        if any(replica.id in self.inventory.heads for replica in replicas):
             with suppress(TierdError):  # the takeovers report the bucket's errors
                 points_ms = await self.context.blocking(partial(read_recovery_points, bucket.store, bucket.keys))
                 to_monotonic_ms = clock.monotonic_ms() - clock.now_ms()

@@ -55,6 +55,7 @@ def run_drill(tmp_path_factory, class_path, report_figure):
     return run
 
 
+@pytest.mark.full
 def test_one_broker(run_drill):
     run_drill(Scenario(FIRST_SEED), [("watch", restore), ("mirror", restore_for_tierd)])
 

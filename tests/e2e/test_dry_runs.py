@@ -139,7 +139,8 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         rounds.append(run_all(capsys, tmp_path, is_running=False))
 
     # `refetch` needs a stopped partition of a mirror (see tests/mirror), and `gaps acknowledge` needs displaced records
-    # (see test_watch_lost_log_directory.py). --thaw needs storage classes (see test_thaw.py).
-    for command in rounds[0].keys() - {"refetch", "gaps acknowledge", "cat", "ls", "groups", "verify"}:
+    # (see test_watch_lost_log_directory.py). `gaps vouch` needs stranded pins (see test_topic_ends.py). --thaw needs
+    # storage classes (see test_thaw.py).
+    for command in rounds[0].keys() - {"refetch", "gaps acknowledge", "gaps vouch", "cat", "ls", "groups", "verify"}:
         results = [result for round_results in rounds for result in round_results[command]]
         assert any(result.code == Exit.DONE for result in results), (command, results)

@@ -222,10 +222,10 @@ def test_tail_is_archived_on_request_and_when_its_topic_is_deleted(watched: Watc
         delete(kafka, "tail-late")
         until("Kafka has deleted it", lambda: not list(kafka.data.glob("tail-late-*")))
         watcher.start()
-        wait_until_archived(tmp_path, "tail-late", 100)
-        until("health is degraded", lambda: "offsets 100 to 109 are kept in" in http(watcher, "/health"))
-        assert [failure["topic"] for failure in watcher.status()["failures"]] == ["tail-late"]
-        assert [path.read_bytes() for path in tmp_path.glob("pins/**/tail-late/*/*.log")] == [unconfirmed]
-        for topic in ends:
+        wait_until_archived(tmp_path, "tail-late", 110)
+        assert archived_log(tmp_path, "tail-late") == unconfirmed
+        assert not watcher.status()["failures"]
+        assert ("tail-late", 100) in [(row["topic"], row["start"]) for row in watcher.status()["unverified"]]
+        for topic in ("tail-active", "tail-closed"):
             assert archived_log(tmp_path, topic) == logs[topic]
             until(f"{topic} is served", lambda topic=topic: read_to_end(watcher.address, topic) == records[topic])

@@ -119,7 +119,7 @@ def test_more_scripted_cases():
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_fixed_seeds_pass_and_repeat_their_runs():
-    results = simulate("own:3-4", "own:6", "watch:3", "mirror:2", "recovery:1-2", "recovery:4")
+    results = simulate("own:3-4", "own:6", "own:8", "watch:3", "mirror:2", "recovery:1-2", "recovery:4")
     assert_passed(results)
     assert OPERATIONS - {operation for result in results for operation in result["counts"]} == set()
     assert min(result["requests"] for result in results) > 100
@@ -136,7 +136,7 @@ def test_other_scenarios_repeat_their_runs(seed):
     assert first["digest"] == second["digest"]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_applications_get_exact_results():
     results = simulate("mirror_apps:4", "mirror_apps:20", "watch_apps:15")
     assert_passed(results)

@@ -61,7 +61,8 @@ def test_end_offsets_carry_the_new_leaders_epoch(kafka: Cluster, client: asking.
         )
         assert all(part in client.confirm_led(node) for _ in range(20))
         assert part not in client.confirm_led(node % 3 + 1)
-        assert client.fetch_peer_placements(node, ["moving"])["moving"][0].in_sync == {1, 2, 3}
+        placements = until("the peers respond", lambda node=node: client.fetch_peer_placements(node, ["moving"]))
+        assert placements["moving"][0].in_sync == {1, 2, 3}
 
 
 @pytest.mark.kafka

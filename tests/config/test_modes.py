@@ -1,13 +1,12 @@
 """Modes are described in one place, and other code asks for their properties."""
 
 import re
-from pathlib import Path
 
 import pytest
 
+from kit.paths import REPOSITORY, list_sources
 from tierd.config.modes import describe_mode
 
-ROOT = Path(__file__).parents[2]
 TESTS_A_NAME = re.compile(
     r"\.is_(watch|archive)\b|mode\"?\]? (==|!=|in|not in) \(?(OWN|WATCH|ARCHIVE|\"(own|watch|archive)\")"
 )
@@ -20,8 +19,7 @@ DEFINE_A_MODE = (
 
 
 def test_only_the_definitions_of_the_modes_test_their_names():
-    paths = (path for package in ("tierd", "config", "remote", "storage") for path in (ROOT / package).rglob("*.py"))
-    testing = {str(path.relative_to(ROOT)) for path in paths if TESTS_A_NAME.search(path.read_text())}
+    testing = {str(path.relative_to(REPOSITORY)) for path in list_sources() if TESTS_A_NAME.search(path.read_text())}
     assert "config/model.py" in testing
     assert [name for name in testing if not name.startswith(DEFINE_A_MODE)] == []
 

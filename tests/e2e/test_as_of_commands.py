@@ -264,7 +264,7 @@ def test_printed_command_has_no_secret(capsys, bucket, target):
         ["cat", registry],
     ):
         error = tierd(capsys, *words, *locate(bucket), "--", "orders").err
-        assert "orders" in printed_command(error)
+        assert printed_command(error)[:2] == [words[0], "orders"]
         assert "hunter2" not in error
 
 

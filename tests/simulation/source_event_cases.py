@@ -57,7 +57,7 @@ class Case:
         self.produce(partition, b"b")
 
     def list_reports(self):
-        """Return the kind, start and stop of each range that a reader is told of."""
+        """Return the kind, start and stop of each gap and unverified range that a read reports."""
         reading = readers.read(self._scenario.bucket, [_TOPIC], include_deleted=True)
         missing = {("gap", found.start, found.stop) for found in reading.missing}
         return missing | {(found.kind, found.start, found.stop) for found in reading.unverified}

@@ -102,10 +102,10 @@ class TopicEnds:
         for part in [part for part in self._written if part in scanned and scanned[part].ended_at is not None]:
             del self._written[part]
         heads: dict[PartitionId, HeadFields] = {**self._find_candidates().short, **self._written}
-        replicas = self.removed.poller.broker.replicas
+        replicas, pending = self.removed.poller.broker.replicas, self.removed.list_pending()
         for part, head in heads.items():
             has_pins = self.removed.pin_manager.pins.has_pins(part)  # they are uploaded, or reported as stranded
-            may_get_pins = part in replicas or part in self.removed.list_pending()  # another node saw the end first
+            may_get_pins = part in replicas or part in pending  # another node saw the end first
             tail = head.find_deleted_tail(head.end_offset)
             if tail is not None and head.node == self.context.node and not has_pins and not may_get_pins:
                 error = (
@@ -360,7 +360,7 @@ class TopicEnds:
         ).head
 
 
-def _judge(head: HeadFields, pinned_to: int = 0) -> EndVerdict:
+def _judge(head: HeadFields, pinned_to: int) -> EndVerdict:
     seen_to = max(head.ended_at or 0, pinned_to)
     return judge_end(archived_to=head.end_offset, seen_to=seen_to, is_confirmed=_has_final_end(head))
 
@@ -368,7 +368,7 @@ def _judge(head: HeadFields, pinned_to: int = 0) -> EndVerdict:
 def _is_short(head: HeadFields) -> bool:
     """Return whether the archive ends before the log did."""
     is_expected = head.node is not None and not head.erased_all
-    return is_expected and head.ended_at is not None and _judge(head).gap is not None
+    return is_expected and (head.ended_at or 0) > head.end_offset
 
 
 def _has_final_end(head: HeadFields) -> bool:

@@ -187,6 +187,27 @@ def test_a_busy_partition_is_paused_unless_a_command_waits(following):
         assert len(set(follow(mirror, log, 20))) >= 15
 
 
+def test_a_repartition_topic_is_fetched_before_it_is_purged(start):
+    source = FakeSource()
+    (log,) = source.create("app-keys-repartition")
+    mirror = start(source)
+    for step in range(100):
+        log.produce(b"x")
+        mirror.advance(0.025)
+        if step >= 40:
+            log.start = log.end - 4
+    mirror.advance()
+    assert list(mirror.values("app-keys-repartition")) == list(range(100))
+
+
+def test_the_backoff_does_not_grow_across_successful_fetches(following):
+    mirror, log = following
+    for _ in range(10):
+        log.produce(b"deleted before it is fetched")
+        log.start = log.end
+        assert follow(mirror, log, 40)[-1] > log.start
+
+
 def test_a_paused_partition_is_not_taken_as_complete(following):
     mirror, log = following
     produced_ms = {}

@@ -2,7 +2,8 @@
 
 An append costs about the same for one small batch as for a hundred. So while no partition is behind, those that get
 records steadily are *paused*: they leave the session for a moment. The quiet ones keep a request waiting, which shows
-that nothing was missed if their topic is deleted.
+that nothing was missed if their topic is deleted. A repartition topic is never paused, because Kafka Streams may purge
+its records a moment after they were written.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.topics.mirror_mode import MirroredLogs
+from tierd.config.topic_names import is_repartition_topic
 from tierd.kafka_client.source_cluster import (
     FetchedPartition,
     FetchPosition,
@@ -300,7 +302,8 @@ class BrokerFetcher:
             self._resume_ms = request.started_ms + _PAUSE_MS
         for assignment, _, _, last_batch in responses:
             appended_ms = assignment.partition.appended_ms
-            if last_batch is not None and appended_ms is not None and request.answered_ms - appended_ms < _STEADY_MS:
+            is_steady = appended_ms is not None and request.answered_ms - appended_ms < _STEADY_MS
+            if last_batch is not None and is_steady and not is_repartition_topic(assignment.key.topic):
                 self._paused[assignment] = None
                 self._changes[assignment.key] = None
 
@@ -386,7 +389,7 @@ class BrokerFetcher:
             if local.log.log_end < last.next_offset:  # The next request would otherwise skip offsets.
                 raise NotFetchable(f"the batch at offset {last.base_offset} is incomplete")
             partition.tail = last
-            partition.empty_to = partition.stalls = 0
+            partition.empty_to = partition.stalls = partition.failures = 0
             partition.appended_ms = self._clock.monotonic_ms()
             if is_empty:
                 partition.tombstones.advance(request.sent_ms)

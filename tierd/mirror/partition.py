@@ -75,6 +75,7 @@ class MirroredPartition:
     stalls: int = 0
     """How often in a row the source has reported further offsets without returning records."""
     failures: int = 0
+    """How many checks and sessions have failed since records were last appended."""
     reason: str | None = None
     """Why the partition is not being fetched."""
     is_stopped: bool = False

@@ -41,7 +41,7 @@ from tierd.storage.errors import CorruptBatch, OffsetsSkipped, UnsupportedBatch
 log = logging.getLogger(__name__)
 
 _RECOVERED_MS = 30_000
-"""Failures are forgotten after this time in a session."""
+"""The failures of an idle partition are forgotten after this time in a session."""
 _TRANSIENT_FAILURES = 4
 """A leader change causes no more than these. After more, a corrupt batch stops the partition, the check no longer waits
 for an unavailable batch, and a failure without a grace period is logged."""

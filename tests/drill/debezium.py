@@ -23,6 +23,7 @@ from kit.servers import kafka
 
 HISTORY_TOPIC = "connect-history"
 ROWS_TOPIC = "connect-db.shop.orders"
+_ROWS_RETENTION_MS = 86_400_000
 _PLUGIN_POM = Path(__file__).parent / "java" / "pom-debezium.xml"
 _CACHE = Path.home() / ".cache" / "tierd-tests" / "mysqld-9.6" / "bin"
 _SETUP_SQL = """\
@@ -102,6 +103,12 @@ def continuing_connector(home, endpoint, mysql_port, required_row):
     assert target.read(HISTORY_TOPIC) == history
 
 
+def check_retention(endpoint):
+    """A replay postpones the retention of the rows until its last step."""
+    target = Target(endpoint.plaintext)
+    until("the retention applies", lambda: target.settings(ROWS_TOPIC)["retention.ms"] == str(_ROWS_RETENTION_MS))
+
+
 def _describe_worker(endpoint, url, plugins):
     settings = {
         "bootstrap.servers": endpoint.plaintext,
@@ -129,7 +136,7 @@ def _describe_connector(endpoint, mysql_port):
         "connector.class": "io.debezium.connector.mysql.MySqlConnector",
         "topic.prefix": "connect-db",
         "topic.creation.default.partitions": 1,
-        "topic.creation.default.retention.ms": 86_400_000,
+        "topic.creation.default.retention.ms": _ROWS_RETENTION_MS,
         "topic.creation.default.replication.factor": -1,
         "database.hostname": "127.0.0.1",
         "database.port": mysql_port,

@@ -32,7 +32,8 @@ def restore(disaster, mode, home):
 
 
 @contextmanager
-def replay(disaster, mode, home):
+def replay(disaster, mode, home, check_finished=lambda endpoint: None):
+    """*check_finished* is called after the last of the printed steps."""
     scenario = disaster.scenario
     with clusters.formatted(home / "kafka", scenario.brokers, scenario.version) as (cluster, endpoint):
         cluster.start()
@@ -42,6 +43,7 @@ def replay(disaster, mode, home):
         assert clusters.list_acls(endpoint) == clusters.build_acls()
         yield Target(endpoint, scenario.protocols)
         operator.finish()
+        check_finished(endpoint)
 
 
 @contextmanager

@@ -52,7 +52,7 @@ def run_routine(tmp_path, report_figure):
                 home = tmp_path / f"{mode}-replay"
                 home.mkdir()
                 with (
-                    recoveries.replay(disaster, mode, home) as target,
+                    recoveries.replay(disaster, mode, home, debezium.check_retention) as target,
                     debezium.continuing_connector(home / "debezium", target.endpoint, mysql_port, row),
                 ):
                     _, lost_ms = check_recovery(disaster, target, home, class_path)

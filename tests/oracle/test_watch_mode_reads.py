@@ -226,6 +226,7 @@ def test_tail_is_archived_on_request_and_when_its_topic_is_deleted(watched: Watc
         assert archived_log(tmp_path, "tail-late") == unconfirmed
         assert not watcher.status()["failures"]
         assert ("tail-late", 100) in [(row["topic"], row["start"]) for row in watcher.status()["unverified"]]
+        until("tail-late is served", lambda: len(read_to_end(watcher.address, "tail-late")) == 110)
         for topic in ("tail-active", "tail-closed"):
             assert archived_log(tmp_path, topic) == logs[topic]
             until(f"{topic} is served", lambda topic=topic: read_to_end(watcher.address, topic) == records[topic])

@@ -88,6 +88,8 @@ class PartitionView:
     """Whether a Kafka broker writes the log. Uploads can then start and end inside its segments."""
     unarchived_since_ms: int | None = None
     """In watch mode, when the oldest record that is not in the bucket was appended; None if there is none."""
+    is_start_known: bool = True
+    """If not, the checkpoint of `log_start` is lost, and the bucket has yet to supply it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

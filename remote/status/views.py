@@ -62,7 +62,7 @@ class RemotePartition:
     """The highest leader epoch in the committed segments."""
     deleting_bytes: int = 0
     lost: tuple[tuple[int, int], ...] = ()
-    """The ranges [start, stop) of committed segments whose objects are missing from the bucket."""
+    """The ranges [start, stop) that were uploaded, but are missing from the bucket."""
     rotten_head: str | None = None
     """The error if the partition's head is corrupt. None once the head has been rewritten."""
     holders: tuple[GapHolder, ...] = ()

@@ -1100,6 +1100,7 @@ def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> Pa
         last_stable=log.uploadable_end,
         confirmed_stable=log.last_stable if log.waits_for_bucket else None,
         uncut_start=log.uncut_start,
+        is_start_known=log.start_known,
         recovery_point=log.recovery_point,
         leader_epoch=log.leader_epoch,
         closed=closed_views(segments),

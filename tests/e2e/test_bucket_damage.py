@@ -1,15 +1,20 @@
 """Finding and handling damage in the bucket with `verify`, `verify --heal`, `gaps` and `sweep`."""
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from broker.client import Client
 from kit.clients import traffic
+from kit.clients.topic_writer import read_to_end
 from kit.harnesses import cli, daemon_ops
 from kit.harnesses.bucket import BucketFixture
 from kit.servers.daemon import Daemon, running
+from tierd.status.problems import ProblemKind
+from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
 
@@ -55,3 +60,51 @@ def test_damage_is_healed_and_permanent_loss_is_accepted(
         swept = run_command(tierd, "sweep", "--dry-run")
         assert (swept["outcome"], swept["deleted"]) == ("done", 0)
         assert {item["kind"] for item in swept["leftovers"]} <= {"young", "unexplained"}
+
+
+@pytest.mark.parametrize("remedy", ["accept", "put back"])
+def test_evicted_offsets_that_an_older_copy_of_the_bucket_lacks_are_reported(tmp_path, remedy):
+    bucket, older, newer = (tmp_path / name for name in ("bucket", "older", "newer"))
+    bucket.mkdir()
+    with running(tmp_path / "data", f"file:{bucket}", *SMALL, "--set=log.retention.check.interval.ms=1s") as tierd:
+        start = daemon_ops.fill(tierd, "t", 1)[-1].offset + 1
+        daemon_ops.copy(tierd, roll=True)
+        assert tierd.stop() == 0
+        shutil.copytree(bucket, older)
+        stop = daemon_ops.fill(tierd.start(), "t", 1, start=start)[-1].offset + 1
+        daemon_ops.copy(tierd, roll=True)
+        daemon_ops.evict(tierd)
+
+        def fetch():
+            host, port = tierd.address.split(":")
+            with Client((host, int(port))) as client:
+                return client.fetch("t", start, max_wait=200)
+
+        def list_lost():
+            return [row["offsets"] for row in tierd.status()["problems"] if row["kind"] == ProblemKind.LOST_IN_BUCKET]
+
+        assert tierd.stop() == 0
+        bucket.rename(newer)
+        older.rename(bucket)
+        for path in daemon_ops.state_dir_of(tierd).glob("catalog.sqlite*"):
+            path.unlink()
+        tierd.start()
+        assert fetch().error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        assert daemon_ops.until("the problem", lambda: list_lost() or None) == [[start, stop]]
+        assert fetch().error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        assert tierd.stop() == 0
+        assert list_lost() == [[start, stop]]
+        assert f"FAILURE: offsets {start} to {stop - 1}" in tierd.run_command("verify", expect=1).stdout
+
+        if remedy == "accept":
+            tierd.start().run_command("gaps", "accept", "t-0", "--why", "no newer copy")
+        else:
+            shutil.copytree(newer, bucket, dirs_exist_ok=True, ignore=shutil.ignore_patterns("tierd"))
+            tierd.start()
+        daemon_ops.until("the problem ends", lambda: not tierd.status()["problems"])
+        assert fetch().error_code == ErrorCode.NONE
+        sent = daemon_ops.fill(tierd, "t", 1, start=stop)
+        daemon_ops.copy(tierd, roll=True)
+        end = sent[-1].offset + 1
+        offsets = [offset for _, offset, *_ in read_to_end(tierd.address, "t")]
+        assert offsets == [offset for offset in range(end) if remedy != "accept" or not start <= offset < stop]

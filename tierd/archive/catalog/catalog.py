@@ -58,6 +58,7 @@ HEADS_MS = "heads_ms"
 the catalog has a smaller value than any head written since."""
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
+_HOLES = "holes"
 _NEVER_UPLOADED = "never_uploaded"
 _PURGED = "purged"
 _PREFIX = "key_prefix"
@@ -106,6 +107,8 @@ class Catalog:
         """The parts of `gaps` that an application had consumed and purged."""
         self.never_uploaded = OffsetRanges(self.get(_NEVER_UPLOADED), lambda text: self.put(_NEVER_UPLOADED, text))
         """The `lost` ranges of the heads that were loaded. They outlive the local log that recorded them."""
+        self.holes = OffsetRanges(self.get(_HOLES), lambda text: self.put(_HOLES, text))
+        """The uploaded offsets that had no segment at the last full check. Some may have been repaired since."""
         self.dropped = DroppedOffsets(self.get(_DROPPED))
         self.heads = HeadStates(self._rows, self._commit)
         self.erased = ErasedOffsets(self._rows, self._commit)
@@ -545,6 +548,7 @@ class Catalog:
             self.gaps.drop(part)
             self.purged.drop(part)
             self.never_uploaded.drop(part)
+            self.holes.drop(part)
             if self.dropped.of(part):
                 text = self.dropped.json_without(part)
                 self.put(_DROPPED, text)

@@ -34,11 +34,19 @@ class OffsetRanges:
                 (save_with or self._save)(json.dumps(after))
                 self._spans = after
 
-    def drop(self, part: PartitionId) -> None:
+    def replace(self, part: PartitionId, spans: Iterable[Span]) -> bool:
+        """Set the partition's ranges, and return whether they have changed."""
+        new = merge_spans(spans)
         with self._lock:
-            if str(part) in self._spans:
-                self._spans = {other: spans for other, spans in self._spans.items() if other != str(part)}
-                self._save(json.dumps(self._spans))
+            if new == self._spans.get(str(part), []):
+                return False
+            after = {key: ranges for key, ranges in {**self._spans, str(part): new}.items() if ranges}
+            self._save(json.dumps(after))
+            self._spans = after
+            return True
+
+    def drop(self, part: PartitionId) -> None:
+        self.replace(part, ())
 
     def spans(self, part: PartitionId) -> tuple[Span, ...]:
         return tuple(self._spans.get(str(part), ()))

@@ -1,11 +1,12 @@
 """The parts of the status document that come from the catalog alone, whether the daemon runs or not."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import uncovered
+from tierd.base.offset_ranges import Span, uncovered
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.status.views import RemotePartition
 
@@ -45,11 +46,17 @@ def read_uploaded_partition(catalog: Catalog, losses: LostSegments, part: Partit
     remote = catalog.remote_partition(part)
     return replace(
         remote,
-        lost=losses.ranges(part),
+        lost=tuple(sorted((*losses.ranges(part), *_iter_open_holes(catalog, part, remote.log_start or 0)))),
         accepted=list_accepted_gaps(catalog, part),
         purged=catalog.purged.spans(part),
         never_uploaded=tuple(span for span in catalog.never_uploaded.spans(part) if span[1] > (remote.log_start or 0)),
     )
+
+
+def _iter_open_holes(catalog: Catalog, part: PartitionId, log_start: int) -> Iterator[Span]:
+    for start, stop in catalog.holes.spans(part):
+        repaired = ((segment.base, segment.next_base) for segment in catalog.in_range(part, start, stop))
+        yield from uncovered([*repaired, *list_accepted_gaps(catalog, part)], max(start, log_start), stop)
 
 
 def read_scanned_partition(catalog: Catalog, part: PartitionId) -> RemotePartition:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import TierdError
+from tierd.base.offset_ranges import uncovered
 from tierd.broker.fetch.remote_reads import RemoteRead, RemoteReadManager, RemoteReadRequest, add_local_aborts
 from tierd.broker.fetch.sessions import FetchContext
 from tierd.broker.fetch.trailing_gap import read_trailing_gap
@@ -287,8 +288,11 @@ class PartitionReader:
         partition, committed = read.request.partition, read.request.committed
         records = read.records.share(read.records.records)
         if records.length == 0:
-            # Compaction or a gap has left no records in this range. What follows may have been evicted meanwhile.
             records.release()
+            if _has_hole(partition, want.offset, read.request.stop):
+                state.failed = True
+                return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
+            # Compaction or a gap has left no records in this range. What follows may have been evicted meanwhile.
             beyond = FetchPartition(want.partition, read.request.stop, want.max_bytes)
             return self._read(state, slot, partition, beyond, committed, follows_empty_range=True)
         if committed:
@@ -305,6 +309,15 @@ class PartitionReader:
 
 
 _EMPTY = PartitionFetched(-1)
+
+
+def _has_hole(partition: Partition, start: int, stop: int) -> bool:
+    """Return whether some of the evicted offsets [start, stop), which have no records, are missing from the bucket."""
+    remote = partition.remote
+    if partition.archived or remote is None:
+        return False
+    intact = uncovered(remote.lost, 0, remote.copied_to or 0)
+    return bool(uncovered([*intact, *remote.accepted, *remote.never_uploaded, *partition.log.gaps], start, stop))
 
 
 def _is_usable(read: RemoteRead, max_bytes: int) -> bool:

@@ -22,6 +22,7 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.repair.content_check import ContentChecker
 from tierd.tiering.repair.listings import Listing
+from tierd.tiering.repair.remote_holes import record_remote_holes
 from tierd.tiering.upload.segment_uploader import WriterIdentity, build_manifest, build_object_metadata
 
 log = logging.getLogger(__name__)
@@ -73,7 +74,8 @@ class IntegrityChecker:
         return None if checked_ms is None or is_due else checked_ms + DAY_MS
 
     async def check_fully(self, view: PartitionView, listing: Listing) -> None:
-        """Check a *listing* of all the partition's live segments, and read the suspected ones."""
+        """Check a *listing* of all the partition's live segments, search for holes, and read the suspected segments."""
+        record_remote_holes(self._context, view.id)
         await self.check(view, listing)
         await self._suspects.check_suspects(view.id)
         if not self._suspects.has_suspects(view.id):  # otherwise one was reported meanwhile

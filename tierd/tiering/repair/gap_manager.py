@@ -22,15 +22,16 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.head_writer import merge_gaps
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.gap_rows import (
+    HOLE,
     GapRow,
     MissingRange,
     accepted_row,
-    find_holes,
     select_ranges,
     subtract_accepted,
     unaccepted_row,
 )
 from tierd.tiering.repair.listings import list_segments
+from tierd.tiering.repair.remote_holes import find_log_start, find_remote_holes
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)
@@ -179,13 +180,10 @@ class GapManager:
         self._scheduler.wake(part)
 
     def _missing(self, row: CatalogPartition) -> list[MissingRange]:
-        """Return the lost segments, the holes between the log start offset and the end of the uploaded data, and the
-        gaps of the local log."""
+        """Return the lost segments, the holes in the bucket, and the gaps of the local log."""
         context = self._context
-        ranges = [(segment.base, segment.next_base) for segment in context.catalog.views(row.part)]
         view = context.views.get(row.part)
-        starts = [start for start in (row.log_start, view.log_start if view else None) if start is not None]
-        log_start = max(starts or [min((first for first, _ in ranges), default=0)])
+        log_start = find_log_start(context, row)
         lost = [MissingRange(loss.base, loss.next_base, loss.fault.why) for loss in context.losses.of(row.part)]
         expired: list[Span] = []
         if context.owns_logs:
@@ -195,7 +193,7 @@ class GapManager:
             expired = [span for gap in recorded for span in uncovered(taken, *gap)]
         why = LOST_LOCALLY if context.options.mirror is None else NOT_FETCHED
         found = [*lost, *(MissingRange(*span, why) for span in expired)]
-        found += find_holes([*ranges, *expired], log_start, row.copied_to or 0)
+        found += (MissingRange(*span, HOLE) for span in find_remote_holes(context, row))
         return sorted((gap for gap in found if gap.stop > log_start), key=lambda gap: gap.start)
 
     async def _find_lost_kept(self, part: PartitionId) -> list[MissingRange]:

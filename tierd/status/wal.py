@@ -50,6 +50,8 @@ def _list_details(row: WalRow) -> Iterator[str]:
         facts.append(f"last cut {age(row['last_cut_age_ms'])} ago")
     if row["at_risk_ms"]:
         facts.append(f"up to {age(row['at_risk_ms'])} not in it")
+    elif row["at_risk_ms"] == 0 and row["last_cut_ms"] is not None:
+        facts.append("nothing is waiting for it")
     if row["error"] is not None and row["at_risk_ms"] is None:  # otherwise it is a problem, or will soon be retried
         facts.append(row["error"])
     yield f"{WAL_NAME}: {', '.join(facts) or 'no readable cut'}"

@@ -33,7 +33,7 @@ _PIN_SPACE_KEYS = ("sole_copy_bytes", "free_bytes")
 _COMMAND = re.compile(r"`(tierd [^`]*)`")
 _VERDICTS = {
     Verdict.OK: ("OK", "The health check finds no problems."),
-    Verdict.DEGRADED: ("Degraded", "Clients are served, but something needs attention."),
+    Verdict.DEGRADED: ("Degraded", "tierd is running, but something needs attention."),
     Verdict.FAILING: ("Failing", "No new records are accepted."),
     Verdict.UNKNOWN: ("Unknown", "A part of the status could not be obtained."),
     Verdict.STOPPED: ("Stopped", "tierd is not running."),

@@ -250,10 +250,8 @@ class SourceClient:
         if offset < replica.local_start and self._network.is_remote_tier_slow:
             kernel.count("Fetch response without records")
             return ends
-        segments = ([batch for batch in segment.batches if batch.stop > offset] for segment in replica.all_segments)
-        limit = replica.high_watermark if is_probe else replica.last_stable
-        batches = [batch for batch in next(filter(None, segments), []) if batch.stop <= limit]
-        if not (batches := batches[: self._network.max_batches]):
+        limit = ends.high_watermark if is_probe else ends.last_stable_offset
+        if not (batches := _list_batches(replica, offset, limit)[: self._network.max_batches]):
             return ends
         stop = batches[-1].stop + self._rng.choice([0, 10])  # a broker takes this bound from its offset index
         aborted = [
@@ -330,6 +328,14 @@ def _record(broker_id, operation, name, query, response):
 
 def _ends_wait(response):
     return bool(response.error or response.records or response.diverging_epoch or response.preferred_read_replica)
+
+
+def _list_batches(replica, offset, limit):
+    """A fetch reads from one segment."""
+    if offset >= limit:
+        return []
+    segments = ([batch for batch in segment.batches if batch.stop > offset] for segment in replica.all_segments)
+    return [batch for batch in next(filter(None, segments), []) if batch.stop <= limit]
 
 
 def _find_epoch_end(replica, epoch):

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator
+from itertools import takewhile
 from pathlib import Path
 
 from simulation.kafka.cleaner import CleaningRound, Segment
@@ -55,7 +56,8 @@ class Replica:
 
     @property
     def last_stable(self) -> int:
-        unstable = [first for first, marker in self._ended if marker >= self.high_watermark] + self._list_open()
+        unreplicated = takewhile(lambda ended: ended[1] >= self.high_watermark, reversed(self._ended))
+        unstable = [first for first, _ in unreplicated] + self._list_open()
         return max(self.log_start, min([self.high_watermark, *unstable]))
 
     @property

@@ -1,6 +1,8 @@
 """Slices of segments that a real Kafka wrote, and the search for batch boundaries."""
 
 import shutil
+import struct
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,9 +11,11 @@ from kit.golden import golden
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format import file_names
-from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import parse_txn_index
+from tierd.tiering.upload import log_boundaries
 from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 
@@ -72,3 +76,20 @@ def test_boundaries_are_found_whatever_the_state_of_the_index(tmp_path, index):
         for position, header in iter_batches(raw):
             assert file.find_position(header.base_offset) == file.find_position(header.last_offset) == position
         assert file.find_boundary().position == len(raw)
+
+
+@pytest.mark.parametrize("index", ["complete", "preallocated", "missing", "shifted"])
+def test_epoch_starts_are_found_without_reading_every_batch(tmp_path, monkeypatch, index):
+    epochs = [0] * 900 + [1] + [3] * 1500 + [4] * 2 + [7] * 600
+    batches = [encode_batch([Record(offset, 0, None, b"x")], leader_epoch=epoch) for offset, epoch in enumerate(epochs)]
+    shift = index == "shifted"
+    entries = b"".join(struct.pack(">ii", offset, offset * len(batches[0]) + shift) for offset in range(50, 3000, 50))
+    (tmp_path / file_names.log_file(0)).write_bytes(b"".join(batches))
+    if index != "missing":
+        (tmp_path / file_names.index_file(0)).write_bytes(entries + bytes(8000 * (index == "preallocated")))
+    with open_log(tmp_path, 0) as file:
+        monkeypatch.setattr(log_boundaries, "parse_header", parse := Mock(wraps=log_boundaries.parse_header))
+        starts = [(header.leader_epoch, header.base_offset) for header in file.iter_epoch_starts()]
+        assert starts == [(0, 0), (1, 900), (3, 901), (4, 2401), (7, 2403)]
+        assert index in ("missing", "shifted") or parse.call_count < 300
+        assert [header.leader_epoch for header in file.iter_epoch_starts(stop=2401)] == [0, 1, 3]

@@ -19,6 +19,8 @@ from tierd.storage.segment.first_append import find_earliest_ms
 from tierd.tiering.upload.segment_slice import LogBoundary
 
 _INDEX_ENTRY = struct.Struct(">ii")
+_CHUNK_BYTES = 8192
+"""Small batches are read together, because each system call passes the GIL to another thread."""
 
 
 class LogFile:
@@ -37,19 +39,31 @@ class LogFile:
         if known is None or (indexed is not None and indexed.position > known.position):
             known = indexed
         size_bytes = os.fstat(self.fd).st_size
-        while True:
-            position, start = (0, self._base) if known is None else (known.position, known.offset)
-            header = self.read_header(position)
-            if header is None or not start <= header.base_offset <= header.last_offset < offset:
-                return known
-            if position + header.size_bytes > size_bytes:
-                return known
+        for position, header in self._iter_headers(0 if known is None else known.position):
+            start = self._base if known is None else known.offset
+            is_in_range = start <= header.base_offset <= header.last_offset < offset
+            if not is_in_range or position + header.size_bytes > size_bytes:
+                break
             known = LogBoundary.after(position, header)
+        return known
 
     def find_position(self, offset: int) -> int:
         """Return the position of the first batch that has offsets from *offset* on."""
         boundary = self.find_boundary(offset) if offset > self._base else None
         return 0 if boundary is None else boundary.position
+
+    def iter_epoch_starts(self, stop: int = file_names.MAX_OFFSET) -> Iterator[BatchHeader]:
+        """Yield the first batch of each leader epoch, up to the epoch of the last batch below offset *stop*."""
+        last = self.find_boundary(stop)
+        position, epoch = 0, -1
+        while last is not None and epoch < last.leader_epoch:
+            if epoch >= 0 and (indexed := self._search_index(stop, epoch)) is not None:
+                position = max(position, indexed.position)
+            if (found := self._find_epoch_after(epoch, position)) is None:
+                return
+            position, header = found
+            epoch = header.leader_epoch
+            yield header
 
     def read_timestamp_ms(self, position: int, modified_ms: int) -> int:
         """Estimate when the batch at *position* was appended. Without a plausible timestamp, that is *modified_ms*."""
@@ -61,8 +75,24 @@ class LogFile:
         except CorruptFile:
             return None
 
-    def _search_index(self, offset: int) -> LogBoundary | None:
-        """Return the end of the last batch below *offset* that the index points to."""
+    def _find_epoch_after(self, epoch: int, position: int) -> tuple[int, BatchHeader] | None:
+        return next(((at, header) for at, header in self._iter_headers(position) if header.leader_epoch > epoch), None)
+
+    def _iter_headers(self, position: int) -> Iterator[tuple[int, BatchHeader]]:
+        """Yield the batches from *position* on, up to an invalid header."""
+        chunk, chunk_position = b"", position
+        while True:
+            if position + HEADER_BYTES > chunk_position + len(chunk):
+                chunk, chunk_position = os.pread(self.fd, _CHUNK_BYTES, position), position
+            try:
+                header = parse_header(chunk, position - chunk_position)
+            except CorruptFile:
+                return
+            yield position, header
+            position += header.size_bytes
+
+    def _search_index(self, offset: int, epoch: int | None = None) -> LogBoundary | None:
+        """Return the end of the last batch below *offset* that the index points to, or the last one of that *epoch*."""
         try:
             index = os.open(self._index_path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -74,7 +104,9 @@ class LogFile:
 
         def is_beyond(number: int) -> bool:
             relative, position = read_entry(number)
-            return position <= 0 or self._base + relative >= offset
+            if position <= 0 or self._base + relative >= offset:
+                return True
+            return epoch is not None and ((header := self.read_header(position)) is None or header.leader_epoch > epoch)
 
         try:
             count = bisect_left(range(os.fstat(index).st_size // _INDEX_ENTRY.size), True, key=is_beyond)
@@ -85,7 +117,7 @@ class LogFile:
             header = self.read_header(position) if position > 0 else None
             if header is not None and self._base <= header.base_offset <= header.last_offset <= self._base + relative:
                 boundary = LogBoundary.after(position, header)
-                if boundary.offset <= offset and boundary.is_in(self.fd):
+                if boundary.offset <= offset and epoch in (None, header.leader_epoch) and boundary.is_in(self.fd):
                     return boundary
         return None
 

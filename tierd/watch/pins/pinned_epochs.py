@@ -37,15 +37,7 @@ def _read_segment(directory: Path, segment: SegmentView) -> Iterator[EpochStart]
 
 
 def _read_file(file: LogFile, stop: int = file_names.MAX_OFFSET) -> Iterator[EpochStart]:
-    """Read the headers up to the first one with the last epoch below offset *stop*."""
-    last = file.find_boundary(stop)
-    position = 0
-    while last is not None and last.leader_epoch >= 0 and (header := file.read_header(position)) is not None:
-        if header.leader_epoch >= 0:
-            yield EpochStart(header.leader_epoch, header.base_offset)
-        if header.leader_epoch >= last.leader_epoch:
-            return
-        position += header.size_bytes
+    return (EpochStart(header.leader_epoch, header.base_offset) for header in file.iter_epoch_starts(stop))
 
 
 def read_replica_epochs(replica: Replica, records: Iterable[tuple[int, int]]) -> list[EpochStart]:

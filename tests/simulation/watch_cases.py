@@ -187,6 +187,31 @@ def isolated_follower_sees_a_deletion(rng, root):
     case.finish()
 
 
+def pins_of_an_unknown_deleted_topic_block_no_recovery(rng, root):
+    """No leader's tierd and no snapshot has seen the topic, so the follower's upload is its first trace."""
+    case = Case(rng, root)
+    case.old.stop()
+    case.elect()
+    case.archive(case.new)
+    (partition,) = case.cluster.create_topic("u", 1).partitions
+    case.cluster.elect(partition, case.old.broker.id)
+    case.cluster.produce(partition, [b"a"])
+    for _ in range(2):  # the second fetch brings the high watermark
+        case.cluster.fetch(partition, case.new.broker.id)
+    case.cluster.checkpoint(case.new.broker)
+    kernel.sleep(6)
+    case.new.stop()
+    case.cluster.delete_topic(partition.topic)
+    for node in case.nodes:
+        node.broker.files.delete_renamed()
+    case.start(case.new)
+    for _ in range(40):
+        kernel.sleep(1)
+        point = readers.status(case.bucket)["recovery_point"]
+        assert point["state"] == "available", point
+    case.finish()
+
+
 def copy_names_the_partition_with_a_gap(rng, root):
     case = Case(rng, root)
     for node in case.nodes:
@@ -539,6 +564,7 @@ CASES = {
     "pin_of_a_lost_replica_is_inside_the_active_segment": pin_of_a_lost_replica_is_inside_the_active_segment,
     "leader_rewrites_a_corrupt_topic_file": leader_rewrites_a_corrupt_topic_file,
     "isolated_follower_sees_a_deletion": isolated_follower_sees_a_deletion,
+    "pins_of_an_unknown_deleted_topic_block_no_recovery": pins_of_an_unknown_deleted_topic_block_no_recovery,
     "copy_names_the_partition_with_a_gap": copy_names_the_partition_with_a_gap,
     "delete_records_hides_an_election": partial(log_start_hides_an_election, is_expired=False),
     "retention_hides_an_election": partial(log_start_hides_an_election, is_expired=True),

@@ -211,7 +211,7 @@ class WatchTierer(BaseTierer):
         )
         in_sync = InSyncCheck(poller, watch.rescan_ms)
         removed = RemovedReplicas(context, poller, pin_manager, in_sync, DeletedPins(context, poller, pin_manager))
-        topic_ends = TopicEnds(context, removed, leadership)
+        topic_ends = TopicEnds(context, removed, leadership, gap_filler.list_first_uploads)
         return WatchPipeline(broker, pin_manager, poller, leadership, gap_filler, ids, unarchived, topic_ends)
 
     async def join_archive(self) -> None:

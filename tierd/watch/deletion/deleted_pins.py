@@ -5,8 +5,7 @@ if they are still needed then. The unconfirmed records are an unverified range, 
 follower: otherwise they may be above the high watermark, or an election may just have discarded them.
 """
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -39,24 +38,27 @@ class DeletedPins:
     async def accept_remaining(self, *, waits: bool = True) -> None:
         """Find the other stranded pins of deleted topics. Raises TierdError, OSError."""
         candidates = self.pin_manager.stranded.list_leaderless(_WAIT_ROUNDS if waits else 0)
-        if not candidates or self.poller.error is not None:
-            return
-        with suppress(ClusterUnavailable):  # the poller reports it
-            deleted = await self._select_deleted(candidates)
-            await self._record_unverified(deleted)
-            for item in deleted:
-                await self.poller.run_in_thread(partial(self.pin_manager.vouch_for_partition, item.part))
+        deleted = await self.select_deleted({item.part: item.topic for item in candidates})
+        records = [item for item in candidates if item.part in deleted]
+        await self._record_unverified(records)
+        for item in records:
+            await self.poller.run_in_thread(partial(self.pin_manager.vouch_for_partition, item.part))
 
-    async def _select_deleted(self, candidates: Sequence[StrandedRecords]) -> list[StrandedRecords]:
-        names, bucket = {item.topic for item in candidates}, self.context.bucket
-        lookup = await self.poller.run_in_thread(partial(self.poller.cluster.look_up_topics, names))
+    async def select_deleted(self, topics: Mapping[PartitionId, str]) -> set[PartitionId]:
+        """Return the partitions whose topic the cluster reports as deleted. Raises the bucket's errors."""
+        if not topics or self.poller.error is not None:
+            return set()
+        try:
+            lookup = await self.poller.run_in_thread(partial(self.poller.cluster.look_up_topics, set(topics.values())))
+        except ClusterUnavailable:
+            return set()  # the poller reports it
         if lookup.cluster_id != self.pin_manager.log_dirs.cluster_id:
-            return []  # the archiver of Kafka's metadata reports it
-        deleted = []
-        for item in candidates:
-            assigned, _ = await self.context.blocking(partial(read_topic_ids, bucket.store, bucket.keys, item.topic))
-            if is_deleted(item.part.topic_id, assigned, lookup):
-                deleted.append(item)
+            return set()  # the archiver of Kafka's metadata reports it
+        bucket, deleted = self.context.bucket, set()
+        for part, topic in topics.items():
+            assigned, _ = await self.context.blocking(partial(read_topic_ids, bucket.store, bucket.keys, topic))
+            if is_deleted(part.topic_id, assigned, lookup):
+                deleted.add(part)
         return deleted
 
     async def _record_unverified(self, records: Sequence[StrandedRecords]) -> None:

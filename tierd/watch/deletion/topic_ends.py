@@ -35,6 +35,7 @@ from tierd.watch.deletion.removed_replicas import FinalLog, RemovedReplicas
 from tierd.watch.leader.leadership import LeadershipManager
 from tierd.watch.model.epoch_comparison import begins_after, find_doubtful, find_last_record, is_continued
 from tierd.watch.model.head_coverage import describe_expired_end, describe_first_head
+from tierd.watch.model.replicas import FirstUpload
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +63,10 @@ class TopicEnds:
     context: TiererContext
     removed: RemovedReplicas
     leadership: LeadershipManager
+    list_first_uploads: Callable[[], Sequence[FirstUpload]]
+    """See `GapFillScheduler`."""
+    _marked: set[PartitionId] = field(default_factory=set)
+    """Those of the first uploads whose head records the deletion."""
     _since_ms: dict[Hashable, int] = field(default_factory=dict)
     """The monotonic time since which each partition has lacked its last offsets, or each topic has seemed deleted."""
     _existing: set[Uuid] = field(default_factory=set)
@@ -75,7 +80,8 @@ class TopicEnds:
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
 
     async def run_once(self) -> None:
-        await self._attempt(self._record_final_logs, self.removed.deleted_pins.accept_remaining, self._check_heads)
+        accept_pins = self.removed.deleted_pins.accept_remaining
+        await self._attempt(self._record_final_logs, accept_pins, self._mark_first_uploads, self._check_heads)
 
     async def accept_pins_now(self) -> None:
         """For `tierd copy`, which does not wait for the last leader's node."""
@@ -168,6 +174,16 @@ class TopicEnds:
             self.context.unverified.store_now(offsets)
 
     # --- ends that are not archived, or that no node has seen --------------------------------------------------------
+    async def _mark_first_uploads(self) -> None:
+        """Record a deletion before pins are uploaded as a topic's first records, which would block every recovery."""
+        uploads = {upload.part: upload for upload in self.list_first_uploads()}
+        self._marked &= uploads.keys()
+        unmarked = {part: upload.name.topic for part, upload in uploads.items() if part not in self._marked}
+        for part in sorted(await self.removed.deleted_pins.select_deleted(unmarked)):
+            name, _, start = uploads[part]
+            await self.context.blocking(partial(self._update_head, name, part, _with_open_end, None, start))
+            self._marked.add(part)
+
     async def _check_heads(self) -> None:
         context = self.context
         short, absent = self._find_candidates()
@@ -378,6 +394,11 @@ def _has_final_end(head: HeadFields) -> bool:
 def _with_end(end: int, head: Head, *, is_final: bool) -> Head:
     may_end_later = not is_final and not _has_final_end(head)
     return replace(head, ended_at=max(end, head.ended_at or 0), may_end_later=may_end_later)
+
+
+def _with_open_end(head: Head) -> Head:
+    """Record the deletion, but no end beyond the archived one."""
+    return head if head.ended_at is not None else _with_end(head.end_offset, head, is_final=False)
 
 
 def _with_gap_at_end(head: Head) -> Head:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 from tierd.base.ids import ID_BYTES, NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
@@ -188,3 +189,11 @@ class ClusterTopic:
     @property
     def may_be_compacted(self) -> bool:
         return self.compacted or not self.is_policy_known
+
+
+class FirstUpload(NamedTuple):
+    """Pins from offset `start` on that will be the first records of their partition in the bucket."""
+
+    name: TopicPartition
+    part: PartitionId
+    start: int

@@ -63,7 +63,7 @@ from tierd.watch.model.head_coverage import (
     with_gaps,
     with_lower_log_start,
 )
-from tierd.watch.model.replicas import EndOffsets, PinnedSegments, Replica
+from tierd.watch.model.replicas import EndOffsets, FirstUpload, PinnedSegments, Replica
 from tierd.watch.model.upload_batches import is_batch_full
 from tierd.watch.pins.erased_pins import ErasedPins, ReusedArchive
 from tierd.watch.pins.pin_limits import DroppedPins
@@ -440,6 +440,15 @@ class GapFillScheduler:
         """Wait for the uploads in progress."""
         async with self._lock:
             return
+
+    def list_first_uploads(self) -> list[FirstUpload]:
+        """Return the partitions without a head whose pins this instance is waiting to upload in place of a leader."""
+        found = []
+        for part, start, action in self._due_ms:
+            is_first = part not in self.inventory.heads and self.pins.origin_of(part) is None
+            if action is _Delay.TO_FILL and is_first and (name := self.pins.name_of(part)) is not None:
+                found.append(FirstUpload(name, part, max(start, self.pins.first_starts.of(part))))
+        return found
 
     def notes(self) -> list[str]:
         parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}

@@ -3,12 +3,15 @@
 Caching and retry policy belong to the callers.
 """
 
+import gc
 import logging
 import struct
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -54,6 +57,7 @@ _LIST_BATCH: Final = 300
 _MAX_ERROR_CHARS: Final = 600
 _RETIREMENT_S: Final = 60.0
 """How much longer than the request timeout a client is kept after a renewal has replaced it."""
+_COLLECTION_DELAY_S: Final = 1.0
 
 
 class ClusterUnavailable(TierdError): ...
@@ -127,17 +131,25 @@ class KafkaAdmin:
     def _replace_client(self, servers: str) -> AdminClient:
         tls = self._load_tls()
         client = self.create_client(AdminClient, {**self.properties, "bootstrap.servers": servers})
-        self._client, self._client_tls, self._client_servers = client, tls, servers
+        self._set_client(client)
+        self._client_tls, self._client_servers = tls, servers
         self._client_properties = self.properties
         return client
+
+    def _set_client(self, client: AdminClient | None) -> None:
+        previous = None if self._client is None else weakref.ref(self._client)
+        self._client = client
+        if previous is not None and previous() is not None:
+            _call_later(self.timeout_s + _RETIREMENT_S + _COLLECTION_DELAY_S, partial(_collect, previous))
 
     def _load_tls(self) -> TlsConfig | None:
         reloader = load_broker_tls(self.properties)
         return None if reloader is None else reloader.current_config()
 
     def close(self) -> None:
-        """Drop the connections. The next request opens new ones."""
-        self._client = self._offset_client = self.connection_error = None
+        """Drop the connections. The next request opens new ones. Call it before discarding this object."""
+        self._set_client(None)
+        self._offset_client = self.connection_error = None
 
     def create_client(self, kind: Callable[[Any], T], properties: Mapping[str, str]) -> T:
         """Create a producer, consumer or admin client, which keeps the certificates of this moment.
@@ -301,7 +313,20 @@ def _select_for_librdkafka(properties: Mapping[str, str]) -> dict[str, str]:
 
 def _keep_alive(client: AdminClient, duration_s: float) -> None:
     """Hold a reference, because the requests that other threads have in flight never end once *client* is destroyed."""
-    timer = threading.Timer(duration_s, lambda: client)
+    _call_later(duration_s, lambda: client)
+
+
+def _collect(replaced: "weakref.ref[AdminClient]") -> None:
+    """Destroy a client that only garbage refers to, such as the traceback of a failed request.
+
+    It would otherwise keep reconnecting, with its old credentials, until the next full collection.
+    """
+    if replaced() is not None:
+        gc.collect()
+
+
+def _call_later(delay_s: float, function: Callable[[], object]) -> None:
+    timer = threading.Timer(delay_s, function)
     timer.daemon = True
     timer.start()
 

@@ -30,6 +30,8 @@ class PeerClient:
             return None
         wanted = {**self.properties, "bootstrap.servers": servers}
         if self._admin is None or wanted != self._admin_properties:
+            if self._admin is not None:
+                self._admin.close()
             self._admin = create_admin(wanted, self._timeout_s)
             self._admin_properties = wanted
         for _ in range(_ATTEMPTS):

@@ -1,6 +1,7 @@
 """Bucket errors leave a claim pending and are shown with it. Retention can free space in a full bucket."""
 
 import asyncio
+import shutil
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -80,6 +81,33 @@ def test_pending_claim_shows_the_last_error(tmp_path, error):
             assert str(error) in harness.tierer.scheduler.waiting(view.id).detail
             fail_all(harness, RemoteUnavailable("a later error"))
             await until_claim(harness, lambda claim: "a later error" in claim.detail)
+
+    asyncio.run(work())
+
+
+def test_late_claim_sends_the_broker_the_segments_that_an_old_catalog_lacks(tmp_path):
+    async def work():
+        clock = FakeClock()
+        first = TiererHarness(tmp_path, MemoryStore(clock), clock)
+        view = first.adopt("codec-none-0", NO_DELAY)
+        first.local.views[view.id] = replace(view, closed=view.closed[:1])
+        await first.open(run_identity())
+        await first.copy()
+        shutil.copytree(tmp_path / "state", tmp_path / "backup")
+        first.local.views[view.id] = view
+        first.tierer.partition_changed(view)
+        await first.copy()
+        await first.close()
+
+        restored = TiererHarness(tmp_path, first.store, clock, "backup")
+        restored.local.views[view.id] = view
+        fail_all(restored, RemoteUnavailable("down"))
+        report = await restored.open(run_identity())
+        assert (report.claim.state, report.waiting) == (ClaimState.PENDING, ())
+        recover(restored.store)
+        await until_claim(restored, lambda claim: claim.state is ClaimState.HELD)
+        await restored.close()
+        assert restored.local.remotes[view.id].copied_to == view.closed[-1].next_base
 
     asyncio.run(work())
 

@@ -209,6 +209,8 @@ class OwnStartup:
 
     def _on_late_claim_result(self, result: ClaimResult) -> None:
         self._apply_claim_result(result)
+        for view in self.context.views.values():
+            self.context.notify_broker(view.id)  # the catalog may have been behind the bucket when `open` reported it
         self.spawn(self.store_findings())
         if result.repairs:
             self.on_late_repairs(result.repairs)

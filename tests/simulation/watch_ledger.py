@@ -191,7 +191,8 @@ class ClusterLedger(Ledger):
 
     def _is_unverified(self, entry):
         unverified, notices = Reports(qualify), self._read_documents("tierd/notices/").values()
-        unverified.add_unverified(notice | notice["unverified"] for notice in notices if notice.get("unverified"))
+        rows = (notice | notice["unverified"] for notice in notices if notice.get("unverified"))
+        unverified.add_unverified(row | {"stop": None} if row.get("has_unknown_end") else row for row in rows)
         return unverified.covers(entry.topic, entry.partition, entry.offset)
 
     def _read_documents(self, prefix):

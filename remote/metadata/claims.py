@@ -103,6 +103,15 @@ def is_foreign(claim: OwnerClaim, holder: ClaimHolder) -> bool:
     return claim.holder != holder
 
 
+def is_mirror_run(claims: Iterable[OwnerClaim], epoch: int) -> bool:
+    """Return whether the run of *epoch* is in mirror mode.
+
+    A copy of a live bucket may lack the run's claim. The mode is then that of the previous run.
+    """
+    runs = [claim for claim in claims if claim.epoch == epoch or (claim.epoch < epoch and not claim.is_fence)]
+    return bool(runs) and max(runs, key=lambda claim: claim.epoch).mirror
+
+
 def list_runs_ignoring_wal(claims: Iterable[OwnerClaim]) -> list[OwnerClaim]:
     """Return the claims of release 0.2.0 that are not fences. *claims* are consecutive, and oldest first.
 

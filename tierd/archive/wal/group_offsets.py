@@ -16,7 +16,7 @@ from typing import NamedTuple
 from tierd.archive.wal.tail import WalTail
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.claims import OwnerClaim, list_runs_ignoring_wal
+from tierd.remote.metadata.claims import OwnerClaim, is_mirror_run, list_runs_ignoring_wal
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups, parse_groups
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import WAL_START, NumberedKey, Series, WalPosition
@@ -85,7 +85,8 @@ def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim])
     stored, base = _read_newest_file(bucket)
     lacks_end = stored.epoch <= tail.last.epoch and _is_last_object_lost(tail)
     if (found := find_newest_section(bucket, tail, claims, stored)) is None:
-        return WalGroups(max(stored.epoch, 0), base, is_complete=False) if lacks_end else None
+        may_lack_commits = lacks_end and not is_mirror_run(claims, tail.last.epoch)
+        return WalGroups(max(stored.epoch, 0), base, is_complete=False) if may_lack_commits else None
     epoch, newest = found
     unreleased = WAL_START if tail.record is None else tail.record.first
     first_needed = max(unreleased, WalPosition(max(stored.epoch, _find_first_epoch(claims)), 0))

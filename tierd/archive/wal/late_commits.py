@@ -17,7 +17,7 @@ from tierd.archive.wal.tail import WalTail, read_wal_tail
 from tierd.base.errors import Archived, CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
-from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.claims import OwnerClaim, is_mirror_run
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import is_commit_marker
@@ -60,8 +60,7 @@ def _find_last_cut(tail: WalTail, claims: Sequence[OwnerClaim]) -> _LastCut | No
         waits_for_cuts = run.writes_wal and not run.mirror
         start = _LastCut(run.claimed_ms, lambda part: run.first_append(part) or 0, WalPosition(run.epoch, 1))
         return start if waits_for_cuts else None
-    is_mirrored = any(claim.mirror and claim.epoch == epoch for claim in claims)
-    if tail.cut_ms is None or is_mirrored:
+    if tail.cut_ms is None or is_mirror_run(claims, epoch):
         return None
     return _LastCut(tail.cut_ms, partial(find_cut_end, tail), WalPosition(epoch, tail.last.sequence + 1))
 

@@ -18,6 +18,7 @@ from tierd.archive.wal.stored_logs import StoredLog
 from tierd.archive.wal.tail import list_wal_objects, read_first_needed
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import intersect
+from tierd.remote.metadata.claims import is_mirror_run
 from tierd.remote.metadata.heads import list_heads
 from tierd.remote.metadata.topic_files import list_topic_keys
 from tierd.remote.object_keys import KafkaSeries, Series, WalPosition
@@ -50,7 +51,7 @@ def is_current(plan: WalPlan) -> bool:
 
 
 def is_mirrored(plan: WalPlan) -> bool:
-    return any(claim.mirror and claim.epoch == plan.tail.state_position.epoch for claim in plan.claims)
+    return is_mirror_run(plan.claims, plan.tail.state_position.epoch)
 
 
 def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:

@@ -25,7 +25,8 @@ from tierd.storage.external.kafka_segments import (
 )
 from tierd.storage.external.remote_only_log import placeholder_segment, placeholder_state
 from tierd.storage.format.checkpoint_files import EpochEntry
-from tierd.storage.format.file_names import Suffix, partition_directory, segment_file
+from tierd.storage.format.file_names import Suffix, partition_directory, segment_file, snapshot_file
+from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.log.log import Log
 from tierd.storage.log.time_lookup import Search
 from tierd.storage.segment.log_reader import is_last_time_entry_valid
@@ -167,13 +168,28 @@ class FollowedLog(Log):
 
     def remote_end(self, offset: int, *, committed: bool) -> int:
         """Return the offset at which a remote read from *offset* must stop. Unlike `Log.remote_end`, also stop before
-        offsets that are not local and that another broker's tierd has yet to upload."""
+        offsets that are not local and that another broker's tierd has yet to upload, and before a transaction whose
+        outcome neither the bucket nor the replica has."""
         bucket = self._bucket
         ahead = [awaited for awaited in bucket.awaited if awaited.stop > offset] + [
             PendingGap(bucket.end, self.local_start, bucket.last_stable)
         ]
         stops = [awaited.find_read_end(committed=committed) for awaited in ahead if awaited.start < self.local_start]
+        if committed and bucket.last_stable < self.local_start and not self._has_followed(bucket.last_stable):
+            stops.append(bucket.last_stable)
         return min([super().remote_end(offset, committed=committed), *stops])
+
+    def _has_followed(self, first_offset: int) -> bool:
+        """Return whether the replica is known to have had the transaction that begins at *first_offset*.
+
+        One that was created after Kafka had deleted those records has the abort marker, but no index entry for it.
+        """
+        for directory in () if self._files is None else self._files.directories:
+            path = directory / snapshot_file(self.local_start)
+            with suppress(OSError, CorruptFile):
+                still_open = open_transactions(parse_snapshot(path.read_bytes(), str(path)))
+                return any(first <= first_offset for first, _ in still_open)
+        return False
 
     @property
     def may_lag(self) -> bool:

@@ -18,7 +18,7 @@ from tierd.storage.external.followed_log import RemoteLogState
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry
-from tierd.storage.format.file_names import PARTITION_METADATA
+from tierd.storage.format.file_names import PARTITION_METADATA, snapshot_file
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.log.log import Log
 from tierd.storage.view import EMPTY_SLICE
@@ -242,6 +242,23 @@ def test_replica_missing_an_abort_serves_no_committed_reads(pair: FollowedLogPai
     assert pair.log.read(0, 10_000, committed=True) is EMPTY_SLICE
     with pytest.raises(ReadFailed, match="not known yet"):
         pair.log.aborted(0, 2)
+
+
+@pytest.mark.parametrize("has_followed", [True, False])
+def test_replica_decides_only_the_transactions_that_it_has_followed(pair: FollowedLogPair, has_followed: bool) -> None:
+    """One that was created after Kafka had deleted a transaction's records has its marker, but no index entry."""
+    writer = pair.writer
+    writer.append(batch(2), now_ms=T0)
+    writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+    writer.roll()
+    writer.end_transaction(7, 0, 0, commit=False, now_ms=T0)
+    snapshot = writer.directory / snapshot_file(4)
+    if not has_followed:
+        snapshot.unlink()
+    pair.log.archived(RemoteLogState(end=4, last_stable=2))
+    pair.log.follow(replace(pair.partition(), start=4))
+    assert pair.log.remote_end(0, committed=False) == 4
+    assert pair.log.remote_end(0, committed=True) == (4 if has_followed else 2)
 
 
 @pytest.mark.parametrize(("elected_at", "last_stable"), [(0, 0), (2, 2)])

@@ -25,6 +25,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.chunks import CHUNK_BYTES, CHUNK_HEADER_BYTES
 from tierd.remote.wal.preamble import read_preamble
 from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.format.txn_index import parse_txn_index
 from tierd.storage.fs.posix_disk import PosixDisk
 
 
@@ -256,6 +257,23 @@ def test_holes_of_a_mirror_are_no_loss(scene):
     scene.write_object()
     scene.write()
     scene.expect([(0, 7), (7, 2**32), (2**32, 2**32 + 2)])
+
+
+@pytest.mark.parametrize("lost", [[3], [4], [2, 3], [1, 2, 3, 4]])
+def test_a_replaced_segment_aborts_a_transaction_of_the_previous_one(scene, lost):
+    stems = []
+    for number in range(6):
+        if number:
+            scene.log.end_transaction(1, commits=False)
+        scene.log.append(b"aborted", producer=1)
+        scene.log.append(b"%d" % number)
+        scene.write_object()
+        stems += scene.archive()
+    scene.store.delete([stems[number] + ".log" for number in lost])
+    first = scene.convert().partitions[scene.log.part].segments[0]
+    index = first.layout.transaction
+    entry, *_ = parse_txn_index(first.indexes_path.read_bytes()[index.start :][: index.length])
+    assert (entry.first_offset, entry.marker_offset) == (3 * lost[0] - 3, 3 * lost[0] - 1)
 
 
 def test_a_missing_segment_is_replaced_if_the_wal_has_all_of_it(scene):

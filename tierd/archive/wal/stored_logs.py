@@ -100,9 +100,20 @@ def _has_ended(bucket: Bucket, topic: str, topic_id: Uuid) -> bool:
 
 
 def _read_log(bucket: Bucket, claims: Sequence[OwnerClaim], key: PartitionKey) -> StoredLog:
-    runs = list_run_starts(claims, key.part)
+    """A hole can only be filled with the producer state before it, so the result begins with an intact segment."""
+    runs, count = list_run_starts(claims, key.part), _RECENT_ENTRIES
+    while True:
+        log, listed_from = _read_end(bucket, key, runs, count)
+        begins_with_hole = bool(log.holes) and log.holes[0][0] == listed_from
+        if not begins_with_hole or listed_from <= log.log_start:
+            return log
+        count *= 2
+
+
+def _read_end(bucket: Bucket, key: PartitionKey, runs: Sequence[RunStart], count: int) -> tuple[StoredLog, int]:
+    """Return the log from the last *count* segments of the head on, and the offset at which that begins."""
     try:
-        head, listed_from = retry_if_corrupt(lambda: _read_recent_head(bucket, key, runs))
+        head, listed_from = retry_if_corrupt(lambda: _read_recent_head(bucket, key, runs, count))
     except NewerFormat:
         raise
     except CorruptFile:
@@ -117,7 +128,7 @@ def _read_log(bucket: Bucket, claims: Sequence[OwnerClaim], key: PartitionKey) -
     losses = LossMap.of(head)
     gaps = losses.gaps
     holes_after_head = uncovered(spans, 0 if head is None else head.end_offset, end)
-    return StoredLog(
+    log = StoredLog(
         end=end,
         log_start=0 if head is None else max(head.log_start, head.erased_end),
         segments=selection.readable,
@@ -126,25 +137,28 @@ def _read_log(bucket: Bucket, claims: Sequence[OwnerClaim], key: PartitionKey) -
         holes=uncovered(spans, listed_from, end),
         unexplained=subtract(holes_after_head, [(gap.start, gap.stop) for gap in gaps]),
     )
+    return log, listed_from
 
 
-def _read_recent_head(bucket: Bucket, key: PartitionKey, runs: Sequence[RunStart]) -> tuple[Head | None, int]:
+def _read_recent_head(
+    bucket: Bucket, key: PartitionKey, runs: Sequence[RunStart], count: int
+) -> tuple[Head | None, int]:
     """Return the head without its older entries, and the offset from which it has all."""
     head_key = bucket.keys.head(key.topic, key.topic_id, key.partition)
     head, _ = HEAD.now(bucket.store, head_key, None)
-    if head is not None and head.pages and not _find_recent_start(head, runs):
+    if head is not None and head.pages and not _find_recent_start(head, runs, count):
         head, _ = load_head(bucket.store, bucket.keys, head_key)
     if head is None:
         return None, 0
-    start = _find_recent_start(head, runs)
+    start = _find_recent_start(head, runs, count)
     recent = tuple(entry for entry in head.entries if entry.base >= start)
     return replace(limit_to_own_run(head, runs), entries=recent), start
 
 
-def _find_recent_start(head: Head, runs: Sequence[RunStart]) -> int:
+def _find_recent_start(head: Head, runs: Sequence[RunStart], count: int) -> int:
     end = limit_to_own_run(head, runs).end_offset
     bases = [entry.base for entry in head.entries if entry.size_bytes and entry.next_base <= end]
-    return bases[-_RECENT_ENTRIES] if len(bases) >= _RECENT_ENTRIES else 0
+    return bases[-count] if len(bases) >= count else 0
 
 
 def _load_rows(bucket: Bucket, listed: Sequence[ListedSegment], head: Head | None) -> list[CatalogSegment]:

@@ -18,7 +18,7 @@ INIT_SETTINGS = {"remote.compression": "zstd"}
 _SHORTENED_SETTINGS = ("transaction.state.log.num.partitions", "remote.retry.max.ms")
 """Every node of the simulation has these. `init` leaves them at their defaults."""
 _DURATION_S = 60 * float(os.environ.get("ROUTINE_MINUTES", "10"))
-"""Virtual time. A day takes over 20 minutes of CPU time in watch mode, and over 40 for a mirror."""
+"""Virtual time. A day takes about 25 minutes of CPU time."""
 _EVENT_INTERVAL_S = max(40, _DURATION_S / 300)
 """A long run has about 300 events, because each deleted topic makes the rest of it slower."""
 _MARGIN_MS = 300_000

@@ -136,6 +136,34 @@ def manifest_of_discarded_records_arrives_late(rng, root):
     case.finish()
 
 
+def manifest_arrives_during_a_takeover(rng, root):
+    """The new leader's first head lacks that segment. Readers ignore it, so no later segment may follow that head."""
+    case, steps = Case(rng, root), []
+
+    def hold_manifest():
+        case.before(case.new, "put", "partitions/", hold_head)
+        case.elect()
+        while not steps:
+            kernel.sleep(0.01)
+        kernel.call_later(1e-3, case.old.crash)
+
+    def hold_head():
+        steps.append("the new leader has listed the partition")
+        kernel.sleep(1)
+        case.before(case.new, "put", "partitions/", hold_next_head)
+
+    def hold_next_head():
+        case.before(case.new, "put", ".rsm-manifest", lambda: kernel.call_later(1e-3, case.new.crash))
+        case.produce(2)
+        kernel.sleep(10)
+
+    case.before(case.old, "put", ".rsm-manifest", hold_manifest)
+    case.produce(2)
+    kernel.sleep(30)
+    reading = readers.cat(case.bucket, ["t"])
+    assert [offset for _, _, offset in reading.records] == [0, 1, 2, 3], reading.records
+
+
 def head_of_a_replaced_leader_arrives_late(rng, root):
     case = Case(rng, root)
 
@@ -559,6 +587,7 @@ def watch_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "manifest_arrives_during_a_takeover": manifest_arrives_during_a_takeover,
     "watch_has_no_false_alarm_from_retention": partial(watch_has_no_false_alarm, is_compacted=False),
     "watch_has_no_false_alarm_from_compaction": partial(watch_has_no_false_alarm, is_compacted=True),
     "pin_of_a_lost_replica_is_inside_the_active_segment": pin_of_a_lost_replica_is_inside_the_active_segment,

@@ -5,7 +5,7 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.heads import Gap, Head
 from tierd.watch.pins.pin_store import StrandedRecords
 from tierd.watch.pins.stranded_pins import StrandedPins
 
@@ -28,3 +28,16 @@ def test_only_what_the_bucket_keeps_lacking_is_reported(tmp_path, durable, repor
     assert list(stranded.list_failures()) == []
     clock.advance(4 * ROUND_MS)
     assert [failure.offsets for failure in stranded.list_failures()] == reported
+
+
+@pytest.mark.parametrize(("purged_by", "reported"), [("streams", []), (None, [(0, 30)])])
+def test_unconnected_pins_are_reported_unless_their_records_were_purged(tmp_path, purged_by, reported):
+    """Kafka Streams has purged the offsets 20 to 39 while this broker was restarting."""
+    gaps = (Gap(start=20, stop=40, reason="", purged_by=purged_by),)
+    head = Head(topic="t", topic_id=PART.topic_id, partition=0, epoch=1, incarnation=None, updated_ms=0, gaps=gaps)
+    broker = Mock(topics={}, **{"last_scan.replicas.by_topic": {}})
+    found = StrandedRecords(PART, tmp_path, 0, 30)
+    pins = SimpleNamespace(origin_of=lambda _: None, list_unconnected=lambda: [found], find_unconnected=lambda _: found)
+    stranded = StrandedPins(None, broker, pins, None, lambda _: (head, [(0, 20), (40, 90)]))
+    assert [failure.offsets for failure in stranded.list_failures()] == reported
+    assert stranded.list_purged(PART) == ([] if reported else [(0, 30)])

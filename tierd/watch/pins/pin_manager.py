@@ -443,9 +443,7 @@ class PinManager:
         ranges = list(self._matching_durable_ranges(part))
         if replica is not None and not self.broker.needs_pins(replica):
             ranges += self._list_unconfirmed(part)
-        stranded = (item for item in self.stranded.records if item.part == part)
-        ranges += ((item.start, item.stop) for item in stranded if self.stranded.is_purged(item))
-        return ranges
+        return [*ranges, *self.stranded.list_purged(part)]
 
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
         """Return the offset ranges that are erased, or in the bucket with the same history as the replica."""

@@ -403,20 +403,20 @@ class PinStore:
         self._set(kept_as, kept)
 
     def list_unconnected(self) -> list[StrandedRecords]:
-        """Return those of `unconnected` that Kafka no longer has, as one range per partition. Thread-safe.
+        """Return the result of `find_unconnected` for each partition that has one. Thread-safe."""
+        return list(filter(None, map(self.find_unconnected, self.unconnected.copy())))
+
+    def find_unconnected(self, part: PartitionId) -> StrandedRecords | None:
+        """Return those offsets of `unconnected` that Kafka no longer has, as one range. Thread-safe.
 
         It begins with a segment, because the archive may have other records at that segment's earlier offsets.
         """
-        found = []
-        for part, spans in self.unconnected.copy().items():
-            if (pinned := self._with_closed.get(part)) is not None:
-                deleted = (pin.view for base, pin in pinned.pins.items() if base not in pinned.bases)
-                held = [
-                    (view.base, stop) for view in deleted for _, stop in intersect(spans, view.base, view.next_base)
-                ]
-                if held:
-                    found.append(StrandedRecords(part, pinned.folder, min(held)[0], max(held)[1]))
-        return found
+        spans, pinned = self.unconnected.get(part), self._with_closed.get(part)
+        if not spans or pinned is None:
+            return None
+        deleted = (pin.view for base, pin in pinned.pins.items() if base not in pinned.bases)
+        held = [(view.base, stop) for view in deleted for _, stop in intersect(spans, view.base, view.next_base)]
+        return StrandedRecords(part, pinned.folder, min(held)[0], max(held)[1]) if held else None
 
     def discard(self, records: StrandedRecords) -> None:
         """Treat the segments of a result of `list_unconnected` as if an election had discarded them."""

@@ -56,7 +56,13 @@ class StrandedPins:
             if start < found.stop:
                 yield replace(found, start=start)
 
-    def is_purged(self, stranded: StrandedRecords) -> bool:
+    def list_purged(self, part: PartitionId) -> list[Span]:
+        """Return the offsets of the stranded and unconnected pins that a purge has made unnecessary."""
+        stranded = (item for item in self.records if item.part == part)
+        pinned = filter(None, (*stranded, self.pins.find_unconnected(part)))
+        return [(item.start, item.stop) for item in pinned if self._is_purged(item)]
+
+    def _is_purged(self, stranded: StrandedRecords) -> bool:
         """Return whether an application has consumed and purged those of the records that the bucket lacks."""
         head, durable = self.durable_ranges(stranded.part)
         purged = LossMap.of(head).purged_spans
@@ -69,7 +75,7 @@ class StrandedPins:
         part, (head, _) = stranded.part, self.durable_ranges(stranded.part)
         if self.pins.origin_of(part) is not None:
             return True
-        if self.is_purged(stranded):
+        if self._is_purged(stranded):
             return False
         has_leader = not self.broker.is_leaderless(part) or self.broker.is_led_elsewhere(stranded.topic, part)
         return not has_leader or (head is not None and (head.copied_to or 0) >= stranded.stop)
@@ -101,7 +107,8 @@ class StrandedPins:
                 cause = "Kafka removed them in a truncation, or before the cluster confirmed them"
                 yield self._describe(stranded, cause)
         for records in self.pins.list_unconnected():
-            yield self._describe(records, "an unclean election may separate them from the archived records")
+            if not self._is_purged(records):
+                yield self._describe(records, "an unclean election may separate them from the archived records")
 
     def _describe(self, records: StrandedRecords, cause: str) -> Failure:
         """If a later topic has the name, the failure concerns the earlier one, which readers call `NAME.TOPIC_ID`."""

@@ -387,6 +387,29 @@ def wal_of_a_new_run_begins_during_a_restore(case):
     assert case.ledger.transactions["group"]
 
 
+def wal_of_a_new_run_begins_before_a_restore_lists_the_segments(case):
+    """They have a transaction that the restore's WAL and group offsets lack, so it must start over."""
+
+    def upload_transaction(process, operation, key, _):
+        if process in case.a.processes and operation == "put" and objects.FOLDER in key:
+            kernel.sleep(2)
+        elif process.name == "reader/restore" and key.startswith("tierd/topics/") and operation == "get":
+            case.bucket.before_send = lambda *_: None
+            case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+            case.upload_segments(case.a)
+
+    case.clients.produce(case.a, _PLAIN)
+    case.clients.produce(case.a, _OTHER)
+    case.upload_segments(case.a)
+    case.await_cut(case.a)
+    case.a.stop()
+    case.bucket.before_send = upload_transaction
+    case.a.start()
+    assert case.a.wait_until_ready()
+    case.ledger.check(partial(recoveries.restore, case.bucket))
+    assert case.ledger.transactions["group"]
+
+
 def wal_cut_is_dated_by_a_fast_clock(case):
     kernel.set_clock(case.a.name, 7_200)
     case.clients.produce(case.a, _PLAIN)

@@ -15,7 +15,7 @@ from tierd.archive.listing.folders import PartitionKey, list_partitions, list_to
 from tierd.archive.listing.reported_coverage import ignoring_unreadable
 from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan
 from tierd.archive.wal.stored_logs import StoredLog
-from tierd.archive.wal.tail import list_wal_objects, read_first_needed
+from tierd.archive.wal.tail import is_void, list_wal_objects, read_first_needed
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.claims import is_mirror_run
@@ -96,6 +96,7 @@ def _plan_cut(bucket: Bucket, wants: TopicFilter, existing: Sequence[PartitionKe
     """
     for _ in range(2):
         plan = read_plan(bucket, lambda topic, part: wants(topic, part.topic_id), existing=existing)
+        _confirm_newest_run(bucket, plan)
         ends = {part: max(state.log_end, state.logged_end) for part, state in plan.tail.state.items()}
         is_overtaken = any(item.stored.end > ends[part] for part, item in plan.partitions.items())
         has_exact_cut = is_current(plan) and not is_mirrored(plan) and not plan.tail.has_unknown_end
@@ -103,6 +104,15 @@ def _plan_cut(bucket: Bucket, wants: TopicFilter, existing: Sequence[PartitionKe
             return plan
     stored = {part: _drop_later_segments(item.stored, ends[part]) for part, item in plan.partitions.items()}
     return build_plan(plan.tail, plan.claims, {**stored, **plan.outside_state})
+
+
+def _confirm_newest_run(bucket: Bucket, plan: WalPlan) -> None:
+    """Raise WalChanged if a later run than that of the plan's cut has begun to log. Its segments may be in the plan."""
+    if is_current(plan):
+        return
+    later = list_wal_objects(bucket, after=plan.tail.last)
+    if not all(is_void(position, plan.claims) for position in later):
+        raise WalChanged("the daemon has restarted while its write-ahead log was being read; try again")
 
 
 def _drop_later_segments(stored: StoredLog, cut: int) -> StoredLog:

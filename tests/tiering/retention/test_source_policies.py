@@ -106,6 +106,22 @@ def test_pending_deletes_wait_for_an_unknown_policy(run, policy, kept_from):
     run(work)
 
 
+def test_unrecorded_move_of_the_log_start_can_be_taken_back(run):
+    """A mirror has no DeleteRecords, so only a limit can have moved it, even if that limit has been raised since."""
+
+    async def work(mirror):
+        mirror.local.set(mirror.view.id, settings=SETTINGS)
+        await mirror.apply_retention()
+        mirror.local.set(mirror.view.id, log_start=mirror.view.active_base)
+        await mirror.tierer.retention.tick()
+        mirror.clock.advance(SETTINGS.tierd_delete_delay_ms)
+        await mirror.tierer.delete_expired()
+        assert mirror.catalog.expiries.find_kept_from(mirror.view.id) == 0
+        assert mirror.objects()
+
+    run(work)
+
+
 def test_unknown_policy_is_noted_only_while_it_lasts(run):
     async def work(mirror):
         CHANGES["denied"](mirror.source)

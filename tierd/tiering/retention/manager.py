@@ -472,8 +472,9 @@ class RetentionManager:
         expiry = catalog.expiries.get(part)
         if log_start <= (previous_start if expiry is None else expiry.stop):
             return
-        is_expiry = False
-        if expiry is not None:
+        if expiry is None:  # a new mirror's log can begin above 0, but then the archive has nothing there
+            is_expiry = self._context.options.has_source and bool(catalog.ids_in(part, previous_start, log_start))
+        else:
             is_within_archive = log_start <= (partition.copied_to or 0)
             skips_only_a_gap = is_within_archive and not catalog.ids_in(part, expiry.stop, log_start)
             is_expiry = skips_only_a_gap or self._context.options.has_source

@@ -136,6 +136,17 @@ def test_timestamps_of_a_slow_clock_expire_by_their_true_age(host, has_bucket):
 
 
 @pytest.mark.parametrize("has_bucket", [False, True])
+def test_timestamps_of_a_slow_clock_are_corrected_as_soon_as_the_clock_is(host, has_bucket):
+    host.has_bucket = has_bucket
+    host.restart(-YEAR_MS)
+    host.run(HOUR_MS)
+    stamp_ms = host.clock.now_ms()
+    host.restart(YEAR_MS)
+    assert host.guard.correct_ms(stamp_ms) == stamp_ms + YEAR_MS
+    assert host.guard.correct_ms(host.started_ms) == host.started_ms
+
+
+@pytest.mark.parametrize("has_bucket", [False, True])
 @pytest.mark.parametrize(
     "steps_h", [(958, -2), (958, 2), (480, 480), (960, -2), (960, -2, 2), (962, -2), (900, *[1] * 20)], ids=str
 )

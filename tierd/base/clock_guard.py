@@ -78,6 +78,13 @@ class ClockGuard:
             corrections=record.corrections,
         )
 
+    def correct_ms(self, stamp_ms: int) -> int:
+        """Like `ClockVerdict.correct_ms`, but a jump that is not accepted yet counts as a correction too."""
+        verdict = self.check()
+        if verdict.jump_ms:
+            verdict = replace(verdict, corrections=_accept(self._record, verdict.now_ms, self._limit_ms).corrections)
+        return verdict.correct_ms(stamp_ms)
+
     def expiry_time_ms(self, duration_ms: int = 0) -> int:
         """Return the time to use instead of the current one for data that is kept for *duration_ms*.
 

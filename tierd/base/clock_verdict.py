@@ -38,10 +38,14 @@ class ClockVerdict:
         """Return the wall clock time at which *duration_ms* has elapsed since *stamp_ms*, or None if it is unknown."""
         if self.skew_ms:
             return None
+        return self.correct_ms(stamp_ms) + duration_ms + self.jump_ms
+
+    def correct_ms(self, stamp_ms: int) -> int:
+        """Return the latest time at which this clock can have made *stamp_ms*, given that it may have been slow."""
         for correction in self.corrections:
             if correction.start_ms <= stamp_ms < correction.stop_ms:
                 stamp_ms = max(stamp_ms, min(stamp_ms + correction.step_ms, correction.corrected_ms))
-        return stamp_ms + duration_ms + self.jump_ms
+        return stamp_ms
 
 
 TRUSTED_CLOCK: Final = ClockVerdict()

@@ -1,7 +1,7 @@
 """Runs upload attempts with the tierer's bucket, catalog and ownership. Blocking."""
 
 from collections.abc import Callable, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
@@ -132,7 +132,8 @@ class UploadRunner:
 
     def resources(self) -> UploadResources:
         context = self._context
-        return create_resources(context.bucket, context.catalog, context.clock, context.options, self.window)
+        resources = create_resources(context.bucket, context.catalog, context.clock, context.options, self.window)
+        return replace(resources, correct_ms=context.clock_guard.correct_ms)
 
 
 def create_resources(

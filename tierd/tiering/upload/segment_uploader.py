@@ -88,6 +88,8 @@ class UploadResources:
     """If it has an active key, every segment is encrypted."""
     scan_timestamps: bool = True
     """Whether to read the records of each segment to find its smallest timestamp."""
+    correct_ms: Callable[[int], int] = lambda stamp_ms: stamp_ms
+    """The bucket gets corrected append times, because only this host knows that its clock was slow."""
 
 
 class SegmentUploader:
@@ -219,7 +221,7 @@ class SegmentUploader:
             layout=NO_LAYOUT,
             largest_timestamp_ms=segment.largest_timestamp_ms,
             largest_timestamp_offset=None,
-            append_ms=segment.append_ms,
+            append_ms=self._resources.correct_ms(segment.append_ms),
             epochs=(),
         )
         return CatalogSegment(remote=remote, state=CopyState.COPY_STARTED, owner_epoch=self._owner.epoch)

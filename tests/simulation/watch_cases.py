@@ -164,6 +164,27 @@ def manifest_arrives_during_a_takeover(rng, root):
     assert [offset for _, _, offset in reading.records] == [0, 1, 2, 3], reading.records
 
 
+def takeover_is_overtaken_by_another_election(rng, root):
+    """The next leader's segments have an epoch that the first takeover lacks. They are not discarded records."""
+    case = Case(rng, root)
+
+    def elect_again():
+        case.cluster.elect(case.partition, case.old.broker.id)
+        case.produce(2)
+        case.archive(case.old)
+
+    def hold_listing():
+        case.before(case.new, "list", "/0/", elect_again)
+
+    case.before(case.new, "get", "/0.json", hold_listing)
+    case.elect()
+    case.produce(1)
+    kernel.sleep(30)
+    assert case.read_epochs() == [0, 0, 1, 2, 2]
+    assert len(case.bucket.keys("/0.json")) == 1, "a displaced topic has been created"
+    case.finish()
+
+
 def head_of_a_replaced_leader_arrives_late(rng, root):
     case = Case(rng, root)
 
@@ -587,6 +608,7 @@ def watch_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "takeover_is_overtaken_by_another_election": takeover_is_overtaken_by_another_election,
     "manifest_arrives_during_a_takeover": manifest_arrives_during_a_takeover,
     "watch_has_no_false_alarm_from_retention": partial(watch_has_no_false_alarm, is_compacted=False),
     "watch_has_no_false_alarm_from_compaction": partial(watch_has_no_false_alarm, is_compacted=True),

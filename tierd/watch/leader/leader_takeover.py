@@ -106,8 +106,7 @@ class LeaderTakeover:
         """
         stored, is_corrupt = (None, False) if is_vacant else self._read_head(name, part)
         head = None if stored is None else stored.head
-        if head is not None and head.node is not None and head.epoch > epoch:
-            raise ClaimLost(f"{name}: broker {head.node} leads the partition in epoch {head.epoch}, later than {epoch}")
+        _require_no_later_leader(name, stored, epoch)
         if not is_vacant and (head is None or head.node is None):
             self._unclaimed.require(self.bucket)  # `serve --recover` may have claimed the bucket since startup
         if self.catalog.partition(part) is not None or self.catalog.segments(part):
@@ -179,6 +178,9 @@ class LeaderTakeover:
         if diverges_at is None:
             completed = add_compacted_epochs(epochs, () if head is None else head.lineage)
             diverges_at = first_divergent_offset(since_last_shared_epoch(completed, remote), remote, _END)
+        if diverges_at is not None:
+            # A later leader's segments look divergent too. It has written its head before any of them.
+            _require_no_later_leader(name, self._read_head(name, part)[0], epochs[-1].epoch)
         pending = None
         if unrestored is not None and (diverges_at is None or diverges_at >= unrestored[1]):
             pending = DivergedSegment(unrestored[0].remote, unrestored[1])
@@ -205,3 +207,12 @@ class LeaderTakeover:
             return DivergedSegment(first, diverges_at), displaced
         catalog.rewind(part, diverges_at)
         return None, displaced
+
+
+def _require_no_later_leader(name: TopicPartition, stored: StoredHead | None, epoch: int) -> None:
+    """Raise ClaimLost if the head was written for a leader epoch after *epoch*."""
+    if stored is None:
+        return
+    head = stored.head
+    if head.node is not None and head.epoch > epoch:
+        raise ClaimLost(f"{name}: broker {head.node} leads the partition in epoch {head.epoch}, later than {epoch}")

@@ -322,10 +322,10 @@ class Scenario(Hosts):
             daemon = node.daemon
             is_changed = node.command("topics", "alter", topic, "--retention=-1", "--yes")[0] == 0
             if is_changed and node.command("copy", "--wait", "--timeout", "30s")[0] == 0 and node.daemon is daemon:
-                expired_ms = kernel.now_ms - ledger.retention_ms.pop(topic)
                 for entry in ledger.entries.values():
-                    if entry.topic == topic and entry.timestamp_ms < expired_ms:
+                    if entry.topic == topic and ledger.has_expired(entry):
                         entry.removed_by = "retention"
+                del ledger.retention_ms[topic]
 
     def delete_records(self, node):
         topic, partition = self._choose_partition()

@@ -35,7 +35,8 @@ class Recovery:
 
 
 def _run(bucket, *words):
-    process = command(f"reader/{words[0]}", *words, "--remote", bucket.url, "--json")
+    """With the smallest thresholds, a replay commits a transaction for every few records, which can take minutes."""
+    process = command(f"reader/{words[0]}", *words, "--remote", bucket.url, "--json", timeout_s=600)
     kernel.record(process.name, " ".join(f"exit {process.exit_code} {process.err}{process.out}".split()), "detail")
     return process, parse_document(process)
 

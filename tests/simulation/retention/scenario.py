@@ -22,6 +22,7 @@ LOG_SETTINGS = {
 _SPACING_MS = 100 * DAY_MS
 _MAX_SEGMENTS = 30
 _SETTLE_S = 10
+_IDLE_REPORT_S = 60
 
 
 class RetentionScenario(Hosts):
@@ -180,6 +181,7 @@ class RetentionScenario(Hosts):
         for partition in self.partitions:
             partition.elapse_delay()
         self.sweep()
+        kernel.sleep(_IDLE_REPORT_S)  # the daemons were stalled for that day, and their first reports may say so
         self.settle_and_check()
 
     # --- hosts and checks --------------------------------------------------------------------------------------------

@@ -173,6 +173,21 @@ def test_transaction_with_unordered_timestamps_is_noted(tmp_path, bases, until_m
         assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
 
 
+@pytest.mark.parametrize(("bases", "until_ms", "is_noted"), [([0], 15, True), ([0, 1], 15, True), ([0, 4], 45, False)])
+def test_transaction_is_noted_if_a_slow_clock_has_dated_its_marker(tmp_path, bases, until_ms, is_noted):
+    log = PartitionBuilder("t")
+    log.data(PAST_MS)
+    log.data(PAST_MS + 10, producer=(7, 0))
+    log.data(PAST_MS + 20, producer=(7, 0), sequence=1)
+    log.marker(PAST_MS - 7_200_000, (7, 0))
+    log.data(PAST_MS + 40)
+    log.data(PAST_MS + 50)
+    log.data(PAST_MS + 60)
+    with open_reader(upload_at_bases(tmp_path, log, [*bases, 6]), tmp_path) as archive:
+        reader = archive.read("t", Selection(until_ms=PAST_MS + until_ms))
+        assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
+
+
 def test_split_transaction_is_noted_if_its_producer_has_begun_another(tmp_path):
     log = PartitionBuilder("t")
     log.data(PAST_MS, producer=(7, 0))

@@ -4,7 +4,8 @@ A read selects each record by its own timestamp, so it includes the earlier reco
 after the end time. `tierd restore` and `--consistent` end before such a transaction instead.
 
 The producer snapshots at the end time decide. They have only each producer's last batch, so a transaction counts as in
-progress if a segment has both selected records and later transactional batches.
+progress if a segment has both selected records and later transactional batches. If a wrong clock may
+have dated a producer's last batch, any batch of that producer in the segment counts.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,11 +33,14 @@ def may_split_transaction(bucket: Bucket, plan: ReadPlan) -> bool:
         return False
 
     def has_transaction_in_progress(segment: RemoteSegment) -> bool:
-        try:
-            producers = read_producers(bucket, segment)
-        except UNREADABLE:  # the read reports the transactional records as missing
+        producers = _read_snapshot(bucket, segment)
+        if any(_is_in_progress(producer, until_ms, plan.stop) for producer in producers):
+            return True
+        if not (misdated := [producer for producer in producers if _may_be_misdated(producer, segment, until_ms)]):
             return False
-        return any(_is_in_progress(producer, segment, until_ms, plan.stop) for producer in producers)
+        previous = plan.log.segments.rows(segment.base - 1, segment.base)
+        unchanged = [producer for row in previous for producer in _read_snapshot(bucket, row.remote)]
+        return any(producer not in unchanged for producer in misdated)
 
     return any(map(has_transaction_in_progress, _iter_boundary_segments(plan, until_ms)))
 
@@ -66,14 +70,26 @@ def _iter_boundary_segments(plan: ReadPlan, until_ms: int) -> Iterator[RemoteSeg
             yield selected
 
 
-def _is_in_progress(producer: ProducerEntry, segment: RemoteSegment, until_ms: int, stop: int) -> bool:
-    """Return whether a transaction is open at the end of *segment*, or one may have had a late record in it."""
+def _read_snapshot(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntry]:
+    try:
+        return read_producers(bucket, segment)
+    except UNREADABLE:  # the read reports the transactional records as missing
+        return []
+
+
+def _is_in_progress(producer: ProducerEntry, until_ms: int, stop: int) -> bool:
+    """Return whether a transaction is open at the snapshot, or one may have had a late record before it."""
     if producer.txn_first_offset is not None and producer.txn_first_offset < stop:
         return True
-    if producer.coordinator_epoch is None:  # it has never ended a transaction
-        return False
-    is_dated_ahead = segment.append_ms < until_ms <= (segment.largest_timestamp_ms or 0)
-    return producer.timestamp_ms >= ((segment.smallest_timestamp_ms or 0) if is_dated_ahead else until_ms)
+    return producer.coordinator_epoch is not None and producer.timestamp_ms >= until_ms
+
+
+def _may_be_misdated(producer: ProducerEntry, segment: RemoteSegment, until_ms: int) -> bool:
+    """Return whether the producer's marker, if it is in *segment*, may follow late records in spite of its time."""
+    has_late_records = (segment.largest_timestamp_ms or 0) >= until_ms
+    is_dated_ahead = segment.append_ms < until_ms
+    precedes_all_records = producer.timestamp_ms < (segment.smallest_timestamp_ms or 0)
+    return producer.coordinator_epoch is not None and has_late_records and (is_dated_ahead or precedes_all_records)
 
 
 def describe_partial_transactions(topic: str, partitions: Sequence[int]) -> NotCovered:

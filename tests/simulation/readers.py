@@ -22,6 +22,7 @@ FAILED = "failed"
 _END_NOTES = ("archive_end", "archiving_stopped")
 _EXIT_USAGE, _EXIT_REFUSED = 2, 4
 _TIMEOUT_S = 120
+_OFFSET_OUT_OF_RANGE = 1
 
 
 @dataclass
@@ -48,6 +49,8 @@ class Reading:
     """By topic and partition, the offset from which it has reported that an open transaction hides records."""
     last_stable: dict = field(default_factory=dict)
     """By topic and partition, where a consumer has stopped."""
+    resets: Reports = field(default_factory=Reports)
+    """The offsets that a consumer has left out after OFFSET_OUT_OF_RANGE, by the topic's name on the daemon."""
     topics: Container | None = None
     """The selected topics, or None for all."""
     until_ms: int | None = None
@@ -267,8 +270,11 @@ def _consume(node, topic, partition, reading):
         offset = kafka_client.earliest_offset(node, topic, partition)
         while attempts < 8:
             attempts += 1
-            with suppress(kafka_client.KafkaError):
+            try:
                 records, next_offset, last_stable = kafka_client.fetch_committed(node, topic, partition, offset)
+            except kafka_client.KafkaError as error:
+                is_out_of_range = error.code == _OFFSET_OUT_OF_RANGE
+            else:
                 for record in records:
                     reading.add(topic, partition, record.offset, record.value, record.key)
                 if next_offset >= last_stable:
@@ -277,7 +283,10 @@ def _consume(node, topic, partition, reading):
                 offset, attempts = next_offset, attempts * (next_offset == offset)
                 continue
             with suppress(kafka_client.KafkaError):  # like auto.offset.reset, if retention has passed the consumer
-                offset = max(offset, kafka_client.earliest_offset(node, topic, partition))
+                earliest = kafka_client.earliest_offset(node, topic, partition)
+                if is_out_of_range and earliest > offset:
+                    reading.resets.add(topic, partition, offset, earliest, "reset")
+                    offset = earliest
         raise OSError(f"the consumer does not get past offset {offset}")
     except OSError as error:
         reading.add_error(f"{topic}-{partition}: {error}", topic, partition, offset)

@@ -289,15 +289,17 @@ class OutageScenario(Scenario):
         """A node's consumer may have to wait, but never gets a record without the committed ones before it."""
         if not node.is_ready:
             return
-        records = self.consume_live(node).records
+        reading = self.consume_live(node)
         for partition in self.cluster.partitions:
             place = qualify(partition.topic.name, partition.topic.id), partition.number
-            offsets = {offset for *other, offset in records if tuple(other) == place}
+            offsets = {offset for *other, offset in reading.records if tuple(other) == place}
             if not offsets or partition.topic.is_compacted or partition.is_rewound:
                 continue
             for entry in self.ledger.of(*place):
                 is_visible = entry.is_committed and partition.is_current(self.ledger.items[entry])
-                if is_visible and min(offsets) < entry.offset < max(offsets) and entry.offset not in offsets:
+                is_skipped = min(offsets) < entry.offset < max(offsets) and entry.offset not in offsets
+                has_expired = reading.resets.covers(partition.topic.name, partition.number, entry.offset)
+                if is_visible and is_skipped and not has_expired:
                     raise Violation(f"5: a consumer of {node.name} skips {entry}")
 
     def _check_end(self):

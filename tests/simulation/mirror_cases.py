@@ -263,6 +263,21 @@ def mirror_misses_a_topic_while_its_predecessor_awaits_upload(rng, root):
         assert expected in [(row["topic_id"], row["start"], row["reason"]) for row in report["unverified"]], report
 
 
+def _delete_a_topic_with_an_open_transaction(rng, root, *, has_tierer):
+    """Later records do not end a waiting fetch, so the last high watermark that the mirror has seen is outdated."""
+    case = Case(rng, root)
+    case.produce("a", Transaction(100, 0))
+    kernel.sleep(5)
+    case.produce("b")
+    case.cluster.delete_topic(case.partition.topic)
+    for _ in range(0 if has_tierer else 100):
+        case.kill_tierer(case.mirror)
+        kernel.sleep(0.01)
+    kernel.sleep(60)
+    found = [(row["topic"], row["reason"]) for row in readers.verify(case.bucket)["unverified"]]
+    assert found == [("t", "unknown end")], found
+
+
 def mirror_is_lost_before_it_writes_a_topic_file(rng, root):
     """Only the snapshot of Kafka's settings shows that the deleted topic has existed."""
     case = Case(rng, root, settings={"remote.head.interval.ms": 60_000})
@@ -501,6 +516,8 @@ def mirror_catches_up_over_several_lanes(rng, root):
 
 
 CASES = {
+    "mirror_loses_a_topic_with_an_open_transaction": partial(_delete_a_topic_with_an_open_transaction, has_tierer=True),
+    "mirror_loses_a_topic_without_its_tierer": partial(_delete_a_topic_with_an_open_transaction, has_tierer=False),
     "mirror_catches_up_over_several_lanes": mirror_catches_up_over_several_lanes,
     "mirror_is_lost_before_it_writes_a_topic_file": mirror_is_lost_before_it_writes_a_topic_file,
     "mirror_loses_the_segments_after_an_archived_gap": mirror_loses_the_segments_after_an_archived_gap,

@@ -31,15 +31,18 @@ def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int, n
     *now_ms* is the wall clock time.
     """
     partition = task.partition
-    was_idle = not partition.is_behind and not partition.is_stopped
     cluster = task.source.metadata
     has_live_leader = cluster is not None and partition.metadata.leader in cluster.brokers
     reported_end = max(partition.last_stable or 0, partition.high_watermark or 0)
+    # Records that follow an open transaction do not end a waiting request, so the reported end may be outdated.
+    had_all_records = not partition.is_behind and partition.position >= reported_end
+    was_idle = had_all_records and not partition.is_stopped and not partition.has_unknown_end
     verdict = judge_end(
         archived_to=partition.position,
         seen_to=0 if _was_being_added(partition, now_ms) else reported_end,
         is_confirmed=has_live_leader and was_idle and _was_followed_until(partition, missing_ms),
     )
+    partition.has_unknown_end = verdict.unverified_from is not None
     if verdict.gap is not None:
         first, stop = partition.start if partition.first_offset is None else partition.first_offset, verdict.gap[1]
         logs.append(partition.local, memoryview(b""), (), fetch_offset=stop, high_watermark=stop, first_offset=first)

@@ -79,6 +79,8 @@ class MirroredPartition:
     reason: str | None = None
     """Why the partition is not being fetched."""
     is_stopped: bool = False
+    has_unknown_end: bool = False
+    """Whether its topic was deleted before its end was confirmed. Recording the gap makes the log look complete."""
 
     @property
     def current_tail(self) -> BatchHeader | None:

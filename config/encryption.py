@@ -23,6 +23,6 @@ class Encryption(Section):
         Setting(
             "remote.encryption.key.active",
             Text(),
-            "Id of the key that encrypts new segments (see `tierd keys`). Not set: no encryption.",
+            "Id of the key that encrypts new segments (see `tierd keys list`). Not set: no encryption.",
         ),
     ] = None

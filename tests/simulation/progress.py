@@ -21,6 +21,8 @@ def accept_gaps(node, rows):
 
 def accept_losses(node, status):
     accept_gaps(node, (problem for problem in status["problems"] if problem["kind"] in _LOSSES))
+    if any(problem["operation"] == "delete" for problem in status["problems"]):  # a gap can hold the WAL's objects
+        accept_gaps(node, (row for row in node.command("gaps", "list")[1] or () if not row["accepted"]))
 
 
 def require_progress(scenario, *nodes, follow_remedies=accept_losses, list_held=lambda node: []):

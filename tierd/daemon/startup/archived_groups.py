@@ -83,7 +83,7 @@ def _describe_gaps(partitions: PartitionManager) -> Iterator[str]:
         name for name, remote in remotes.items() if subtract((*remote.lost, *remote.never_uploaded), remote.purged)
     )
     if names:
-        yield f"groups do not repeat the output that is lost in the gaps of {list_some(names)}; see `tierd gaps`"
+        yield f"groups do not repeat the output that is lost in the gaps of {list_some(names)}; see `tierd gaps list`"
 
 
 def _describe_needed_purges(file: GroupFile, partitions: PartitionManager) -> Iterator[str]:

@@ -50,7 +50,7 @@ class HoldReason(Enum):
     PAUSED = "uploads are paused; run `tierd resume`"
     NOT_ARCHIVED = "the topic is no longer archived; archive it again, or erase it"
     OFFLINE = "the partition is offline; bring its data directory back, or declare it lost"
-    LOST = "their segment is lost; see `tierd gaps`"
+    LOST = "their segment is lost; see `tierd gaps list`"
 
 
 @dataclass(frozen=True, slots=True)

@@ -473,6 +473,11 @@ class Catalog:
     def partition(self, part: PartitionId) -> CatalogPartition | None:
         return self._partition_cache.get(_key(part), self._query_partition)
 
+    def copied_to(self, part: PartitionId) -> int:
+        """Return the partition's remote end offset, or 0 if it has none."""
+        row = self.partition(part)
+        return 0 if row is None else row.copied_to or 0
+
     def _query_partition(self, key: tuple[bytes, int]) -> CatalogPartition | None:
         rows = self._rows(_PARTITIONS + _OF, key)
         return _partition(rows[0]) if rows else None

@@ -201,9 +201,7 @@ class WalRecovery:
             self._context.unverified.store_now(UnverifiedOffsets(plan.topic, plan.part, start, stop, reason))
         replaced = catalog.ids_in(plan.part, entry.base, entry.next_base) & self._faulty
         self._superseded.update(replaced)
-        row = catalog.partition(plan.part)
-        uploaded_end = 0 if row is None else row.copied_to or 0
-        skips_offsets = entry.base > max(plan.stored.log_start, uploaded_end)
+        skips_offsets = entry.base > max(plan.stored.log_start, catalog.copied_to(plan.part))
         if skips_offsets:  # They are lost or deleted, and the head must say which.
             self._write_head(plan, continues_at=entry.base)
 

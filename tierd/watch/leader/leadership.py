@@ -437,18 +437,14 @@ class LeadershipManager:
         await self._write_head(replica.id)
         if result.is_vacant:
             return result
-        listed_to = self._find_copied_to(replica.id)
+        listed_to = self.context.catalog.copied_to(replica.id)
         reloaded = await self.context.blocking(partial(takeover.reload, replica.name, replica.id, result, epochs))
         if reloaded.displaced is not None:
             await self.displaced.keep(reloaded.displaced)
-        if self._find_copied_to(replica.id) > listed_to:
+        if self.context.catalog.copied_to(replica.id) > listed_to:
             # Readers ignore the added segments until a head lists them, so an upload after them would leave a gap.
             await self._write_head(replica.id)
         return reloaded
-
-    def _find_copied_to(self, part: PartitionId) -> int:
-        row = self.context.catalog.partition(part)
-        return 0 if row is None else row.copied_to or 0
 
     async def _write_head(self, part: PartitionId) -> None:
         if not await self.publisher.write_heads([part]):

@@ -422,7 +422,7 @@ class GapFillScheduler:
     def _uncommitted(self, part: PartitionId, spans: Iterable[Span]) -> list[Span]:
         """Return the parts of *spans* below the remote end offset that no committed segment in the catalog has."""
         catalog, missing = self.context.catalog, []
-        end = 0 if (row := catalog.partition(part)) is None else row.copied_to or 0
+        end = catalog.copied_to(part)
         for start, stop in merge_spans(spans):
             committed = [(segment.base, segment.next_base) for segment in catalog.in_range(part, start, stop)]
             missing += uncovered(committed, start, min(stop, end))

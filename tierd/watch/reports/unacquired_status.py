@@ -125,8 +125,7 @@ class UnacquiredStatus:
         )
 
     def _copied_to(self, part: PartitionId) -> int:
-        row = self.pipeline.leadership.inventory.catalog.partition(part)
-        return 0 if row is None else row.copied_to or 0
+        return self.pipeline.leadership.inventory.catalog.copied_to(part)
 
     def _first_uncopied(self, part: PartitionId) -> SegmentView | None:
         if (pinned := self.pipeline.pin_manager.pins.segments(part)) is None:

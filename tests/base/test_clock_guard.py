@@ -125,6 +125,8 @@ def test_timestamps_of_a_slow_clock_expire_by_their_true_age(host, has_bucket):
     host.run(HOUR_MS)
     stamp_ms = host.clock.now_ms()
     host.restart(YEAR_MS)
+    assert host.guard.correct_ms(stamp_ms) == stamp_ms + YEAR_MS  # uploads do not wait until the jump is accepted
+    assert host.guard.correct_ms(host.started_ms) == host.started_ms
     host.run(MAX_WAIT_MS)
     verdict = host.restart(0)
     assert verdict.is_trusted
@@ -133,17 +135,6 @@ def test_timestamps_of_a_slow_clock_expire_by_their_true_age(host, has_bucket):
     assert host.guard.expiry_time_ms(7 * DAY_MS) == 0
     host.run(7 * DAY_MS)
     assert host.guard.expiry_time_ms(7 * DAY_MS) == host.clock.now_ms()
-
-
-@pytest.mark.parametrize("has_bucket", [False, True])
-def test_timestamps_of_a_slow_clock_are_corrected_as_soon_as_the_clock_is(host, has_bucket):
-    host.has_bucket = has_bucket
-    host.restart(-YEAR_MS)
-    host.run(HOUR_MS)
-    stamp_ms = host.clock.now_ms()
-    host.restart(YEAR_MS)
-    assert host.guard.correct_ms(stamp_ms) == stamp_ms + YEAR_MS
-    assert host.guard.correct_ms(host.started_ms) == host.started_ms
 
 
 @pytest.mark.parametrize("has_bucket", [False, True])

@@ -64,7 +64,7 @@ class PromiseMonitor:
         before = {path: path.read_bytes() for path in sorted(log.directory.glob("*.log"))}
         result = evict(log, local_start)
         offsets = {value: at for path, raw in before.items() if not path.exists() for at, value in _decode(raw)}
-        if lacking := offsets.keys() - self._list_in_segments() - _list_sole_copies(log):
+        if lacking := offsets.keys() - self._list_in_segments() - _list_quarantined(log):
             self._ledger.refresh()
             entries = (entry for entry in self._ledger.entries.values() if _to_record_value(entry) in lacking)
             evicted = (replace(entry, offset=offsets[_to_record_value(entry)]) for entry in entries)
@@ -92,7 +92,7 @@ class PromiseMonitor:
         return {value for stem in complete for _, value in _decode(store.get(f"{stem}.log"))}
 
 
-def _list_sole_copies(log):
+def _list_quarantined(log):
     """Return the values that the log's host has copied to its quarantine, as it does if another host has lost them."""
     copies = (log.directory.parents[1] / "state" / "set-aside").glob(f"{log.directory.name}/*.log.*")
     return {value for path in copies for _, value in _decode(path.read_bytes())}

@@ -16,13 +16,13 @@ from simulation.programs import command
 from simulation.reports import Reports
 from tierd.api import open_archive
 from tierd.base.errors import StartRefused, TierdError, UsageError
+from tierd.wire.errors import ErrorCode
 
 FAILED = "failed"
 """The kind of the offsets that a reader has not reached because of an error."""
 _END_NOTES = ("archive_end", "archiving_stopped")
 _EXIT_USAGE, _EXIT_REFUSED = 2, 4
 _TIMEOUT_S = 120
-_OFFSET_OUT_OF_RANGE = 1
 
 
 @dataclass
@@ -273,7 +273,7 @@ def _consume(node, topic, partition, reading):
             try:
                 records, next_offset, last_stable = kafka_client.fetch_committed(node, topic, partition, offset)
             except kafka_client.KafkaError as error:
-                is_out_of_range = error.code == _OFFSET_OUT_OF_RANGE
+                is_out_of_range = error.code == ErrorCode.OFFSET_OUT_OF_RANGE
             else:
                 for record in records:
                     reading.add(topic, partition, record.offset, record.value, record.key)

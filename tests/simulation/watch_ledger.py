@@ -2,6 +2,7 @@
 
 import json
 import math
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from functools import cache
 
@@ -26,7 +27,7 @@ def qualify(name, topic_id):
     return f"{name.partition('.')[0]}.{topic_id}"
 
 
-class ClusterLedger(Ledger):
+class ClusterLedger(Ledger, ABC):
     """What watch and mirror mode share. It has the acknowledged records, so a reader that returns another one fails.
 
     A topic of Kafka can have several histories in the archive, and a record has an entry in each.
@@ -225,12 +226,13 @@ class ClusterLedger(Ledger):
                 if (key := f"{folder}/{row['base']:020}-{row['segment_id']}.log") in store._objects:
                     self._report_segment(head, key)
 
+    @abstractmethod
     def _report_segment(self, head, key):
-        raise NotImplementedError
+        """Record that *head* lists the `.log` object *key* for the first time."""
 
+    @abstractmethod
     def read_segment(self, key):
         """Return the entries of a `.log` object."""
-        raise NotImplementedError
 
     def _follow_uploads(self):
         keys = self._bucket.store._objects

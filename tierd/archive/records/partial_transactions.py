@@ -4,8 +4,8 @@ A read selects each record by its own timestamp, so it includes the earlier reco
 after the end time. `tierd restore` and `--consistent` end before such a transaction instead.
 
 The producer snapshots at the end time decide. They have only each producer's last batch, so a transaction counts as in
-progress if a segment has both selected records and later transactional batches. If a wrong clock may
-have dated a producer's last batch, any batch of that producer in the segment counts.
+progress if a segment has both selected records and later transactional batches. If a wrong clock may have dated a
+producer's last batch, any batch of that producer in the segment counts.
 """
 
 from collections.abc import Iterator, Sequence

@@ -37,6 +37,18 @@ def uvarint(value: int) -> bytes:
     return bytes(out)
 
 
+def read_uvarint(buffer: memoryview, at: int) -> tuple[int, int]:
+    """Return the value at position *at*, and the position after it."""
+    value = shift = 0
+    while True:
+        byte = buffer[at]
+        at += 1
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value, at
+        shift += 7
+
+
 def compact(text: str) -> bytes:
     return uvarint(len(text) + 1) + text.encode()
 
@@ -68,6 +80,15 @@ def _receive(sock: socket.socket, into: memoryview) -> None:
         into = into[n:]
 
 
+def receive_frame(sock: socket.socket) -> memoryview:
+    """Return the next response, without its length prefix."""
+    prefix = memoryview(bytearray(4))
+    _receive(sock, prefix)
+    response = memoryview(bytearray(int.from_bytes(prefix, "big")))
+    _receive(sock, response)
+    return response
+
+
 def produce(address: str, topic: str, batch: bytes, total_bytes: int) -> int:
     """Send the same batch until *total_bytes* are acknowledged. Raise RuntimeError on any error code."""
     count = max(1, total_bytes // len(batch))
@@ -85,23 +106,25 @@ def find_produce_error(topic: str) -> int:
     return 4 + 1 + 1 + len(compact(topic)) + 1 + 4
 
 
-def send_produce_frames(address: str, topic: str, frames: Iterator[bytes]) -> None:
-    """Send results of `produce_frame`, several at a time. Raise RuntimeError on any error code."""
+def check_produced(topic: str, response: memoryview) -> None:
+    """Raise RuntimeError if the first partition of a Produce response has an error code."""
     error_at = find_produce_error(topic)
-    response, in_flight = memoryview(bytearray(1 << 16)), 0
+    has_long_count = response[error_at - 5] >= 0x80  # the number of partitions takes two bytes
+    if error := struct.unpack_from(">h", response, error_at + has_long_count)[0]:
+        raise RuntimeError(f"produce failed with error {error}")
+
+
+def send_produce_frames(address: str, topic: str, frames: Iterator[bytes], max_in_flight: int = _IN_FLIGHT) -> None:
+    """Send results of `produce_frame`, several at a time. Raise RuntimeError on any error code."""
+    in_flight = 0
     with connect(address) as sock:
         while True:
-            while in_flight < _IN_FLIGHT and (frame := next(frames, None)) is not None:
+            while in_flight < max_in_flight and (frame := next(frames, None)) is not None:
                 sock.sendall(frame)
                 in_flight += 1
             if not in_flight:
                 return
-            _receive(sock, response[:4])
-            size = int.from_bytes(response[:4], "big")
-            _receive(sock, response[:size])
-            has_long_count = response[error_at - 5] >= 0x80  # the number of partitions takes two bytes
-            if error := struct.unpack_from(">h", response, error_at + has_long_count)[0]:
-                raise RuntimeError(f"produce failed with error {error}")
+            check_produced(topic, receive_frame(sock))
             in_flight -= 1
 
 
@@ -153,18 +176,8 @@ class Fetcher:
         at += 4 + 2 + 8 + 8 + 8
         aborted = max(0, self._buffer[at] - 1)
         at += 1 + aborted * 17 + 4
-        length, at = self._uvarint(at)
+        length, at = read_uvarint(self._buffer, at)
         return length - 1 if length else 0, next_offset(self._buffer, at, at + max(0, length - 1), offset)
-
-    def _uvarint(self, at: int) -> tuple[int, int]:
-        value = shift = 0
-        while True:
-            byte = self._buffer[at]
-            at += 1
-            value |= (byte & 0x7F) << shift
-            if byte < 0x80:
-                return value, at
-            shift += 7
 
     def read(self, start: int, total_bytes: int) -> int:
         """Read at least *total_bytes* from offset *start* and return the count. Empty responses are retried."""

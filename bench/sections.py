@@ -35,6 +35,7 @@ SECTIONS = {
         ["bench.traffic launch --runs 7", "bench.traffic small large follow", "bench.traffic distance --runs 1"],
     ),
     "wal": ("Write-ahead log", ["bench.wal"]),
+    "live": ("Live clients", ["bench.live wal transfers session java", "bench.live busy saturated core --runs 1"]),
     "source": ("Comparing with the source", ["bench.mirror verify verify-deep"]),
     "reading": ("Reading without a broker", ["bench.reading select key cpu kcat", "bench.reading cpu --codec lz4"]),
     "search": ("Searching", ["bench.reading where latest", "bench.decoding"]),

@@ -93,11 +93,21 @@ class CommandRunner:
 
     @contextmanager
     def measure(
-        self, row: str, pid: int | None, network: Network | None = None, into: Measurement | None = None
+        self,
+        row: str,
+        pid: int | None,
+        network: Network | None = None,
+        into: Measurement | None = None,
+        *,
+        syncs: bool = True,
     ) -> Iterator[Measurement]:
-        """Measure the block under *network* (default: the runner's), with the CPU and memory of the process *pid*."""
+        """Measure the block under *network* (default: the runner's), with the CPU and memory of the process *pid*.
+
+        With *syncs*, the dirty pages of the setup are written first, so that the block does not pay for them.
+        """
         measurement = into or Measurement()
-        os.sync()  # so that the block does not pay for the dirty pages of its setup
+        if syncs:
+            os.sync()
         with ExitStack() as stack:
             monitor = None
             if pid is not None:

@@ -15,7 +15,6 @@ from tierd.storage.format.records import Record, encode_records
 
 SMALL_BATCHES = (1, 2, 3)
 LARGE_BATCHES = (170,)
-_VALUE_BYTES = 349
 _PRODUCER_ID = 1 << 40
 
 
@@ -28,6 +27,7 @@ class Orders:
     batch_records: Sequence[int]
     """The record counts that a batch can have."""
     codec: Codec = Codec.NONE
+    value_bytes: int = 349
 
     def __str__(self) -> str:
         sizes = "/".join(map(str, self.batch_records))
@@ -58,7 +58,7 @@ class Orders:
 
     def _encode(self, rng: random.Random, sequence: int, count: int, timestamp_ms: int) -> bytes:
         records = [
-            Record(number, 0, b"order-%d" % rng.randrange(10**9), make_value(rng, _VALUE_BYTES), make_headers(rng))
+            Record(number, 0, b"order-%d" % rng.randrange(10**9), make_value(rng, self.value_bytes), make_headers(rng))
             for number in range(count)
         ]
         payload = compress(self.codec, encode_records(records, 0, 0))

@@ -25,9 +25,9 @@ _VALUE = bytes(390)
 _TIMEOUT_S = 60
 
 
-def create_topic(address: str, partitions: int, durability: str = "cache", name: str = TOPIC) -> None:
+def create_topic(address: str, partitions: int, durability: str | None = None, name: str = TOPIC) -> None:
     admin = AdminClient({"bootstrap.servers": address, "log_level": 3, "socket.timeout.ms": 300_000})
-    topic = NewTopic(name, partitions, 1, config={"tierd.acks.durability": durability})
+    topic = NewTopic(name, partitions, 1, config={"tierd.acks.durability": durability} if durability else {})
     admin.create_topics([topic], operation_timeout=300)[name].result(STEP_TIMEOUT_S)
 
 

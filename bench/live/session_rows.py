@@ -1,0 +1,84 @@
+"""The CPU time and latency of consumers whose fetch session has many partitions."""
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import NamedTuple
+
+from bench.archive.results import Figure
+from bench.live import raw_clients
+from bench.live.brokers import KAFKA, WITHOUT_WAL, Brokers
+from bench.mirror import source
+from bench.release import CURRENT, RELEASE
+from kit.servers import kafka
+
+_CYCLES = 1_500
+_JAVA_PARTITIONS = 100
+_JAVA_RECORDS_PER_S = 5_000
+_JAVA_WARM_UP_S, _JAVA_DURATION_S = 15, 20
+_KAFKA_WARM_UP_S = 60
+
+
+class _JavaRun(NamedTuple):
+    median_ms: float
+    p99_ms: float
+    cores: float
+
+
+def measure_session(brokers: Brokers, scale: float) -> Iterator[Figure]:
+    """The WAL is off, because its cost depends on the time and not on the cycles."""
+    testbed, cycles = brokers.testbed, round(_CYCLES * scale)
+    shapes = (100, 20), (100, 2), (1_000, 2)
+
+    def run_cycles(name: str) -> list[float]:
+        results_us = []
+        with brokers.open(name, WITHOUT_WAL) as broker:
+            for partitions, changed in shapes:
+                with source.create_topics(broker.address, [partitions]) as (topic,):
+                    arguments = *broker, topic, partitions, changed, cycles
+                    with testbed.measure(f"session-{changed}-of-{partitions}", broker.pid):
+                        results_us.append(testbed.run_client(raw_clients.cycle_session, *arguments))
+        return results_us
+
+    measured = brokers.alternate(brokers.with_kafka, run_cycles)
+    by_shape = {name: list(zip(*runs, strict=True)) for name, runs in measured.items()}
+    for at, target in enumerate((0.55, 0.25, None)):
+        testbed.case = f"{shapes[at][1]} of {shapes[at][0]:,} partitions change"
+        for name in brokers.with_kafka[1:]:
+            values_us = by_shape[CURRENT][at], by_shape[name][at]
+            yield brokers.report_ratio("session", f"CPU µs / {name}", *values_us, target if name == RELEASE else None)
+    for name, results_us in by_shape.items():
+        target = 1.5 if name == CURRENT else None
+        yield brokers.report_ratio("session", f"{name}: CPU µs / 2 of 100", results_us[2], results_us[1], target)
+
+
+def measure_java(brokers: Brokers, scale: float) -> Iterator[Figure]:
+    brokers.testbed.case = f"{_JAVA_RECORDS_PER_S:,} records/s, {_JAVA_PARTITIONS} partitions"
+    if KAFKA in brokers.with_kafka:
+        _run_java(brokers, _KAFKA_WARM_UP_S * scale, KAFKA)
+    measured = brokers.alternate(brokers.with_kafka, partial(_run_java, brokers, _JAVA_DURATION_S * scale))
+    baseline = measured.pop(KAFKA, [])
+    for version, runs in measured.items() if baseline else ():
+        target = 1 if version == CURRENT else None
+        for measure, field in (("p99", "p99_ms"), ("cores", "cores")):
+            values, kafka_values = ([getattr(run, field) for run in of_name] for of_name in (runs, baseline))
+            yield brokers.report_ratio("java", f"{version}: {measure} / Kafka", values, kafka_values, target)
+
+
+def _run_java(brokers: Brokers, duration_s: float, name: str) -> _JavaRun:
+    program = kafka.prepare_program("FollowProducer")
+    with (
+        brokers.open(name) as broker,
+        source.create_topics(broker.address, [_JAVA_PARTITIONS]) as (topic,),
+        ThreadPoolExecutor(1) as thread,
+    ):
+        start_s = time.time() + _JAVA_WARM_UP_S
+        window_ms = (str(round(1000 * time_s)) for time_s in (start_s, start_s + duration_s))
+        arguments = broker.address, topic, str(_JAVA_RECORDS_PER_S), *window_ms
+        clients = thread.submit(kafka.java, *program, *arguments, timeout_s=_JAVA_WARM_UP_S + duration_s + 120)
+        time.sleep(_JAVA_WARM_UP_S)
+        with brokers.testbed.measure("java", broker.pid, syncs=False) as used:
+            time.sleep(duration_s)
+        _, median_us, p99_us = next(line for line in clients.result().splitlines() if line.startswith("delay ")).split()
+    return _JavaRun(int(median_us) / 1000, int(p99_us) / 1000, used.cpu_s / used.seconds)

@@ -67,6 +67,11 @@ class LogReader:
         """
         if offset >= stop:
             return EMPTY_SLICE
+        active = self._segments.active
+        start = active.hints.get(offset)
+        is_at_tail = start is not None and stop >= log_end and 0 < active.size_bytes - start <= max_bytes
+        if start is not None and is_at_tail and offset >= active.base and active is not self.misnumbered:
+            return self._read_tail(active, offset, start, log_end, committed=committed)
         at = self._segments.find(offset)
         segment = self._segments[at]
         start = segment.hints.get(offset)
@@ -77,10 +82,18 @@ class LogReader:
                 return self._read_sequential(segment, at, offset, start, max_bytes, log_end, committed=committed)
         return self._read_general(offset, max_bytes, stop, log_end, committed=committed)
 
+    def _read_tail(self, active: Segment, offset: int, start: int, log_end: int, *, committed: bool) -> LogSlice:
+        """The fast path of a consumer that follows the log: everything after its previous read."""
+        aborted = self.aborted(offset, log_end) if committed else ()
+        length = active.size_bytes - start
+        active.hint(log_end, active.size_bytes)
+        span = tuple.__new__(FileSpan, (active.handle.acquire(), start, length))
+        return LogSlice((span,), length, aborted, None, active.handle.release)
+
     def _read_sequential(
         self, segment: Segment, at: int, offset: int, start: int, max_bytes: int, log_end: int, *, committed: bool
     ) -> LogSlice:
-        """The fast path: continue where an earlier read stopped, within one fully readable segment."""
+        """The fast path of a consumer that lags: continue after its last read, within one fully readable segment."""
         handle = segment.handle
         fd = handle.acquire()
         try:

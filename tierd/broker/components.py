@@ -14,7 +14,7 @@ from tierd.broker.common.periodic_backup import PeriodicBackup
 from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.fetch.handler import FetchHandler
 from tierd.broker.fetch.remote_reads import RemoteReadManager
-from tierd.broker.fetch.sessions import FetchSessionCache
+from tierd.broker.fetch.session_cache import FetchSessionCache
 from tierd.broker.groups.broker_adapters import BrokerTopicLookup
 from tierd.broker.groups.classic.model import GroupLimits
 from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager

@@ -8,8 +8,8 @@ import pytest
 from broker.client import Client, batch
 from broker.running import RunningBroker
 from kit.fakes.clock import FakeClock
-from tierd.broker.fetch import sessions
-from tierd.broker.fetch.sessions import EVICT_AFTER_MS, FetchSessionCache
+from tierd.broker.fetch import session_cache
+from tierd.broker.fetch.session_cache import EVICT_AFTER_MS, FetchSessionCache
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchPartition, FetchRequest, PartitionFetched
 
@@ -42,6 +42,10 @@ def make(
     return sessions.create(version, context, {("t", n): entry(index=n) for n in range(partitions)})
 
 
+def list_all(session: Any) -> Any:
+    return session.list_pending(lambda _: None)
+
+
 def test_overlong_topic_name_is_not_cached() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
     context = request(wanted={"t" * 250: [0]})
@@ -63,7 +67,7 @@ def test_session_accepts_only_the_expected_epoch() -> None:
             if wrong:
                 assert sessions.open(BY_NAME, request(session_id, wrong)).error == ErrorCode.INVALID_FETCH_SESSION_EPOCH
         context = sessions.open(BY_NAME, request(session_id, epoch))
-        assert context.request.topics == [("t", [FetchPartition(0, 0, 100), FetchPartition(1, 0, 100)])]
+        assert list_all(context.session) == [("t", [FetchPartition(0, 0, 100), FetchPartition(1, 0, 100)])]
     assert sessions.open(BY_NAME, request(session_id + 1, 1)).error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
     assert sessions.open(BY_NAME, request(0, 1)).error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
     assert sessions.open(BY_ID, request(session_id, 4)).error == ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
@@ -99,7 +103,7 @@ def test_partitions_can_be_added_changed_and_forgotten() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
     session_id = make(sessions, 2)
     context = sessions.open(BY_NAME, request(session_id, 1, {"u": [7], "t": [1]}, {"t": [0], "none": [3]}, offset=9))
-    assert context.request.topics == [("t", [FetchPartition(1, 9, 100)]), ("u", [FetchPartition(7, 9, 100)])]
+    assert list_all(context.session) == [("t", [FetchPartition(1, 9, 100)]), ("u", [FetchPartition(7, 9, 100)])]
     assert sessions.partitions == 2
     context = sessions.open(BY_NAME, request(session_id, 2, {}, {"t": [1], "u": [7]}))
     assert (context.session, len(sessions), sessions.partitions) == (None, 0, 0), "nothing is left: the session ends"
@@ -129,7 +133,7 @@ def test_partition_with_records_moves_to_the_end() -> None:
     session = sessions.open(BY_NAME, request(session_id, 1)).session
     assert session is not None
     session.update_sent("t", entry(index=0, length=5))
-    assert [index for _, index in session.partitions] == [1, 2, 0]
+    assert [want.partition for _, rows in list_all(session) for want in rows] == [1, 2, 0]
 
 
 def test_active_session_is_evicted_only_by_a_larger_one() -> None:
@@ -179,7 +183,7 @@ def test_forgotten_partitions_of_a_full_request_are_ignored() -> None:
     sessions = FetchSessionCache(FakeClock(), 1, {})
     context = request(wanted={"t": [0, 1]}, forgotten={"t": [1]})
     session_id = sessions.create(BY_NAME, context, {("t", n): entry(index=n) for n in range(2)})
-    assert sessions.open(BY_NAME, request(session_id, 1)).request.topics == context.topics
+    assert list_all(sessions.open(BY_NAME, request(session_id, 1)).session) == context.topics
 
 
 def test_zero_slots_disable_sessions() -> None:
@@ -349,4 +353,4 @@ def test_produce_by_topic_id(broker: RunningBroker, client: Client) -> None:
 
 
 def test_session_cache_limit_fits_in_25_mb() -> None:
-    assert sessions.MAX_CACHED_PARTITIONS * 500 <= 25_000_000
+    assert session_cache.MAX_CACHED_PARTITIONS * 500 <= 25_000_000

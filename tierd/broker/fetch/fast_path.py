@@ -7,7 +7,7 @@ from tierd.base.errors import TierdError
 from tierd.base.session import Session
 from tierd.broker.common.counters import Counters
 from tierd.broker.fetch.remote_reads import RemoteReadManager
-from tierd.broker.fetch.sessions import FetchSessionCache
+from tierd.broker.fetch.session_cache import FetchSessionCache
 from tierd.broker.network.sender import Reply
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.security.authorizer import Authorizer

@@ -10,7 +10,7 @@ from tierd.broker.fetch.fast_path import FetchFastPath
 from tierd.broker.fetch.limits import LargeFetchLimiter
 from tierd.broker.fetch.partition_reader import PARTITIONS_PER_YIELD, PartitionReader, ReadPass
 from tierd.broker.fetch.remote_reads import QUICK_READ_MS, RemoteRead, RemoteReadManager
-from tierd.broker.fetch.sessions import FetchContext, FetchSessionCache
+from tierd.broker.fetch.session_cache import FetchContext, FetchSessionCache
 from tierd.broker.fetch.waiter import FetchWaiter
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.sender import Reply
@@ -84,11 +84,15 @@ class FetchHandler:
         context = self._sessions.open(header.version, request)
         if context.error:
             return encode_fetch_response(header.correlation_id, header.version, [], error=context.error)[0]
-        if self._authorizer is not None:
-            context = self._authorize(context, self._authorizer.for_request(header))
-        if context.request.rows > PARTITIONS_PER_YIELD:
+        auth = None if self._authorizer is None else self._authorizer.for_request(header)
+        if auth is not None:
+            context = self._authorize(context, auth)
+        if context.session is not None:
+            context.session.revalidate(None if auth is None else auth.permissions)
+        read_pass = self._reader.begin_pass(context)
+        if read_pass.size > PARTITIONS_PER_YIELD:
             return self._handle_async(header, context)
-        read_pass = self._reader.read_all(context)
+        self._reader.read_all(context, read_pass)
         if not read_pass.planned and not self._needs_more(read_pass, context):
             return self._reply(header, context, read_pass)
         # A task that is cancelled before it starts cannot release slices, so release them here and let it read again.
@@ -115,7 +119,7 @@ class FetchHandler:
     def _needs_more(self, read_pass: ReadPass, context: FetchContext) -> bool:
         """Return whether the fetch should wait for more records."""
         request = context.request
-        if read_pass.failed or self._stopping or not request.topics:
+        if read_pass.failed or self._stopping or (context.session is None and not request.topics):
             return False
         if read_pass.needs_remote_reads:
             return read_pass.read_bytes < max(request.min_bytes, 1)
@@ -123,7 +127,7 @@ class FetchHandler:
         return read_pass.read_bytes < request.min_bytes and not read_pass.remote_bytes and request.max_wait_ms > 0
 
     async def _handle_async(self, header: RequestHeader, context: FetchContext) -> Reply:
-        rows = context.request.rows
+        rows = context.rows
         if rows <= PARTITIONS_PER_YIELD:
             return await self._wait_and_reply(header, context)
         await self.limiter.acquire(rows)
@@ -157,7 +161,6 @@ class FetchHandler:
         No log slices are held while waiting.
         """
         loop, request = asyncio.get_running_loop(), context.request
-        is_large = request.rows > PARTITIONS_PER_YIELD
         started_s = loop.time()
         read_pass = await self._reader.read_all_yielding(context)
         brief_wait_s = max(REMOTE_WAIT_WITH_DATA_MS / 1000, _WAIT_PASSES * (loop.time() - started_s))
@@ -165,16 +168,16 @@ class FetchHandler:
         if not self._needs_more(read_pass, context):
             if reads := _worth_waiting_for(waiter.own_running_reads(), read_pass):
                 if not read_pass.has_local_records:
-                    waiter.watch(read_pass.local)
+                    waiter.watch(read_pass)
                 read_pass.release()
                 await waiter.wait_for_reads(reads, loop.time() + brief_wait_s)
                 read_pass = await self._reader.read_all_yielding(context)
             return read_pass
-        if is_large:
+        if context.rows > PARTITIONS_PER_YIELD:
             self.limiter.mark_idle(waiter.expire)
         while not waiter.is_expired and self._needs_more(read_pass, context):
             waiter.start_reads(read_pass)
-            was_unwatched = waiter.watch(read_pass.local) and is_large
+            was_unwatched = waiter.watch(read_pass) and read_pass.size > PARTITIONS_PER_YIELD
             if was_unwatched and (read_pass.has_missed_appends or not waiter.has_running_reads):
                 waiter.wake()  # Something may have changed during the long pass. A remote read ends in another one.
             wait_ms = max(request.max_wait_ms, REMOTE_WAIT_MS if waiter.has_running_reads else 0)
@@ -196,7 +199,7 @@ class FetchHandler:
         for read in read_pass.included:
             assert self._reads is not None
             self._reads.discard(read)
-        topics = [(topic, rows) for (topic, _), rows in zip(request.topics, read_pass.rows, strict=True)]
+        topics = [(topic, rows) for (topic, _), rows in zip(read_pass.topics, read_pass.rows, strict=True)]
         if session is None:
             if not context.creates_session:
                 return FetchResult(topics)

@@ -3,23 +3,26 @@
 A pass takes local records and the results of finished remote reads alike, in the order of the request and within one
 byte budget. The first batch of the first partition with data is returned even if it exceeds the budget (KIP-74). A
 remote read that has not finished takes nothing from other partitions. An error affects only its own partition.
+Of a fetch session, it reads only the pending partitions (`session.py`).
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from tierd.base.errors import TierdError
 from tierd.base.offset_ranges import uncovered
 from tierd.broker.fetch.remote_reads import RemoteRead, RemoteReadManager, RemoteReadRequest, add_local_aborts
-from tierd.broker.fetch.sessions import FetchContext
+from tierd.broker.fetch.session import CachedPartition, FetchSession, TopicRequests
+from tierd.broker.fetch.session_cache import FetchContext
 from tierd.broker.fetch.trailing_gap import read_trailing_gap
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
 from tierd.storage.view import LogSlice
 from tierd.wire.errors import ErrorCode
-from tierd.wire.fetch import FetchPartition, FetchRequest, PartitionFetched
+from tierd.wire.fetch import FetchPartition, PartitionFetched
 from tierd.wire.primitives import TopicKey
 
 MAX_REMOTE_READS = 64
@@ -34,8 +37,14 @@ PARTITIONS_PER_YIELD = 100
 class ReadPass:
     """The result of one pass over the partitions of a request."""
 
+    topics: TopicRequests
+    """The partitions that it reads."""
+    size: int
+    """Their number."""
     remaining_bytes: int
-    max_remote_reads: int = MAX_REMOTE_READS
+    session: FetchSession | None
+    session_changes: int
+    """`FetchSession.changes` when it began."""
     rows: list[list[PartitionFetched]] = field(default_factory=list)
     slices: dict[tuple[int, int], LogSlice] = field(default_factory=dict)
     """The records, by (topic, partition) position in `rows`."""
@@ -57,6 +66,10 @@ class ReadPass:
     remote_bytes: int = 0
     """The part of `read_bytes` that is from the bucket."""
     failed: bool = False
+
+    @property
+    def max_remote_reads(self) -> int:
+        return max(MAX_REMOTE_READS, min(self.size // _PARTITIONS_PER_REMOTE_READ, _MAX_REMOTE_READS_IF_LARGE))
 
     @property
     def needs_remote_reads(self) -> bool:
@@ -87,11 +100,6 @@ class ReadPass:
         self.slices.clear()
 
 
-def _begin_pass(request: FetchRequest) -> ReadPass:
-    reads = min(request.rows // _PARTITIONS_PER_REMOTE_READ, _MAX_REMOTE_READS_IF_LARGE)
-    return ReadPass(request.max_bytes, max(MAX_REMOTE_READS, reads))
-
-
 class PartitionReader:
     """Builds the response entries of a Fetch request. Event loop thread only."""
 
@@ -99,23 +107,47 @@ class PartitionReader:
         self._partitions = partitions
         self._reads = reads
 
-    def read_all(self, context: FetchContext) -> ReadPass:
-        request = context.request
-        state = _begin_pass(request)
-        for topic, (_, wanted) in enumerate(request.topics):
+    def begin_pass(self, context: FetchContext) -> ReadPass:
+        """Select the partitions for `read_all` or `read_all_yielding`."""
+        request, session = context.request, context.session
+        if session is None:
+            return ReadPass(request.topics, request.rows, request.max_bytes, None, 0)
+        topics = session.list_pending(partial(self._find_idle, context.may_read))
+        return ReadPass(topics, sum([len(wanted) for _, wanted in topics]), request.max_bytes, session, session.changes)
+
+    def _find_idle(self, may_read: Callable[[str], bool] | None, cached: CachedPartition) -> Partition | None:
+        """Return the partition if a read would give the client nothing new: no records, offsets or error.
+
+        A log that follows a Kafka broker is never idle, because only reads keep its end current.
+        """
+        want = cached.want
+        if want.offset < cached.high_watermark:
+            return None
+        name = self._partitions.topic_name(cached.topic)
+        partition = None if name is None else self._partitions.get(name, want.partition)
+        if name is None or partition is None:
+            return None
+        local_log = partition.log
+        if local_log.high_watermark != cached.high_watermark or local_log.log_start != cached.log_start:
+            return None
+        if local_log.may_lag or want.offset < local_log.local_start or _check_partition(partition, want):
+            return None
+        return partition if may_read is None or may_read(name) else None
+
+    def read_all(self, context: FetchContext, state: ReadPass) -> ReadPass:
+        for topic, (_, wanted) in enumerate(state.topics):
             state.rows.append([])
             self._read_partitions(state, topic, wanted, context)
         return state
 
     async def read_all_yielding(self, context: FetchContext) -> ReadPass:
-        """Like `read_all`, but yield to the event loop if there are many partitions."""
-        request = context.request
-        if request.rows <= PARTITIONS_PER_YIELD:
-            return self.read_all(context)
-        state = _begin_pass(request)
+        """Begin a pass and read it. Yield to the event loop if there are many partitions."""
+        state = self.begin_pass(context)
+        if state.size <= PARTITIONS_PER_YIELD:
+            return self.read_all(context, state)
         handled = 0
         try:
-            for topic, (_, wanted) in enumerate(request.topics):
+            for topic, (_, wanted) in enumerate(state.topics):
                 state.rows.append([])
                 for at in range(0, len(wanted), PARTITIONS_PER_YIELD):
                     chunk = wanted[at : at + PARTITIONS_PER_YIELD]
@@ -133,7 +165,7 @@ class PartitionReader:
         self, state: ReadPass, topic: int, wanted: Sequence[FetchPartition], context: FetchContext
     ) -> None:
         rows = state.rows[topic]
-        key = context.request.topics[topic][0]
+        key = state.topics[topic][0]
         name = self._partitions.topic_name(key)
         if name is None:
             state.failed = True

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 
 from tierd.broker.fetch.partition_reader import ReadPass
 from tierd.broker.fetch.remote_reads import Key, RemoteRead, RemoteReadManager
+from tierd.broker.fetch.session import FetchSession
 from tierd.broker.partitions.partition import Partition
 
 
@@ -15,6 +16,7 @@ class FetchWaiter:
         self._manager = reads
         self._event = asyncio.Event()
         self._watched: list[Partition] = []
+        self._session: FetchSession | None = None
         self._claimed: set[RemoteRead] = set()
         self._started: dict[Key, RemoteRead] = {}
         self._has_changed = False
@@ -34,8 +36,19 @@ class FetchWaiter:
     def begin_pass(self) -> None:
         self._has_changed = self._has_finished_read = False
 
-    def watch(self, partitions: list[Partition]) -> bool:
-        """Wake on changes to *partitions* only. Return whether they differ from the previous ones."""
+    def watch(self, read_pass: ReadPass) -> bool:
+        """Wake on changes to the local partitions of *read_pass* only, and to the idle ones of its session.
+
+        Return whether the local ones differ from the previous ones.
+        """
+        if (session := read_pass.session) is not None:
+            self._session = session
+            session.waiters[self.wake] = None
+            if session.changes != read_pass.session_changes:
+                self.wake()
+        return self._watch_partitions(read_pass.local)
+
+    def _watch_partitions(self, partitions: list[Partition]) -> bool:
         if partitions == self._watched:
             return False
         for partition in self._watched:
@@ -89,7 +102,9 @@ class FetchWaiter:
         await self._wait(is_over, deadline_s)
 
     def close(self) -> None:
-        self.watch([])
+        self._watch_partitions([])
+        if self._session is not None:
+            del self._session.waiters[self.wake]
         for read in self._claimed:
             assert self._manager is not None
             read.task.remove_done_callback(self._on_read_done)

@@ -18,7 +18,8 @@ Reply = bytes | list[bytes | LogSlice]
 """The response to one request. Its slices are released when they are sent or the connection closes."""
 
 INLINE_BYTES = 16 * 1024
-"""Bodies up to this size are read into memory and sent together with their header."""
+"""Records of up to this size per partition, on average, are read into memory and sent together with their headers."""
+_MAX_INLINE_BYTES = 256 * 1024
 WINDOW_BYTES = 4 * 1024 * 1024
 """The amount that is probed and passed to sendfile at a time."""
 TURN_BYTES = WINDOW_BYTES
@@ -108,7 +109,8 @@ class Sender:
             if len(reply) == _ONE_SLICE and type(records := reply[1]) is LogSlice and self._can_send_directly(records):
                 return self._send_records(reply[0], records, reply[2])  # type: ignore[arg-type]
             body = sum([part.length for part in reply if type(part) is LogSlice])
-            data = self._inlined(reply) if body <= INLINE_BYTES else None
+            is_small = body <= min(INLINE_BYTES * (len(reply) // 2), _MAX_INLINE_BYTES)
+            data = self._inlined(reply) if is_small else None
             if data is None:
                 self._queue(reply)
                 return self.pump()

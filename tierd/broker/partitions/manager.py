@@ -369,7 +369,6 @@ class PartitionManager:
                     except (TierdError, OSError) as error:
                         failed.append(error)
                         continue
-                    partition.wake()
                     log.info("partition now accepts writes", extra={"partition": str(partition)})
                 self.waiting.discard(part)
         if failed:
@@ -396,6 +395,7 @@ class PartitionManager:
                 raise
             data_dir.directory.health.fail(str(error))
             self.take_offline(data_dir)
+        partition.wake()
 
     def add(self, row: TopicRow) -> Topic:
         """Add a registered topic without partitions. They follow through `plan_creation` and `add_logs`."""

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from typing import Protocol
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
@@ -20,6 +21,13 @@ _SEGMENTS_PER_YIELD = 16
 log = logging.getLogger(__name__)
 
 
+class IdleReader(Protocol):
+    """A fetch session's entry for a partition, while that has nothing new for its client."""
+
+    def on_change(self) -> None:
+        """Called by the next `Partition.wake`. It must call `remove_idle_reader`."""
+
+
 class Partition:
     """One partition as the broker serves it: its local log, its remote state and the fetches that wait for it.
 
@@ -27,6 +35,7 @@ class Partition:
     """
 
     __slots__ = (
+        "_idle_readers",
         "_reported",
         "_waiters",
         "archived",
@@ -89,6 +98,7 @@ class Partition:
         """With a write-ahead log, the partitions that have changed since its last cut. Each adds itself."""
         self._reported: PartitionView | None = None
         self._waiters: dict[Callable[[], None], None] = {}
+        self._idle_readers: dict[IdleReader, None] = {}
 
     def __str__(self) -> str:
         return str(self.name)
@@ -99,6 +109,12 @@ class Partition:
 
     def remove_waiter(self, wake: Callable[[], None]) -> None:
         self._waiters.pop(wake, None)
+
+    def add_idle_reader(self, reader: IdleReader) -> None:
+        self._idle_readers[reader] = None
+
+    def remove_idle_reader(self, reader: IdleReader) -> None:
+        del self._idle_readers[reader]
 
     @property
     def has_waiters(self) -> bool:
@@ -114,9 +130,12 @@ class Partition:
             self.remove_waiter(event.set)
 
     def wake(self) -> None:
-        """Notify the waiters after an append, an offset change or a deletion."""
+        """Notify the waiters and idle readers after an append, a change of an offset or the epoch, or a deletion."""
         if self.changes is not None:
             self.changes[self] = None
+        if self._idle_readers:
+            for reader in list(self._idle_readers):
+                reader.on_change()
         if self._waiters:
             for waiter in list(self._waiters):
                 waiter()
@@ -195,6 +214,11 @@ class Partition:
     def is_remote_unavailable(self, now_ms: int) -> bool:
         """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
         return self.unanswered_reads is not None and self.unanswered_reads.is_unavailable(now_ms)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the partition is deleted or offline, so that its files must not be used."""
+        return self.deleted or self.offline
 
     @property
     def has_id(self) -> bool:

@@ -108,6 +108,7 @@ class MirroredLogs:
         partition.fetched_end = max(partition.fetched_end, partition.log.log_end)
         rewind_log(partition.log, offset, seed)
         partition.rewinds += 1
+        partition.wake()
         self._appenders.pop(partition, None)
         directory = self._partitions.data_dirs.of(partition.log).directory
         assert directory is not None

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tierd.base.clock import Clock
+from tierd.broker.fetch.session import FetchSession, Key, Rank
 from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchPartition, FetchRequest, PartitionFetched
-from tierd.wire.primitives import TopicKey
 
 EVICT_AFTER_MS: Final = 120_000
 """A session unused for this long can be evicted by any new session; one that is this old, by a larger session."""
@@ -26,99 +26,12 @@ _FINAL_EPOCH: Final = -1
 _INT32_MAX: Final = 2**31 - 1
 _TOPIC_IDS_FROM: Final = API[ApiKey.FETCH].topic_ids_from
 
-Key = tuple[TopicKey, int]
-Rank = tuple[bool, int, int]
-"""Eviction priority, lowest first: whether it is a follower's session, the partition count, the id."""
-TopicRequests = list[tuple[TopicKey, list[FetchPartition]]]
-
-
-class CachedPartition:
-    """One partition of a session: the client's fetch parameters and the offsets last sent to it."""
-
-    __slots__ = ("high_watermark", "log_start", "name", "want")
-
-    def __init__(self, want: FetchPartition, name: str | None) -> None:
-        self.want = want
-        self.name = name
-        """The topic's name when the client first requested it; None if the topic id was unknown."""
-        self.high_watermark = -1
-        self.log_start = -1
-
-    def update_sent(self, row: PartitionFetched) -> bool:
-        """Record *row* as sent, and return whether it contains anything new for the client."""
-        high = -1 if row.high_watermark is None else row.high_watermark
-        start = -1 if row.log_start is None else row.log_start
-        changed = row.records_length > 0 or high != self.high_watermark or start != self.log_start or row.error != 0
-        # After an error, always include the partition in the next response.
-        self.high_watermark, self.log_start = -1 if row.error else high, start
-        return changed
-
-
-class FetchSession:
-    """The partitions that one client fetches."""
-
-    __slots__ = ("by_id", "created_ms", "epoch", "id", "partitions", "privileged", "size", "used_ms")
-
-    def __init__(self, session_id: int, *, privileged: bool, by_id: bool, now_ms: int) -> None:
-        self.id = session_id
-        self.privileged = privileged
-        """Whether the session belongs to a follower."""
-        self.by_id = by_id
-        """Whether topics are identified by id."""
-        self.created_ms = self.used_ms = now_ms
-        self.epoch = _FIRST_EPOCH + 1
-        """Expected in the next request."""
-        self.partitions: dict[Key, CachedPartition] = {}
-        """Ordered by when they last returned records, oldest first."""
-        self.size = 0
-        """The partition count at its last use."""
-
-    @property
-    def rank(self) -> Rank:
-        return self.privileged, self.size, self.id
-
-    def topics(self) -> TopicRequests:
-        """Return all partitions in request form, grouping adjacent partitions of the same topic."""
-        found: TopicRequests = []
-        last: TopicKey | None = None
-        for (topic, _), cached in self.partitions.items():
-            if topic != last:
-                found.append((topic, []))
-                last = topic
-            found[-1][1].append(cached.want)
-        return found
-
-    def update(self, request: FetchRequest, names: Mapping[bytes, str]) -> None:
-        """Apply the partitions that *request* adds, changes and forgets. *names* maps topic ids to names."""
-        for topic, rows in request.topics:
-            name = topic if isinstance(topic, str) else names.get(topic)
-            for want in rows:
-                cached = self.partitions.get((topic, want.partition))
-                if cached is None:
-                    self.partitions[topic, want.partition] = CachedPartition(want, name)
-                else:
-                    cached.want = want
-        for topic, indexes in request.forgotten:
-            for index in indexes:
-                self.partitions.pop((topic, index), None)
-
-    def update_sent(self, topic: TopicKey, row: PartitionFetched) -> bool:
-        """Return whether the response must include *row*. A partition with records moves to the end, for fairness."""
-        key = topic, row.partition
-        cached = self.partitions.get(key)
-        if cached is None:
-            return True  # A later request removed it.
-        if row.records_length:
-            del self.partitions[key]
-            self.partitions[key] = cached
-        return cached.update_sent(row)
-
 
 class FetchContext(NamedTuple):
     """A Fetch request together with its fetch session, if it has one."""
 
     request: FetchRequest
-    """Includes the session's partitions that this request did not name."""
+    """With a session, its `topics` are only those that the client has changed."""
     session: FetchSession | None = None
     epoch: int = 0
     """The epoch that the session must still have when the response is built."""
@@ -128,6 +41,11 @@ class FetchContext(NamedTuple):
     """A top-level error that replaces the whole response."""
     may_read: Callable[[str], bool] | None = None
     """Whether the client may read a topic; None allows all."""
+
+    @property
+    def rows(self) -> int:
+        """The number of partitions that the request covers."""
+        return self.request.rows if self.session is None else len(self.session.partitions)
 
 
 class FetchSessionCache:
@@ -180,7 +98,7 @@ class FetchSessionCache:
             # The client falls back to full requests, and gets no new session while the cache is full.
             return FetchContext(request, error=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
         self.touch(session)
-        return FetchContext(request._replace(topics=session.topics()), session, session.epoch)
+        return FetchContext(request, session, session.epoch)
 
     def single_partition_session(self, session_id: int, epoch: int, key: Key) -> FetchSession | None:
         """Return the session if *epoch* is the expected one and *key* is its only partition."""
@@ -223,6 +141,7 @@ class FetchSessionCache:
         """Update a single-partition session after the fast path has returned records."""
         cached = session.partitions[key]
         cached.want, cached.high_watermark, cached.log_start = want, high_watermark, log_start
+        session.mark_pending(cached)
         self.touch(session)
 
     def _new_id(self) -> int:
@@ -235,6 +154,7 @@ class FetchSessionCache:
         removed = self._sessions.pop(session_id, None)
         if removed is not None:
             self.partitions -= removed.size
+            removed.close()
 
     def _evict(self, rank: Rank, now_ms: int) -> bool:
         """Evict a session in favor of a new one with *rank*. Return False if none can be evicted."""

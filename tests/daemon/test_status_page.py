@@ -1,7 +1,6 @@
 """The snapshots of the status page, from a broker with a fake tierer."""
 
 import asyncio
-import gc
 from collections import Counter
 from functools import partial
 from unittest.mock import AsyncMock, Mock
@@ -57,9 +56,9 @@ def test_tierer_that_does_not_reply_is_not_ok(broker):
     assert "the tierer is not responding" in render_page(snapshot, View())
 
 
-def test_gc_threshold_is_restored_after_concurrent_cancelled_and_failed_requests(broker):
+def test_failure_reaches_all_requests_although_the_first_is_cancelled(broker):
     async def run():
-        started, release, thresholds = asyncio.Event(), asyncio.Event(), gc.get_threshold()
+        started, release = asyncio.Event(), asyncio.Event()
 
         async def fail():
             started.set()
@@ -75,7 +74,6 @@ def test_gc_threshold_is_restored_after_concurrent_cancelled_and_failed_requests
         others = asyncio.gather(source.get(), source.get(), return_exceptions=True)
         release.set()
         assert [str(error) for error in await others] == ["failed", "failed"]
-        assert gc.get_threshold() == thresholds
 
     broker.run(run())
 
@@ -83,11 +81,10 @@ def test_gc_threshold_is_restored_after_concurrent_cancelled_and_failed_requests
 def test_other_work_runs_while_the_partitions_are_listed(broker, monkeypatch):
     with Client(broker.address) as client:
         client.create("t", 60)
-    turn, turns, build_row, thresholds = 0, Counter(), status._row, gc.get_threshold()
+    turn, turns, build_row = 0, Counter(), status._row
 
     def count_row(*arguments):
         turns[turn] += 1
-        assert gc.get_threshold()[0] > thresholds[0]
         return build_row(*arguments)
 
     async def run():
@@ -101,4 +98,3 @@ def test_other_work_runs_while_the_partitions_are_listed(broker, monkeypatch):
     monkeypatch.setattr(status, "_row", count_row)
     assert "no bucket" in render_page(broker.run(run()), View())
     assert list(turns.values()) == [25, 25, 10]
-    assert gc.get_threshold() == thresholds

@@ -6,8 +6,10 @@ import os
 import signal
 from typing import TYPE_CHECKING, Any
 
+from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, WrongStartOptions
 from tierd.base.exit_codes import Exit
+from tierd.base.full_collections import FullCollectionPolicy
 from tierd.base.loading import loading_modules
 from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
@@ -69,6 +71,7 @@ def run(settings: Settings, load_settings: SettingsLoader, early_start: EarlySta
     def reload() -> Settings:
         return with_adopted_node_id(load_settings())
 
+    FullCollectionPolicy(SystemClock()).install()
     daemon = _Daemon(with_adopted_node_id(settings), reload, flags)
     code = early_start.run(daemon.main)
     while daemon.restart_settings is not None:

@@ -1,9 +1,7 @@
 """Collects what the status page shows, without holding up the broker's clients. Event loop thread only."""
 
 import asyncio
-import gc
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tierd.base.errors import TierdError
@@ -23,7 +21,6 @@ from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusion
 from tierd.web.page.view import Snapshot
 from tierd.web.shared_result import SharedResult
 
-_DEFERRED_GC_OBJECTS = 200_000
 _SNAPSHOT_MAX_AGE_MS = 5_000
 _SLOW_QUERY_MAX_AGE_MS = 60_000
 """For the cost, which scans the catalog, and for the node reports, which are read from the bucket."""
@@ -42,10 +39,6 @@ class SnapshotSource:
         self.get = SharedResult(self._take_snapshot, clock, _SNAPSHOT_MAX_AGE_MS).get
 
     async def _take_snapshot(self) -> Snapshot:
-        with _defer_garbage_collection():
-            return await self._collect()
-
-    async def _collect(self) -> Snapshot:
         fleet = build_fleet_status(
             self._tierer,
             self._clock,
@@ -77,23 +70,3 @@ class SnapshotSource:
         assert self._tierer is not None
         async with asyncio.timeout(TIERER_WAIT_S):
             return await self._tierer.call(m.GetFleet())
-
-
-@contextmanager
-def _defer_garbage_collection() -> Iterator[None]:
-    """Keep the objects that the block creates from triggering a full garbage collection. Uses must not overlap.
-
-    A full collection stops the event loop while it visits the objects of all logs. Python starts one when enough
-    objects have been promoted to the oldest generation, even if, like an old snapshot, they have been freed since.
-    """
-    thresholds = gc.get_threshold()
-    gc.collect(1)  # promote earlier objects in the normal way
-    gc.set_threshold(_DEFERRED_GC_OBJECTS, *thresholds[1:])
-    try:
-        yield
-    finally:
-        gc.set_threshold(*thresholds)
-        gc.collect(0)
-        # This pair moves the survivors to the oldest generation without counting them as promoted.
-        gc.freeze()
-        gc.unfreeze()

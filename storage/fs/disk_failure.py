@@ -4,13 +4,13 @@ thread."""
 
 import errno
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from typing_extensions import Buffer
 
-from tierd.base.disk import Disk, DiskFile
+from tierd.base.disk import Disk, DiskFile, FsyncErrors
 from tierd.base.errors import DiskFull
 
 log = logging.getLogger(__name__)
@@ -102,9 +102,9 @@ class MonitoredDisk:
         return path.parts[: len(self._parts)] == self._parts  # several times as fast as `is_relative_to`
 
     @contextmanager
-    def _reporting(self, *paths: Path, is_change: bool = True) -> Iterator[None]:
+    def _reporting(self, *paths: Path) -> Iterator[None]:
         is_inside = any(map(self._is_inside, paths))
-        if is_inside and is_change:
+        if is_inside:
             self._health.require_identity()
         try:
             yield
@@ -125,18 +125,30 @@ class MonitoredDisk:
     def fsync_file(self, path: Path) -> None:
         self._fsync(path, self._disk.fsync_file)
 
+    def fsync_files(self, paths: Sequence[Path]) -> FsyncErrors:
+        errors = self._disk.fsync_files(paths)
+        for path, error in errors.items():
+            self._note_fsync_error(path, error)
+        return errors
+
     def fsync_dir(self, path: Path) -> None:
         self._fsync(path, self._disk.fsync_dir)
 
     def _fsync(self, path: Path, fsync: Callable[[Path], None]) -> None:
         try:
-            with self._reporting(path, is_change=False):
-                fsync(path)
-        except DiskFull as error:
-            # The kernel could not write data that it had accepted, so the file's contents are unknown.
-            if self._is_inside(path):
-                self._health.fail(f"fsync failed: {error}")
+            fsync(path)
+        except (OSError, DiskFull) as error:
+            self._note_fsync_error(path, error)
             raise
+
+    def _note_fsync_error(self, path: Path, error: OSError | DiskFull) -> None:
+        if not self._is_inside(path):
+            return
+        if isinstance(error, DiskFull):
+            # The kernel could not write data that it had accepted, so the file's contents are unknown.
+            self._health.fail(f"fsync failed: {error}")
+        else:
+            self._health.note(error)
 
     def replace(self, source: Path, target: Path) -> None:
         with self._reporting(source, target):

@@ -2,17 +2,26 @@
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from typing_extensions import Buffer
 
-from tierd.base.disk import Disk
+from tierd import native
+from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _FILE_MODE = 0o644
+
+
+def _describe_disk_full(path: Path, code: int) -> DiskFull:
+    return DiskFull(f"{path}: {os.strerror(code)}; free space on this file system")
+
+
+def _create_error(path: Path, code: int) -> OSError | DiskFull:
+    return _describe_disk_full(path, code) if code in _FULL else OSError(code, os.strerror(code), str(path))
 
 
 @contextmanager
@@ -21,7 +30,7 @@ def _translate_disk_full(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in _FULL:
-            raise DiskFull(f"{path}: {error.strerror}; free space on this file system") from error
+            raise _describe_disk_full(path, error.errno) from error
         raise
 
 
@@ -43,7 +52,7 @@ class PosixFile:
             written = os.pwrite(self._fd, data, position)
         except OSError as error:
             if error.errno in _FULL:
-                raise DiskFull(f"{self._path}: {error.strerror}; free space on this file system") from error
+                raise _describe_disk_full(self._path, error.errno) from error
             raise
         view = memoryview(data)
         if written < view.nbytes:
@@ -89,6 +98,13 @@ class PosixDisk:
     def fsync_file(self, path: Path) -> None:
         # fsync acts on the inode, so a read-only descriptor suffices and also works for a write-protected file.
         self._fsync(path, os.O_RDONLY | os.O_CLOEXEC)
+
+    def fsync_files(self, paths: Sequence[Path]) -> FsyncErrors:
+        """It does not use `syncfs`, which waits for other programs' data and reports no errors before Linux 5.8."""
+        if native.compiled is None:
+            return fsync_each(self, paths)
+        failed = native.compiled.fsync_files(tuple(paths))
+        return {paths[at]: _create_error(paths[at], code) for at, code in failed}
 
     def fsync_dir(self, path: Path) -> None:
         self._fsync(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

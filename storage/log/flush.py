@@ -2,13 +2,14 @@
 
 import errno
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tierd.base.disk import Disk
+from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull, TierdError
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import FlushDeferred, StorageFailed
@@ -55,25 +56,54 @@ class FlushJob:
         fsync fails: the kernel has then dropped the dirty pages, so a retry would prove nothing."""
         if self.also is not None:
             self.also()
+        self._complete(fsync_each(self._disk, self._files))
+
+    def _complete(self, errors: FsyncErrors) -> None:
+        """Flush the directories, unless *errors*, from the fsync calls of the files, fail or defer the job."""
         try:
-            for path in self._files:
-                self._fsync(path, self._disk.fsync_file)
+            if errors:
+                self._raise_worst(errors)
             if self.names:
-                self._fsync(self.directory, self._disk.fsync_dir)
+                with suppress(FileNotFoundError):  # the partition was deleted meanwhile
+                    self._disk.fsync_dir(self.directory)
             if self.parent is not None:
                 self._disk.fsync_dir(self.parent)
         except (OSError, DiskFull) as error:
-            if isinstance(error, OSError) and error.errno in _NO_DESCRIPTOR:
+            if _is_descriptor_limit(error):
                 self.put_off = True
                 raise FlushDeferred(f"flush of {self.directory} is deferred: {error}") from error
             self.failed = True
             raise StorageFailed(f"{self.directory}: flush failed: {error}; restart to recover from the disk") from error
 
-    def _fsync(self, path: Path, fsync: Callable[[Path], None]) -> None:
+    def _raise_worst(self, errors: FsyncErrors) -> None:
+        """A write error is reported only once, so a file that could not be opened must not hide it.
+
+        A missing file is optional, or its segment or partition was deleted meanwhile.
+        """
+        own = (errors[path] for path in self._files if path in errors)
+        if failures := [error for error in own if not isinstance(error, FileNotFoundError)]:
+            raise min(failures, key=_is_descriptor_limit)
+
+
+def _is_descriptor_limit(error: OSError | DiskFull) -> bool:
+    return isinstance(error, OSError) and error.errno in _NO_DESCRIPTOR
+
+
+def run_together(jobs: Sequence[FlushJob]) -> dict[int, FlushDeferred | StorageFailed]:
+    """Like `run` for each job, with one `fsync_files` per disk. Return the errors by the index of their job."""
+    files: dict[Disk, list[Path]] = {}
+    for job in jobs:
+        if job.also is not None:
+            job.also()
+        files.setdefault(job._disk, []).extend(job._files)
+    errors = {path: error for disk, paths in files.items() for path, error in disk.fsync_files(paths).items()}
+    failures: dict[int, FlushDeferred | StorageFailed] = {}
+    for at, job in enumerate(jobs):
         try:
-            fsync(path)
-        except FileNotFoundError:
-            return  # the file is optional, or its segment or partition was deleted meanwhile
+            job._complete(errors)
+        except (FlushDeferred, StorageFailed) as error:
+            failures[at] = error
+    return failures
 
 
 class FlushState:

@@ -879,13 +879,15 @@ class Log:
 
     # -- durability --
 
-    def unflushed(self, *, active: bool = False) -> FlushJob | None:
+    def unflushed(self, *, active: bool = False, rechecks_file: bool = True) -> FlushJob | None:
         """Return a job that flushes the closed segments (and the *active* one), or None if they are durable.
 
         It is called shortly after appends, so it checks that they have reached the file, and has the next append check
-        again. Only the appends between these two checks can be acknowledged into a removed file.
+        again. Only the appends between these two checks can be acknowledged into a removed file. A caller that has the
+        file read afterwards can save the check with *rechecks_file*, if nothing was appended since the previous one.
         """
-        self._check_active_file()
+        if rechecks_file or self._is_file_checked:
+            self._check_active_file()
         self._is_file_checked = False
         if self.failed is not None:
             return None

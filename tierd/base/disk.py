@@ -3,10 +3,15 @@
 Code that writes durable files must use a Disk instead of os.write, os.rename or os.unlink. Readers open files directly.
 """
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
 from typing_extensions import Buffer
+
+from tierd.base.errors import DiskFull
+
+FsyncErrors = dict[Path, OSError | DiskFull]
 
 
 class DiskFile(Protocol):
@@ -37,6 +42,9 @@ class Disk(Protocol):
 
     def fsync_file(self, path: Path) -> None: ...
 
+    def fsync_files(self, paths: Sequence[Path]) -> FsyncErrors:
+        """Like `fsync_file` for each of *paths*, but return the errors. A failure does not affect the other files."""
+
     def fsync_dir(self, path: Path) -> None: ...
 
     def replace(self, source: Path, target: Path) -> None: ...
@@ -55,6 +63,17 @@ class Disk(Protocol):
 
     def free_bytes(self, path: Path) -> int:
         """Return the space available to this process on the file system of *path*."""
+
+
+def fsync_each(disk: Disk, paths: Sequence[Path]) -> FsyncErrors:
+    """Implement `Disk.fsync_files` with one `fsync_file` after another."""
+    errors: FsyncErrors = {}
+    for path in paths:
+        try:
+            disk.fsync_file(path)
+        except (OSError, DiskFull) as error:
+            errors[path] = error
+    return errors
 
 
 def write_atomically(disk: Disk, path: Path, data: Buffer) -> None:

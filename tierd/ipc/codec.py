@@ -20,11 +20,12 @@ from typing import Any
 from pydantic import BaseModel, SecretStr
 
 from tierd.base.errors import TierdError
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import TopicSettings
 
 _Codec = Callable[[Any], Any]
 _PLAIN = (int, str, bool, float, types.NoneType)
+_PLAIN_FIELDS = (*_PLAIN, int | None, str | None)
 _CACHED_VALUES = 256
 _DEFAULT_SETTINGS = TopicSettings()
 
@@ -55,11 +56,13 @@ def _encoder(hint: Any) -> _Codec:
         return lambda value: None if value is None else inner(value)
     if origin is tuple:
         item = _encoder(_find_item_type(hint))
-        return lambda value: [item(element) for element in value]
+        return lambda value: list(map(item, value))
     if origin is frozenset:
         return lambda value: sorted(value)
     if hint in (Uuid, Path):
         return str
+    if hint is PartitionId:
+        return lambda part: [_format_id(part.topic_id.raw), part.partition]
     if hint is bytes:
         return lambda value: base64.b64encode(value).decode("ascii")
     if dataclasses.is_dataclass(hint):
@@ -87,10 +90,24 @@ def _decode_settings(text: str) -> Any:
     return _dataclass_decoder(TopicSettings)({**defaults, **json.loads(text)})
 
 
+@functools.lru_cache(_CACHED_VALUES)
+def _format_id(raw: bytes) -> str:
+    return str(Uuid(raw))
+
+
+_parse_id = functools.lru_cache(_CACHED_VALUES)(Uuid.parse)
+"""The partitions of a topic share its id."""
+
+
+def _decode_partition_id(raw: Any) -> PartitionId:
+    topic_id, partition = raw
+    return PartitionId(_parse_id(topic_id), partition if type(partition) is int else _check_type(partition, int))
+
+
 def _row_codec(cls: Any, find_codec: Callable[[Any], _Codec], build: _Codec) -> _Codec:
     """A NamedTuple becomes an array, whose plain fields are not checked. Use it for thousands of rows in a message."""
     kinds = enumerate(typing.get_type_hints(cls).values())
-    codecs = [(at, find_codec(kind)) for at, kind in kinds if kind not in _PLAIN]
+    codecs = [(at, find_codec(kind)) for at, kind in kinds if kind not in _PLAIN_FIELDS]
 
     def convert(row: Any) -> Any:
         fields = list(row)
@@ -124,11 +141,13 @@ def _decoder(hint: Any) -> _Codec:
         return lambda raw: None if raw is None else inner(raw)
     if origin is tuple:
         item = _decoder(_find_item_type(hint))
-        return lambda raw: tuple(item(element) for element in raw)
+        return lambda raw: tuple(map(item, raw))
     if origin is frozenset:
         return frozenset
     if hint is Uuid:
-        return functools.lru_cache(_CACHED_VALUES)(Uuid.parse)  # the partitions of a topic share its id
+        return _parse_id
+    if hint is PartitionId:
+        return _decode_partition_id
     if hint is bytes:
         return lambda raw: base64.b64decode(raw, validate=True)
     if dataclasses.is_dataclass(hint):

@@ -1,4 +1,4 @@
-"""The optional C extension module, which handles records and batches without creating a Python object for each.
+"""The optional C extension module, which handles records, batches and files without running Python code for each.
 
 The Python code is the reference. A compiled function handles only input that is plainly valid, and otherwise leaves it
 to the Python code, so both report the same errors. Callers read `native.compiled` when they run, so that a test can

@@ -1,12 +1,12 @@
 /* The module tierd.native._compiled. Each other C file contributes one table of functions. */
 #include "records.h"
 
-extern PyMethodDef decompress_methods[], key_index_methods[], lines_methods[], mirror_methods[], packed_methods[],
-    reader_methods[], scan_methods[], shared_keys_methods[];
+extern PyMethodDef decompress_methods[], fsync_methods[], key_index_methods[], lines_methods[], mirror_methods[],
+    packed_methods[], reader_methods[], scan_methods[], shared_keys_methods[];
 
 static int add_functions(PyObject *module) {
-    PyMethodDef *tables[] = {decompress_methods, key_index_methods, lines_methods, mirror_methods,
-                             packed_methods,     reader_methods,    scan_methods,  shared_keys_methods};
+    PyMethodDef *tables[] = {decompress_methods, fsync_methods,  key_index_methods, lines_methods,      mirror_methods,
+                             packed_methods,     reader_methods, scan_methods,      shared_keys_methods};
     for (size_t i = 0; i < sizeof tables / sizeof *tables; i++)
         if (PyModule_AddFunctions(module, tables[i]) < 0) return -1;
     return 0;

@@ -1,16 +1,21 @@
 """Connects the broker's `WalCutter` with the tierer's `WalWriter`: the messages, and the proxy of each side."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import count
 from typing import TYPE_CHECKING, Protocol
 
+from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.time_slices import iter_slices
 from tierd.ipc.rpc import Notification, Reply, Request, RpcPeer
-from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd
+from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd, PartitionUpdate
 
 if TYPE_CHECKING:
     from tierd.tiering.upload.scheduler import UploadScheduler
     from tierd.tiering.wal.writer import WalWriter
+
+_UPDATES_PER_MESSAGE = 64
 
 
 @dataclass(frozen=True)
@@ -19,8 +24,19 @@ class OpenWal(Request[dict[PartitionId, LoggedEnd]]):
 
 
 @dataclass(frozen=True)
+class StageUpdates(Notification):
+    """Some of the partitions of a cut. One message with thousands of them would hold both event loops."""
+
+    transfer_id: int
+    updates: tuple[PartitionUpdate, ...]
+
+
+@dataclass(frozen=True)
 class WriteCut(Request[CutResult]):
     cut: Cut
+    """Without its partitions, which are staged."""
+    transfer_id: int
+    staged_count: int
 
 
 @dataclass(frozen=True)
@@ -41,6 +57,9 @@ class SetWalBarrier(Request[int]):
 class _Tierer(Protocol):
     rpc: RpcPeer
 
+    @property
+    def ready(self) -> bool: ...
+
     async def call(self, request: Request[Reply]) -> Reply: ...
 
 
@@ -54,6 +73,7 @@ class WalClient:
         set_barrier: Callable[[], Awaitable[int]],
     ) -> None:
         self._tierer = tierer
+        self._transfer_ids = count(1)
         tierer.rpc.register(
             LogAgain.handled_by(lambda message: log_again(message.parts)),
             SetWalBarrier.handled_by(lambda request, _: set_barrier()),
@@ -63,7 +83,11 @@ class WalClient:
         return await self._tierer.call(OpenWal())
 
     async def write(self, cut: Cut) -> CutResult:
-        return await self._tierer.call(WriteCut(cut))
+        transfer_id = next(self._transfer_ids)
+        async for updates in iter_slices(cut.partitions, _UPDATES_PER_MESSAGE):
+            if self._tierer.ready:
+                self._tierer.rpc.notify(StageUpdates(transfer_id, tuple(updates)))
+        return await self._tierer.call(WriteCut(replace(cut, partitions=()), transfer_id, len(cut.partitions)))
 
     async def select_uploading(self, parts: tuple[PartitionId, ...]) -> tuple[PartitionId, ...]:
         return await self._tierer.call(SelectUploading(parts))
@@ -80,9 +104,33 @@ class _CutterProxy:
         return await self.rpc.call(SetWalBarrier())
 
 
+class _CutAssembler:
+    """Keeps the updates of the newest transfer. The broker has abandoned any earlier one."""
+
+    def __init__(self) -> None:
+        self._transfer_id = 0
+        self._updates: list[PartitionUpdate] = []
+
+    def stage(self, message: StageUpdates) -> None:
+        if message.transfer_id != self._transfer_id:
+            self._transfer_id, self._updates = message.transfer_id, []
+        self._updates += message.updates
+
+    def assemble(self, request: WriteCut) -> Cut:
+        """Raise TierdError if updates are missing, so that no cut is written with only some of its partitions."""
+        updates: list[PartitionUpdate] = []
+        if request.transfer_id == self._transfer_id:
+            updates, self._updates = self._updates, []
+        if len(updates) != request.staged_count:
+            raise TierdError("the tierer has restarted during the cut")
+        return replace(request.cut, partitions=tuple(updates))
+
+
 def register_wal_handlers(rpc: RpcPeer, writer: "WalWriter", scheduler: "UploadScheduler") -> None:
+    assembler = _CutAssembler()
     rpc.register(
         OpenWal.handled_by(lambda request, _: writer.open(_CutterProxy(rpc))),
-        WriteCut.handled_by(lambda request, _: writer.write(request.cut)),
+        StageUpdates.handled_by(assembler.stage),
+        WriteCut.handled_by(lambda request, _: writer.write(assembler.assemble(request))),
         SelectUploading.handled_by(lambda request, _: tuple(filter(scheduler.is_progressing, request.parts))),
     )

@@ -3,11 +3,12 @@
 import asyncio
 import threading
 from collections.abc import Callable
-from types import SimpleNamespace
+from pathlib import Path
 from unittest.mock import Mock
 
 from kit.fakes.clock import FakeClock
 from tierd.broker.maintenance.log_flusher import FLUSH_THREADS, LogFlusher
+from tierd.storage.log.flush import FlushJob
 
 WAIT_S = 30
 
@@ -16,7 +17,9 @@ def unflushed_partition(fsync: Callable[[], object]) -> Mock:
     partition = Mock(deleted=False, offline=False, needs_notification=False)
     log = partition.log
     log.settings.flush_ms = None
-    log.unflushed.side_effect = lambda active: None if log.flushed.called else SimpleNamespace(run=fsync, put_off=False)
+    disk = Mock(fsync_files=lambda paths: (fsync(), {})[1])
+    job = FlushJob(1, 0, Path("t-0"), disk, (Path("t-0/0.log"),), names=False, parent=None)
+    log.unflushed.side_effect = lambda active: None if log.flushed.called else job
     return partition
 
 

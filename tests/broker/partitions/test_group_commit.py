@@ -16,6 +16,7 @@ from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
 from kit.harnesses.daemon_ops import until
+from tierd.base.disk import fsync_each
 from tierd.broker.maintenance import housekeeping
 from tierd.broker.partitions.data_dirs import NoDirectoryLeft
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -44,6 +45,8 @@ class SlowDisk(PosixDisk):
                 self.without_descriptors -= 1
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(path))
         super().fsync_file(path)
+
+    fsync_files = fsync_each
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from kit.harnesses.daemon_ops import until
 from kit.harnesses.power_cut_machine import Machine, MachineRun
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.broker.common.cut_listener import CutDemands, CutListener
-from tierd.broker.wal import backlog
+from tierd.broker.wal import backlog, cursor_table
 from tierd.broker.wal.cursor import Cursor
 from tierd.broker.wal.cutter import WalPaused
 from tierd.remote.status.failures import Operation
@@ -282,6 +282,79 @@ def test_only_a_changed_section_needs_an_object(host, listener):
     assert host.tail.preamble.sections["note"] == b"text"
 
 
+@pytest.fixture
+def during_plan(host, listener, monkeypatch):
+    """Return a function that takes a cut, and calls its argument on the event loop before the first step is planned."""
+    monkeypatch.setattr(cursor_table, "_CURSORS_PER_SLICE", 1)
+
+    def take_cut(change):
+        def on_cut(*, is_full):
+            del listener.on_cut
+            asyncio.get_running_loop().call_soon(change)
+            return CutDemands()
+
+        listener.on_cut = on_cut
+        return host.boot.run(host.wal._attempt_cut(needs_record=True))
+
+    return take_cut
+
+
+@pytest.mark.parametrize("is_first_cut", [True, False])
+def test_cut_has_nothing_that_happens_while_it_is_planned(host, during_plan, is_first_cut):
+    partitions = appended, rolled, emptied, unchanged = host.create(4, tierd_copy_lag_ms=10**12)
+    for number in range(2):
+        for partition in partitions:
+            host.append(partition)
+        if number == 0 and not is_first_cut:
+            host.cut()
+
+    def change():
+        now_ms = host.machine.clock.now_ms()
+        rolled.log.roll()
+        for partition in (appended, rolled, emptied):
+            partition.log.append(batch(2, size=110, at_ms=now_ms), now_ms=now_ms)
+            host.broker.housekeeping.appended(partition)
+        emptied.log.move_log_start(6)
+
+    assert during_plan(change).error is None
+    assert [(host.find_row(one).logged_end, host.find_row(one).log_end) for one in partitions] == [(4, 4)] * 4
+    assert [max(host.read(one))[1] for one in (appended, rolled, unchanged)] == [4, 4, 4]
+    host.cut()
+    assert [host.check_logged(one)[-1] for one in (appended, rolled)] == [(4, 6), (4, 6)]
+    assert host.find_row(emptied).log_start == 6
+
+
+def test_topic_that_is_deleted_during_the_plan_leaves_the_cut_one_instant(host, during_plan):
+    """Its row shows that the cut lacks records, until the deletion is in the bucket."""
+    (before,), (deleted,), (after,) = (host.create() for _ in range(3))
+    for partition in (before, deleted, after):
+        host.append(partition)
+
+    def change():
+        host.broker.partitions.withdraw(host.broker.partitions.topic(deleted.name.topic)).run()
+        after.log.append(batch(2), now_ms=host.machine.clock.now_ms())
+        host.broker.housekeeping.appended(after)
+
+    assert during_plan(change).left_out == (deleted.id,)
+    rows = map(host.find_row, (before, deleted, after))
+    assert [(row.logged_end, row.log_end) for row in rows] == [(2, 2), (0, 2), (2, 2)]
+    host.cut()
+    assert host.check_logged(after) == [(0, 2), (2, 4)]
+    assert not host.wal.status().behind
+    host.boot.call(lambda: host.broker.partitions.registry.remove(deleted.id.topic_id))
+
+
+def test_log_that_is_shortened_during_the_plan_ends_the_cut(host, during_plan):
+    partitions = host.create(2)
+    for partition in partitions:
+        host.append(partition)
+    before = host.tail.last
+    assert "shortened during the cut" in during_plan(lambda: setattr(partitions[0], "rewinds", 1)).error
+    assert host.tail.last == before
+    host.cut()
+    assert [host.check_logged(partition) for partition in partitions] == [[(0, 2)], [(0, 2)]]
+
+
 def test_restarted_tierer_continues_under_new_keys(host):
     (partition,) = host.create()
     host.append(partition)
@@ -310,3 +383,17 @@ def test_disk_keeps_what_the_wal_has_and_the_next_run_continues(host, loses_obje
     host.start()
     partition = host.broker.partitions.by_id(partition.id)
     assert host.check_logged(partition) == ([(0, 4)] if loses_object else [(0, 2), (2, 4)])
+
+
+def test_large_cut_is_sent_in_pieces_and_flushed_before_its_upload(host):
+    partitions = host.create(150)
+    for _ in range(2):
+        for partition in partitions:
+            host.append(partition)
+        host.cut()
+    assert {host.tail.state[partition.id].logged_end for partition in partitions[::7]} == {4}
+    host.boot.cut()
+    host.boot.end()
+    host.boot.disk.lose_unsynced()
+    host.start()
+    assert {host.broker.partitions.by_id(partition.id).log.log_end for partition in partitions} == {4}

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from tierd.base.disk import fsync_each
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 
@@ -52,6 +53,8 @@ class BlockingDisk(PosixDisk):
     def fsync_file(self, path: Path) -> None:
         self._wait()
         super().fsync_file(path)
+
+    fsync_files = fsync_each
 
     def fsync_dir(self, path: Path) -> None:
         self._wait()

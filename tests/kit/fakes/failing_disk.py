@@ -8,6 +8,7 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
+from tierd.base.disk import fsync_each
 from tierd.base.errors import DiskFull
 from tierd.storage.fs.posix_disk import _FULL, PosixDisk, PosixFile
 
@@ -62,6 +63,8 @@ class FailingDisk(PosixDisk):
     def fsync_file(self, path: Path) -> None:
         with self._step("fsync_file", path):
             super().fsync_file(path)
+
+    fsync_files = fsync_each
 
     def fsync_dir(self, path: Path) -> None:
         with self._step("fsync_dir", path):

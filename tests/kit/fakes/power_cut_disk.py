@@ -19,6 +19,7 @@ from random import Random
 
 from typing_extensions import Buffer
 
+from tierd.base.disk import fsync_each
 from tierd.base.errors import DiskFull
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
@@ -236,6 +237,8 @@ class PowerCutDisk:
             self.step(f"fsync {path.name}")
             size = path.stat().st_size  # FileNotFoundError, as the real one
             self._names[path].synced(size)
+
+    fsync_files = fsync_each
 
     def fsync_dir(self, path: Path) -> None:
         with self.lock:

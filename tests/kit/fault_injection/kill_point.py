@@ -169,12 +169,14 @@ def instrument_durable_steps(interceptor: StepInterceptor) -> None:
     """Route every durable step of this process through *interceptor*."""
     from tierd.archive.catalog.catalog import Catalog
     from tierd.archive.catalog.head_states import HeadStates
+    from tierd.base.disk import fsync_each
     from tierd.broker.partitions.registry import Registry
     from tierd.remote.file.multipart import FileUpload
     from tierd.remote.file.store import FileStore
     from tierd.remote.s3.store import S3Store, S3Upload
     from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
+    PosixDisk.fsync_files = fsync_each  # so that each file is a step
     for name in _DISK:
         _instrument(interceptor, PosixDisk, name, _paths(name))
     for name in _FILE:

@@ -6,18 +6,21 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
 from tierd.base.clock import Clock
+from tierd.base.time_slices import iter_slices
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.partition import Partition
-from tierd.storage.errors import FlushDeferred, StorageFailed
-from tierd.storage.log.flush import FlushJob
+from tierd.storage.errors import FlushDeferred
+from tierd.storage.log.flush import FlushJob, run_together
 
 log = logging.getLogger(__name__)
 
 FLUSH_THREADS = 8
+_PARTITIONS_PER_YIELD = 4
+"""For each of the FLUSH_THREADS tasks, which check a file even if they have nothing to flush."""
 _MAX_THREADS = 16
 """For `flush_together`."""
-_MAX_GROUP_SIZE = 100
+_MAX_GROUP_SIZE = 64
 
 
 class LogFlusher:
@@ -39,7 +42,7 @@ class LogFlusher:
         remaining = iter(partitions)
 
         async def work() -> None:
-            for partition in remaining:
+            async for partition in iter_yielding(remaining, _PARTITIONS_PER_YIELD):
                 await self._flush(partition)
 
         await asyncio.gather(*(work() for _ in range(min(FLUSH_THREADS, len(partitions)))))
@@ -51,13 +54,13 @@ class LogFlusher:
         return partition.log.recovery_point >= end
 
     async def flush_together(self, ends: Mapping[Partition, int]) -> None:
-        """Flush many logs at least up to *ends*, in few tasks. Their recovery points show the outcome."""
+        """Flush the logs of a cut at least up to *ends*, in few tasks. Their recovery points show the outcome."""
         partitions = [partition for partition, end in ends.items() if partition.log.recovery_point < end]
         group_size = min(1 + len(partitions) // _MAX_THREADS, _MAX_GROUP_SIZE)
         tasks: list[asyncio.Task[None]] = []
-        async for first in iter_yielding(range(0, len(partitions), group_size), _MAX_GROUP_SIZE // group_size):
+        async for group in iter_slices(partitions, group_size):
             if not self._is_closed:  # a fatal error ends the housekeeping early
-                tasks += self._start_group(partitions[first : first + group_size])
+                tasks += self._start_group(group)
         await asyncio.shield(asyncio.gather(*tasks))
 
     def close(self) -> None:
@@ -82,7 +85,7 @@ class LogFlusher:
 
     async def _run(self, partition: Partition, job: FlushJob) -> None:
         try:
-            await asyncio.get_running_loop().run_in_executor(self._threads, _run_jobs, [(partition, job)])
+            await asyncio.get_running_loop().run_in_executor(self._threads, _run_jobs, {partition: job})
         finally:
             del self._running[partition]
         self._apply(partition, job)
@@ -94,7 +97,7 @@ class LogFlusher:
         for partition in partitions:
             if partition in self._running or partition.deleted or partition.offline:
                 tasks.append(asyncio.create_task(self._flush(partition, force_active=True)))
-            elif (job := partition.log.unflushed(active=True)) is not None:
+            elif (job := partition.log.unflushed(active=True, rechecks_file=partition.internal)) is not None:
                 jobs[partition] = job
         task = asyncio.create_task(self._run_group(jobs))
         self._running.update(dict.fromkeys(jobs, task))
@@ -102,7 +105,7 @@ class LogFlusher:
 
     async def _run_group(self, jobs: Mapping[Partition, FlushJob]) -> None:
         try:
-            await asyncio.get_running_loop().run_in_executor(self._threads, _run_jobs, jobs.items())
+            await asyncio.get_running_loop().run_in_executor(self._threads, _run_jobs, jobs)
         finally:
             for partition in jobs:
                 del self._running[partition]
@@ -121,12 +124,12 @@ class LogFlusher:
             partition.wake()
 
 
-def _run_jobs(jobs: Iterable[tuple[Partition, FlushJob]]) -> None:
+def _run_jobs(jobs: Mapping[Partition, FlushJob]) -> None:
     """Blocking. Each job records its own outcome."""
-    for partition, job in jobs:
-        try:
-            job.run()
-        except FlushDeferred as error:
-            log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
-        except StorageFailed as error:
-            log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
+    partitions = list(jobs)
+    for at, error in run_together(list(jobs.values())).items():
+        fields = {"partition": str(partitions[at]), "why": str(error)}
+        if isinstance(error, FlushDeferred):
+            log.warning("flush postponed", extra=fields)
+        else:
+            log.error("flush failed", extra=fields)

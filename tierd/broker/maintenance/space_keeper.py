@@ -19,7 +19,7 @@ would be free above the reserve after all uploads and evictions, and do not try 
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass
 
 from tierd.base.errors import DiskFull, TierdError
@@ -58,7 +58,7 @@ class SpaceKeeper:
     def __init__(self, partitions: PartitionManager, *, evict_bytes: int | None, reserve_bytes: int) -> None:
         self.evict_bytes = evict_bytes
         """None turns the rule off."""
-        self.files_in_use: frozenset[str] = frozenset()
+        self.files_in_use: Container[str] = frozenset()
         """The paths that the cut in progress reads."""
         self._partitions = partitions
         self._reserve_bytes = reserve_bytes

@@ -37,7 +37,7 @@ Roll = Callable[[Collection[PartitionId]], Awaitable[object]]
 
 
 @dataclass(frozen=True, slots=True)
-class _Overdue:
+class Overdue:
     cursor: Cursor
     size_bytes: int
     recent_bytes: int = 0
@@ -59,16 +59,14 @@ class Backlog:
         self._tier = tier
         self._roll = roll
         self._clock = clock
-        self._deferred: list[_Overdue] = []
+        self._deferred: list[Overdue] = []
         """What did not fit into the last cut."""
         self._without_segments: Set[PartitionId] = frozenset()
         """The deferred partitions that no segment upload helps now. They are logged piece by piece."""
         self._left_out: Set[PartitionId] = frozenset()
         self._next_roll_ms: int | None = None
 
-    def choose_limits(self, cursors: Iterable[Cursor], demands: CutDemands, *, is_late: bool) -> ByteLimits:
-        """If the cut *is_late*, all batches that are not logged are overdue."""
-        found = [overdue for cursor in cursors for overdue in _find_overdue(cursor, demands, is_late)]
+    def choose_limits(self, found: Iterable[Overdue]) -> ByteLimits:
         limits = ByteLimits()
         total_bytes = 0
         has_piece = False
@@ -111,7 +109,7 @@ class Backlog:
         moving = (cursor for cursor in self.list_ends() if cursor.partition.id not in self._left_out)
         return {cursor: ends[cursor] for cursor in moving if cursor.logged_end < ends.get(cursor, 0)}
 
-    def _select_due(self) -> list[_Overdue]:
+    def _select_due(self) -> list[Overdue]:
         """Return the deferred batches, but those of a mirror that is catching up only once per `_CATCH_UP_ROLL_MS`."""
         now_ms = self._clock.monotonic_ms()
         others = [overdue for overdue in self._deferred if not overdue.is_catching_up]
@@ -122,21 +120,23 @@ class Backlog:
         return self._deferred
 
 
-def _find_overdue(cursor: Cursor, demands: CutDemands, is_late: bool) -> Iterator[_Overdue]:
-    """Yield what the limit applies to: the repetition, and the new span unless a request requires it."""
+def find_overdue(cursor: Cursor, demands: CutDemands, *, is_late: bool) -> Iterator[Overdue]:
+    """Yield what the limit applies to: the repetition, and the new span unless a request requires it.
+
+    If the cut *is_late*, all batches that are not logged are overdue.
+    """
     part = cursor.partition.id
-    log = cursor.partition.log
     if cursor.repetition is not None:
-        yield _Overdue(cursor, _measure(cursor, *cursor.find_repeated_span()), is_repeated=True)
-    is_catching_up = part in demands.catching_up and log.log_end > cursor.cut_end
-    overdue_end = log.log_end if is_late or is_catching_up else cursor.cut_end
+        yield Overdue(cursor, _measure(cursor, *cursor.find_repeated_span()), is_repeated=True)
+    is_catching_up = bool(demands.catching_up) and part in demands.catching_up and cursor.cut_end > cursor.overdue_end
+    overdue_end = cursor.cut_end if is_late or is_catching_up else cursor.overdue_end
     if overdue_end <= cursor.logged_end:
         return
     start, stop = cursor.find_new_span()
     is_required = start < demands.required_ends.get(part, 0)
     if start < overdue_end and not is_required:
         size_bytes = _measure(cursor, start, min(overdue_end, stop))
-        yield _Overdue(cursor, size_bytes, _measure(cursor, overdue_end, stop), is_catching_up=is_catching_up)
+        yield Overdue(cursor, size_bytes, _measure(cursor, overdue_end, stop), is_catching_up=is_catching_up)
 
 
 def _measure(cursor: Cursor, start: int, stop: int) -> int:
@@ -146,7 +146,7 @@ def _measure(cursor: Cursor, start: int, stop: int) -> int:
         return cursor.partition.log.size_bytes  # the cut or the segment's upload reports the error
 
 
-def _is_worth_segments(overdue: _Overdue) -> bool:
+def _is_worth_segments(overdue: Overdue) -> bool:
     cursor = overdue.cursor
     if overdue.size_bytes < MIN_SEGMENT_BYTES or cursor.partition.deleted or cursor.partition.offline:
         return False

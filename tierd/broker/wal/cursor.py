@@ -6,8 +6,11 @@ or that the local log has lost. Planning a step does not move it; `advance` does
 
 A cut takes up to two spans of a partition:
 
-    uploaded_end              logged_end        log_end
+    uploaded_end              logged_end        cut_end
     | repeated span, if any   | new span        |
+
+A step is planned a little after the instant of the cut. It has nothing beyond `cut_end`, the log end at that instant,
+whatever has been appended, uploaded or deleted since.
 
 A *repetition* logs the first span again, so that the earlier objects can be deleted or no longer have to be trusted. It
 may take several cuts. The partition's `since` rises only with the last of them, so a crash in between loses nothing.
@@ -45,14 +48,16 @@ class Step(NamedTuple):
 class Cursor:
     partition: Partition
     cut_end: int
-    """The log end at the previous cut, even if that has failed. Offsets below it that are not logged are overdue."""
+    """The log end at the last cut, even if that has failed."""
+    overdue_end: int = 0
+    """The `cut_end` before that. Offsets below it that are not logged are overdue."""
     logged_end: int = 0
     """As of the last confirmed cut."""
     repetition: Repetition | None = None
     rewinds: int = 0
     """The number of times that a mirror had shortened the log at the last cut."""
     _mark: LogMark | None = None
-    """The log's end at the last `_locate_appended`."""
+    """Where the new span of the last step has ended, if that is known."""
 
     def __post_init__(self) -> None:
         self.partition.logged_end = self.logged_end
@@ -69,20 +74,22 @@ class Cursor:
 
     @property
     def uploaded_end(self) -> int:
-        """The offset below which the partition needs no WAL."""
-        return max(self.partition.copied_to or 0, self.partition.log.log_start)
+        """The offset below which the cut needs no batches."""
+        return min(max(self.partition.copied_to or 0, self.partition.log.log_start), self.cut_end)
 
     @property
     def is_behind(self) -> bool:
-        """Whether the previous cut has left offsets unlogged."""
+        """Whether the last cut has left offsets unlogged."""
         return self.logged_end < self.cut_end
 
     def repeat(self, sequence: int) -> None:
         """Begin to log the partition again, in the objects from *sequence* on."""
         self.repetition = Repetition(start=0, stop=self.logged_end, sequence=sequence)
 
-    def follow_rewind(self, sequence: int) -> None:
+    def begin_cut(self, end: int, sequence: int) -> None:
         """Start over if a mirror has shortened the log. Its source may now send the records in other batches."""
+        self.overdue_end = self.cut_end
+        self.cut_end = end
         if self.rewinds != self.partition.rewinds:
             self.rewinds = self.partition.rewinds
             self.logged_end = 0
@@ -90,8 +97,7 @@ class Cursor:
 
     def find_new_span(self) -> Span:
         """Return the offsets that are not logged yet, and can be now."""
-        log = self.partition.log
-        stop = 0 if log.settings.remote_log_copy_disable else log.log_end
+        stop = 0 if self.partition.log.settings.remote_log_copy_disable else self.cut_end
         return self._narrow(self.logged_end, stop, passed=list_logged_gaps(self.partition))
 
     def find_repeated_span(self) -> Span:
@@ -105,6 +111,7 @@ class Cursor:
         appended = self._locate_appended(new_span) if new_bytes == UNLIMITED_BYTES else None
         if appended is None:
             ranges, logged_end = self._locate(new_span, new_bytes)
+            self._mark = _mark_range_end(ranges[-1]) if ranges else mark_end(log)
         else:
             ranges = [appended]
             logged_end = appended.stop
@@ -123,8 +130,8 @@ class Cursor:
         epoch = log.epoch_at(logged_end - 1)
         update = PartitionUpdate(
             part=self.partition.id,
-            log_start=log.log_start,
-            log_end=log.log_end,
+            log_start=min(log.log_start, self.cut_end),
+            log_end=self.cut_end,
             logged_end=logged_end,
             leader_epoch=_UNKNOWN_EPOCH if epoch is None else epoch,
             ranges=tuple(map(_describe_range, ranges)),
@@ -134,12 +141,14 @@ class Cursor:
         )
         return Step(update, repetition)
 
+    def plan_without_log(self) -> Step:
+        """Return the step of a partition that was deleted, or has gone offline or failed, since the cut."""
+        return self.plan_failure(self.partition.log.failed or "it is deleted or offline")
+
     def plan_failure(self, error: str) -> Step:
         """Return a step without ranges, for which the tierer leaves the partition out and reports *error*."""
-        partition = self.partition
-        update = PartitionUpdate(
-            part=partition.id, log_start=partition.log.log_start, log_end=self.cut_end, error=error
-        )
+        log_start = min(self.partition.log.log_start, self.cut_end)
+        update = PartitionUpdate(part=self.partition.id, log_start=log_start, log_end=self.cut_end, error=error)
         return Step(update, self.repetition)
 
     def advance(self, step: Step) -> None:
@@ -155,7 +164,7 @@ class Cursor:
         """Skip what segments have, and end before a gap that may still be filled, unless it is to be *passed*."""
         log = self.partition.log
         start = max(start, self.uploaded_end)
-        stop = min(stop, log.log_end)
+        stop = min(stop, self.cut_end)
         for gap_start, gap_stop in log.found_gaps:
             if start < gap_stop and (gap_start, gap_stop) not in passed:
                 stop = min(stop, gap_start)
@@ -193,6 +202,10 @@ def _continues(partition: Partition, stored: LoggedEnd) -> bool:
     if stored.offset <= log.log_start:
         return True
     return log.epoch_at(stored.offset - 1) == stored.leader_epoch
+
+
+def _mark_range_end(found: SegmentRange) -> LogMark | None:
+    return LogMark(found.segment, found.position + found.size_bytes, found.stop) if found.size_bytes else None
 
 
 def _describe_range(found: SegmentRange) -> LocalRange:

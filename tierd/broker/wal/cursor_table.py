@@ -1,44 +1,59 @@
 """The cursors of all archived partitions, and which of them the next cut has to visit. Event loop thread only.
 
 A cut visits only the partitions that have changed, so idle ones cost nothing. A change must not be forgotten if its cut
-fails. `plan` therefore moves the changed partitions to `_unconfirmed`, which only `confirm` clears.
+fails. `take_cut` therefore moves the changed partitions to `_unconfirmed`, which only `confirm` clears.
+
+`take_cut` only notes the log ends. `plan` and `confirm` do the rest in slices, between which clients are served.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.time_slices import iter_slices
 from tierd.broker.common.cut_listener import CutDemands
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.broker.wal.backlog import Backlog, ByteLimits
+from tierd.broker.wal.backlog import Backlog, ByteLimits, Overdue, find_overdue
 from tierd.broker.wal.cursor import Cursor, Step
 from tierd.remote.wal.cut import LoggedEnd
 from tierd.storage.log.file_ranges import UNLIMITED_BYTES
 
+_CURSORS_PER_SLICE = 200
+_STEPS_PER_SLICE = 40
 
-@dataclass(frozen=True, slots=True)
+
+class CutInterrupted(TierdError):
+    """A log no longer has what it had at the instant of the cut. The next cut takes a new instant."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CutPlan:
-    steps: dict[Cursor, Step]
-    removed: tuple[PartitionId, ...]
-    flush_ends: dict[Partition, int]
-    """The offsets up to which logs must be durable, including internal ones."""
+    """The state of the changed logs at the instant of a cut, and the steps that `plan` derives from it."""
 
-    @property
-    def paths(self) -> frozenset[str]:
-        """The files that the cut reads."""
-        return frozenset(item.path for step in self.steps.values() for item in step.update.ranges)
+    sequence: int
+    log_ends: Mapping[Partition, int]
+    rewinds: Mapping[Partition, int]
+    """`Partition.rewinds`, where it is not 0."""
+    waiting: Set[PartitionId]
+    """The partitions that were not known to continue the bucket's log."""
+    removed: tuple[PartitionId, ...]
+    steps: dict[Cursor, Step] = field(default_factory=dict)
+    flush_ends: dict[Partition, int] = field(default_factory=dict)
+    """The offsets up to which logs must be durable, including internal ones."""
+    paths: set[str] = field(default_factory=set)
+    """The files that the steps read."""
 
 
 class CursorTable:
-    """Valid for one tierer process. Call `plan` for each cut, and `confirm` if that has succeeded."""
+    """Valid for one tierer process. Call `take_cut` and `plan` for each cut, and `confirm` if that has succeeded."""
 
     def __init__(self, partitions: PartitionManager, stored: Mapping[PartitionId, LoggedEnd], sequence: int) -> None:
         self._partitions = partitions
         self._cursors: dict[PartitionId, Cursor] = {}
         self._changed: dict[Partition, None] = {}
-        """The partitions that have changed since the last `plan`. They add themselves."""
+        """The partitions that have changed since the last `take_cut`. They add themselves."""
         self._unconfirmed: dict[Partition, None] = {}
         """The partitions of failed cuts, and those that a cut has not completed."""
         self._removed: dict[PartitionId, None] = {}
@@ -69,26 +84,59 @@ class CursorTable:
             if cursor.repetition is not None:
                 cursor.repeat(sequence)
 
-    def plan(self, sequence: int, demands: CutDemands, backlog: Backlog, *, is_late: bool) -> CutPlan:
-        """Select the batches of the cut. Only `confirm` records them as logged."""
+    def take_cut(self, sequence: int) -> CutPlan:
+        """Note the state of the changed logs at this instant."""
         if self._generation != self._partitions.generation:
             self._follow_partitions({}, sequence)
         self._unconfirmed.update(self._changed)
         self._changed.clear()
-        cursors = self._list_unconfirmed_cursors()
-        for cursor in cursors:
-            cursor.follow_rewind(sequence)
-        limits = backlog.choose_limits(cursors, demands, is_late=is_late)
-        steps = {cursor: self._plan_step(cursor, limits) for cursor in cursors}
-        return CutPlan(steps=steps, removed=tuple(self._removed), flush_ends=self._list_flush_ends(steps))
+        return CutPlan(
+            sequence=sequence,
+            log_ends={partition: partition.log.log_end for partition in self._unconfirmed},
+            rewinds={partition: partition.rewinds for partition in self._unconfirmed if partition.rewinds},
+            waiting=frozenset(self._partitions.waiting),
+            removed=tuple(self._removed),
+        )
 
-    def _list_unconfirmed_cursors(self) -> list[Cursor]:
-        found = (self._cursors.get(partition.id) for partition in self._unconfirmed if self._has_begun(partition))
-        return [cursor for cursor in found if cursor is not None]
+    async def plan(self, plan: CutPlan, demands: CutDemands, backlog: Backlog, *, is_late: bool) -> None:
+        """Select the batches of the cut. Only `confirm` records them as logged. Raise CutInterrupted."""
+        cursors: list[Cursor] = []
+        overdue: list[Overdue] = []
+        async for partitions in iter_slices(plan.log_ends, _CURSORS_PER_SLICE):
+            for cursor in filter(None, [self._begin_cut(plan, partition) for partition in partitions]):
+                cursors.append(cursor)
+                if not cursor.partition.is_gone:
+                    overdue += find_overdue(cursor, demands, is_late=is_late)
+        limits = backlog.choose_limits(overdue)
+        async for piece in iter_slices(cursors, _STEPS_PER_SLICE):
+            for cursor in piece:
+                self._add_step(plan, cursor, limits)
+
+    def _begin_cut(self, plan: CutPlan, partition: Partition) -> Cursor | None:
+        """Return the cursor of a partition that gets a step."""
+        end = plan.log_ends[partition]
+        if partition.internal:  # It has no ranges, but the cut depends on its state.
+            plan.flush_ends[partition] = end
+        cursor = self._cursors.get(partition.id)
+        has_begun = end > 0 and not (plan.waiting and partition.id in plan.waiting)
+        if cursor is None or cursor.partition is not partition or not has_begun:
+            return None
+        cursor.begin_cut(end, plan.sequence)
+        return cursor
+
+    def _add_step(self, plan: CutPlan, cursor: Cursor, limits: ByteLimits) -> None:
+        partition = cursor.partition
+        if partition.rewinds != plan.rewinds.get(partition, 0):
+            raise CutInterrupted(f"the log of {partition} was shortened during the cut")
+        step = plan.steps[cursor] = self._plan_step(cursor, limits)
+        for item in step.update.ranges:
+            plan.paths.add(item.path)
+            plan.flush_ends[partition] = item.stop
 
     def _plan_step(self, cursor: Cursor, limits: ByteLimits) -> Step:
         """An error in one log must not fail the cut for the others."""
-        cursor.cut_end = cursor.partition.log.log_end
+        if cursor.partition.is_gone:
+            return cursor.plan_without_log()
         new_bytes = limits.new.get(cursor, UNLIMITED_BYTES)
         repeated_bytes = limits.repeated.get(cursor, UNLIMITED_BYTES)
         try:
@@ -97,29 +145,25 @@ class CursorTable:
             self._partitions.check_disk_error(cursor.partition, error)
             return cursor.plan_failure(str(error))
 
-    def _list_flush_ends(self, steps: Mapping[Cursor, Step]) -> dict[Partition, int]:
-        """Internal logs have no ranges, but are flushed too, because the cut depends on their state."""
-        ends = {partition: partition.log.log_end for partition in self._unconfirmed if partition.internal}
-        for cursor, step in steps.items():
-            if step.update.ranges:
-                ends[cursor.partition] = step.update.ranges[-1].stop
-        return ends
+    async def confirm(self, plan: CutPlan, left_out: Set[PartitionId]) -> None:
+        """Advance the cursors, except for the partitions that the tierer has *left_out*.
 
-    def confirm(self, plan: CutPlan, left_out: Set[PartitionId]) -> None:
-        """Advance the cursors, except for the partitions that the tierer has *left_out*."""
+        If it is cancelled, the next cut repeats the steps of the other cursors, as after a failure.
+        """
+        unconfirmed: dict[Partition, None] = {}
+        behind = set()
+        async for cursors in iter_slices(plan.steps, _CURSORS_PER_SLICE):
+            for cursor in cursors:
+                is_left_out = bool(left_out) and cursor.partition.id in left_out
+                if not is_left_out:
+                    cursor.advance(plan.steps[cursor])
+                if cursor.is_behind:
+                    behind.add(cursor.partition.id)
+                if is_left_out or cursor.is_behind or cursor.repetition is not None:
+                    unconfirmed[cursor.partition] = None
         self._removed.clear()
-        self._unconfirmed = {}
-        for cursor, step in plan.steps.items():
-            is_left_out = step.update.part in left_out
-            if not is_left_out:
-                cursor.advance(step)
-            if is_left_out or cursor.is_behind or cursor.repetition is not None:
-                self._unconfirmed[cursor.partition] = None
-        self.behind = {cursor.partition.id for cursor in plan.steps if cursor.is_behind}
-
-    def _has_begun(self, partition: Partition) -> bool:
-        """Return whether the log has had a record, and is known to continue the bucket's."""
-        return partition.log.log_end > 0 and partition.id not in self._partitions.waiting
+        self._unconfirmed = unconfirmed
+        self.behind = behind
 
     def _follow_partitions(self, stored: Mapping[PartitionId, LoggedEnd], sequence: int) -> None:
         """Give each archived partition a cursor, and have archived and internal ones report their changes."""

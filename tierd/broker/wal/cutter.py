@@ -3,7 +3,8 @@
 `tiering/wal/writer.py` explains the whole rule and its terms. This module keeps three invariants:
 
 - A cut is one instant. The log ends and the contributions of all `CutListener`s are read without an `await` between
-  them. Otherwise a cut could have a group's offset without the records that were produced before it.
+  them. Otherwise a cut could have a group's offset without the records that were produced before it. All other
+  work per partition runs in slices, so that thousands of partitions do not delay the clients.
 - The tierer gets only flushed batches, so a power failure cannot free an offset that the WAL has.
 - Progress is recorded only when the tierer has confirmed the cut. Each cut is planned from the last confirmed one, so
   the cut after a failure starts at the same offsets as the failed one.
@@ -227,10 +228,12 @@ class WalCutter:
         cut_ms = self._clock.now_ms()
         listener_demands = [listener.on_cut(is_full=self._needs_full_sections) for listener in self.listeners]
         demands = reduce(CutDemands.merge, listener_demands, CutDemands())
-        plan = self._plan(cursors, demands)
-        self._space_keeper.files_in_use = plan.paths
+        is_late = self._clock.monotonic_ms() > self._attempted_ms + self._interval_ms + _LATE_MS
+        plan = self._take_cut(cursors)
 
-        # Step 2. Clients may append again from here on, but the plan no longer grows.
+        # Step 2. Clients may append again from here on, but the cut no longer grows.
+        self._space_keeper.files_in_use = plan.paths
+        await cursors.plan(plan, demands, self._backlog, is_late=is_late)
         await self._flush(plan)
 
         # Steps 3 and 4, the upload and the claim check, run in the tierer.
@@ -265,15 +268,13 @@ class WalCutter:
             self._needs_full_sections = True
         return self._cursors
 
-    def _plan(self, cursors: CursorTable, demands: CutDemands) -> CutPlan:
-        """Select the batches of the cut. It satisfies all requests for a cut so far."""
+    def _take_cut(self, cursors: CursorTable) -> CutPlan:
+        """Note the log ends. This satisfies all requests for a cut so far."""
         self._requested.clear()
-        now_ms = self._clock.monotonic_ms()
-        is_late = now_ms > self._attempted_ms + self._interval_ms + _LATE_MS
-        self._attempted_ms = now_ms
+        self._attempted_ms = self._clock.monotonic_ms()
         cursors.repeat(self._to_repeat, self._sequence)
         self._to_repeat = {}
-        return cursors.plan(self._sequence, demands, self._backlog, is_late=is_late)
+        return cursors.take_cut(self._sequence)
 
     async def _flush(self, plan: CutPlan) -> None:
         """Make the batches of *plan* durable on the local disks.
@@ -284,19 +285,18 @@ class WalCutter:
         await self._flusher.flush_together(plan.flush_ends)
         unflushed = {partition for partition, end in plan.flush_ends.items() if partition.log.recovery_point < end}
         for partition in unflushed:
-            is_out_of_service = partition.log.failed or partition.deleted or partition.offline
-            if not is_out_of_service:
+            if not (partition.log.failed or partition.is_gone):
                 raise FlushDeferred(f"the flush of {partition.log.directory} is deferred")
         for cursor, step in plan.steps.items():
             if cursor.partition in unflushed:
-                plan.steps[cursor] = cursor.plan_failure(cursor.partition.log.failed or "it is deleted or offline")
+                plan.steps[cursor] = cursor.plan_without_log()
             elif step.update.passes_gap:  # The tierer must publish the gap before it logs later offsets.
                 cursor.partition.notify_tierer(self._tier)
 
     async def _confirm(self, cursors: CursorTable, plan: CutPlan, cut: Cut, result: CutResult) -> None:
         """Advance the cursors, and then notify the listeners, which acknowledge the waiting requests."""
         left_out = set(result.left_out)
-        cursors.confirm(plan, left_out)
+        await cursors.confirm(plan, left_out)
         self._confirmed_ms = self._attempted_ms
         if result.position is None:  # No object was written, so its number is still free.
             self._sequence = cut.sequence

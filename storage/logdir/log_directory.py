@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -55,6 +55,12 @@ FREQUENT_CHECKPOINTS = (file_names.REPLICATION_CHECKPOINT, file_names.CLEANER_CH
 RARE_CHECKPOINTS = (file_names.RECOVERY_POINT_CHECKPOINT, file_names.LOG_START_CHECKPOINT)
 """These are also written immediately when an operation depends on them."""
 CHECKPOINTS = (*FREQUENT_CHECKPOINTS, *RARE_CHECKPOINTS)
+_CHECKPOINT_WRITE_ORDER = (
+    file_names.LOG_START_CHECKPOINT,
+    file_names.RECOVERY_POINT_CHECKPOINT,
+    file_names.REPLICATION_CHECKPOINT,
+    file_names.CLEANER_CHECKPOINT,
+)
 
 NO_TOPIC_ID = "its partition.metadata is missing or corrupt, and its topic id is unknown"
 _NO_BROKER_EPOCH = -1
@@ -382,28 +388,28 @@ class LogDirectory:
 
     def checkpoint_job(self, files: Collection[str] = CHECKPOINTS) -> Callable[[], None]:
         """Capture the contents of the checkpoint *files*. The result writes those that changed, in any thread."""
-        points = {tp: partition_log.recovery_point for tp, partition_log in self.logs.items()}
-        marks = {tp: partition_log.high_watermark for tp, partition_log in self.logs.items()}
-        starts = self.starts.rows()
-        cleaned = {
-            tp: to for tp, partition_log in self.logs.items() if (to := partition_log.compaction.cleaned_to) is not None
-        }
-        prepared = [
-            self._files.prepare(name, {**self._kept_rows.get(name, {}), **rows})
-            for name, rows in (
-                (file_names.LOG_START_CHECKPOINT, starts),
-                (file_names.RECOVERY_POINT_CHECKPOINT, points),
-                (file_names.REPLICATION_CHECKPOINT, marks),
-                (file_names.CLEANER_CHECKPOINT, cleaned),
-            )
-            if name in files and (name != file_names.CLEANER_CHECKPOINT or rows or self._files.known(name))
-        ]
+        prepared = []
+        for name in _CHECKPOINT_WRITE_ORDER:
+            if name in files:
+                rows = self._list_checkpoint_rows(name)
+                if name != file_names.CLEANER_CHECKPOINT or rows or self._files.known(name):
+                    prepared.append(self._files.prepare(name, {**self._kept_rows.get(name, {}), **rows}))
 
         def write() -> None:
             for file in prepared:
                 file.write()
 
         return write
+
+    def _list_checkpoint_rows(self, name: str) -> Mapping[TopicPartition, int]:
+        logs = self.logs.items()
+        if name == file_names.LOG_START_CHECKPOINT:
+            return self.starts.rows()
+        if name == file_names.RECOVERY_POINT_CHECKPOINT:
+            return {tp: partition_log.recovery_point for tp, partition_log in logs}
+        if name == file_names.REPLICATION_CHECKPOINT:
+            return {tp: partition_log.high_watermark for tp, partition_log in logs}
+        return {tp: to for tp, partition_log in logs if (to := partition_log.compaction.cleaned_to) is not None}
 
     def write_checkpoints(self) -> None:
         """Durably write all checkpoints. Raises DiskFull, OSError."""

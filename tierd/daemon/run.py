@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 from typing import TYPE_CHECKING, Any
 
 from tierd.base.clock import SystemClock
@@ -55,6 +56,8 @@ log = logging.getLogger(__name__)
 
 _STATUS_INTERVAL_S = 5.0
 _STDERR = 2
+_SWITCH_INTERVAL_S = 0.0005
+"""After each system call, the event loop may wait this long for a thread that encodes a checkpoint or a response."""
 
 
 def run(settings: Settings, load_settings: SettingsLoader, early_start: EarlyStart, flags: StartFlags) -> int:
@@ -71,6 +74,7 @@ def run(settings: Settings, load_settings: SettingsLoader, early_start: EarlySta
     def reload() -> Settings:
         return with_adopted_node_id(load_settings())
 
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
     FullCollectionPolicy(SystemClock()).install()
     daemon = _Daemon(with_adopted_node_id(settings), reload, flags)
     code = early_start.run(daemon.main)

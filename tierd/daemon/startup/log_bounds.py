@@ -3,13 +3,15 @@
 import asyncio
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.time_slices import iter_slices
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.offline import NO_DIRECTORY
+from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import Registry
 from tierd.storage.format.checkpoint_files import encode_checkpoint, parse_epochs, read_checkpoint
 from tierd.storage.format.file_names import (
@@ -28,6 +30,7 @@ log = logging.getLogger(__name__)
 _KEY = "log_bounds"
 _CLOSED_EPOCH = "log_bounds.closed_epoch"
 _EMPTY = LogBounds()
+_PARTITIONS_PER_SLICE = 200
 
 
 class LogBoundsRecord:
@@ -113,13 +116,29 @@ class LogBoundsRecord:
 
     def capture(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
         """Return the current bounds. Offline partitions and those that have not begun keep the recorded ones."""
-        current = {
-            partition.id: LogBounds(partition.log.log_start, max(partition.log.high_watermark, partition.fetched_end))
-            for partition in partitions
-            if (partition.log.log_end or partition.fetched_end) and partition.id not in partitions.waiting
-        }
-        current |= {part: self.bounds[part] for part in partitions.waiting if part in self.bounds}
+        return self._capture_online(partitions, partitions.waiting) | self.capture_offline(partitions)
+
+    async def capture_yielding(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
+        """Like `capture`, but let clients be served meanwhile. The bounds need not be of one instant."""
+        current: dict[PartitionId, LogBounds] = {}
+        async for piece in iter_slices(partitions, _PARTITIONS_PER_SLICE):
+            current |= self._capture_online(piece, partitions.waiting)
         return current | self.capture_offline(partitions)
+
+    def _capture_online(
+        self, partitions: Iterable[Partition], waiting: Set[PartitionId]
+    ) -> dict[PartitionId, LogBounds]:
+        found = {}
+        for partition in partitions:
+            local_log = partition.log
+            if waiting and partition.id in waiting:
+                if partition.id in self.bounds:
+                    found[partition.id] = self.bounds[partition.id]
+            elif local_log.log_end or partition.fetched_end:
+                found[partition.id] = LogBounds(
+                    local_log.log_start, max(local_log.high_watermark, partition.fetched_end)
+                )
+        return found
 
     def capture_offline(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
         found = {}

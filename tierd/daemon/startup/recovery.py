@@ -410,7 +410,7 @@ class Recovery:
         is_finished = False
         while True:
             await asyncio.sleep(RECORD_INTERVAL_S)
-            if (current := self.bounds.capture(self.partitions)) != self.bounds.bounds:
+            if (current := await self.bounds.capture_yielding(self.partitions)) != self.bounds.bounds:
                 self._runtime_ends.follow_partitions(self.partitions)
                 await asyncio.to_thread(self.bounds.try_save, current)
             is_held = self.tierer is not None and self.tierer.claim.state is ClaimState.HELD

@@ -43,6 +43,7 @@ class RuntimeEnds:
         self._holder_id = holder_id
         self._cluster_digest = hashlib.sha256(cluster_id.encode()).digest()
         self._positions: dict[PartitionId, int] = {}
+        self._followed_version: tuple[int, int, int] | None = None
         self._path: Path
         self._memory: mmap.mmap | None = None
 
@@ -79,6 +80,10 @@ class RuntimeEnds:
 
     def follow_partitions(self, partitions: PartitionManager) -> None:
         """Add the rows of new partitions without appends. Clear those of deleted ones, whose records are no loss."""
+        version = partitions.generation, len(partitions), len(partitions.waiting)
+        if version == self._followed_version:
+            return
+        self._followed_version = version
         for partition in partitions:
             if partition.id not in self._positions and partition.id not in partitions.waiting:
                 self.update(partition)

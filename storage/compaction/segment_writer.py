@@ -50,8 +50,8 @@ class CleanedSegmentWriter:
     def finish(self, append_ms: int) -> None:
         """Make the segment and its indexes durable, with *append_ms* as its mtime. Raises DiskFull, OSError."""
         self._write()
-        self._file.fsync()
         self._disk.set_mtime(self._path(Suffix.LOG), append_ms)
+        self._file.fsync()
         self.close()
         self._builder.note_time()
         contents = {

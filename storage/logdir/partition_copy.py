@@ -125,10 +125,10 @@ class PartitionCopy:
                         raise CorruptFile(str(self.source / name), known.size_bytes, f"expected a file of {size} bytes")
                     self._write(file, chunk, known.size_bytes)
                     known.size_bytes += len(chunk)
+                self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
                 file.fsync()
             finally:
                 file.close()
-        self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
         return size - start
 
     def _copy_small_file(self, name: str, stat: os.stat_result) -> None:
@@ -148,10 +148,10 @@ class PartitionCopy:
                         break
                     self._write(file, chunk, position)
                 file.truncate(stat.st_size)
+                self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
                 file.fsync()
             finally:
                 file.close()
-        self._disk.set_mtime(self.target / name, stat.st_mtime_ns // 1_000_000)
 
     @contextmanager
     def _open_source(self, name: str) -> Iterator[int]:

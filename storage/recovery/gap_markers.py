@@ -173,8 +173,8 @@ class GapMarkerWriter:
         with closing(self.disk.open(path)) as file:
             file.pwrite(markers, extent.valid_bytes)
             file.truncate(extent.valid_bytes + len(markers))
+            self.disk.set_mtime(path, append_ms)
             file.fsync()
-        self.disk.set_mtime(path, append_ms)
 
     def _read_index(self, base: int) -> list[AbortedEntry]:
         path = self.directory / segment_file(base, Suffix.TXN_INDEX)

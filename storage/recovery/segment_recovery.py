@@ -58,10 +58,10 @@ def truncate_segment(
         if inode is not None and os.fstat(file.fd).st_ino != inode:
             raise CorruptFile(str(path), position, "the file was replaced before it could be truncated")
         file.truncate(position)
+        disk.set_mtime(path, segment.append_ms)
         file.fsync()  # the flushed offset may be here, so bytes that reappear after a crash would not be checked
     finally:
         file.close()
-    disk.set_mtime(path, segment.append_ms)
     return None if kept is None else Truncation(segment.base, next_offset, position, size_bytes - position, reason)
 
 

@@ -172,6 +172,38 @@ def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool) 
     assert steps > 50
 
 
+def trace_restore(restoring: RestoreHarness) -> list[str]:
+    """Restore with one thread, so that every run has the same steps, and return those."""
+    restoring.threads = 1
+    restoring.disk = disk = PowerCutDisk(restoring.target)
+    restoring()
+    return disk.trace
+
+
+def test_segment_keeps_its_mtime_if_a_power_failure_undoes_its_markers(tmp_path: Path) -> None:
+    restoring = for_kafka(tmp_path, interleaved(), (0, 3), (5, 9))
+    steps, first = trace_restore(restoring), restoring.target / "t-0" / file_names.log_file(0)
+    expected = files(restoring.target), first.stat().st_mtime_ns
+    shutil.rmtree(restoring.target / "t-0")
+    for path in restoring.target.iterdir():
+        path.unlink()
+    restoring.disk = disk = PowerCutDisk(restoring.target, dies_at=steps.index("truncate") + 1)
+    with pytest.raises(PowerCut):
+        restoring()
+    disk.power_on()
+    disk.fsync_dir(restoring.target)  # the partition's directory survives
+    disk.lose_unsynced()
+    restoring.disk = PosixDisk()
+    restoring()
+    assert all(progress.segments < 2 for progress in restoring.seen), "the first segment is reused"
+    assert (files(restoring.target), first.stat().st_mtime_ns) == expected
+
+
+def test_mtime_is_synced_with_the_markers(tmp_path: Path) -> None:
+    steps = trace_restore(for_kafka(tmp_path, interleaved(), (0, 3), (5, 9)))
+    assert steps[steps.index("truncate") :][:3] == ["truncate", f"set_mtime {file_names.log_file(0)}", "fsync"]
+
+
 @pytest.mark.parametrize("ranges", [[(0, 9)], [(0, 3), (5, 9)], [(0, 3), (5, 7)]])
 def test_directory_that_an_earlier_release_finished_gets_its_markers(
     tmp_path: Path, ranges: list[tuple[int, int]]

@@ -72,6 +72,18 @@ def is_restored(folder: Path, prefix: SegmentPrefix) -> bool:
     return all(entry.marker_offset < prefix.stop for entry in read_txn_index(folder / _name(prefix, Suffix.TXN_INDEX)))
 
 
+def restore_mtime(disk: Disk, path: Path, prefix: SegmentPrefix) -> bool:
+    """Set the mtime of the log at *path* to its append time. Return whether it has changed and needs an fsync.
+
+    Retention uses the mtime for records without timestamps, and it limits the timestamps of added markers.
+    """
+    append_ms = prefix.segment.append_ms
+    if append_ms <= 0 or path.stat().st_mtime_ns == append_ms * 1_000_000:
+        return False
+    disk.set_mtime(path, append_ms)
+    return True
+
+
 def fetch_segment(
     bucket: Bucket,
     disk: Disk,
@@ -163,8 +175,7 @@ def _write_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: dict
 def _install_files(disk: Disk, log_path: Path, prefix: SegmentPrefix, others: Sequence[Path]) -> None:
     """Sync the temporary `.log` and the segment's other files, and then give the `.log` its final name."""
     folder = log_path.parent
-    if prefix.segment.append_ms > 0:  # retention uses the mtime for records without timestamps
-        disk.set_mtime(log_path, prefix.segment.append_ms)
+    restore_mtime(disk, log_path, prefix)
     for path in (log_path, *others):
         disk.fsync_file(path)
     disk.fsync_dir(folder)  # after a power failure, a `.log` with its final name must have its indexes

@@ -8,6 +8,7 @@ from pathlib import Path
 from tierd.base.disk import Disk, write_atomically
 from tierd.storage.format.file_names import TMP, Suffix, log_file, segment_file
 from tierd.storage.format.segment_scan import pread, scan_segment
+from tierd.tiering.download.segment_download import restore_mtime
 from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tiering.upload.index_files import rebuild_indexes
 
@@ -28,9 +29,8 @@ def replace_batches(disk: Disk, folder: Path, prefix: SegmentPrefix, batches: Ma
             if batch.nbytes:
                 target.pwrite(batch, size_bytes)
                 size_bytes += batch.nbytes
+        restore_mtime(disk, temporary, prefix)
         target.fsync()
-    if prefix.segment.append_ms > 0:
-        disk.set_mtime(temporary, prefix.segment.append_ms)
     disk.replace(temporary, path)
     disk.fsync_dir(folder)
     view = replace(prefix.segment.view, next_base=prefix.stop, size_bytes=size_bytes)

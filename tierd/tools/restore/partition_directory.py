@@ -44,6 +44,7 @@ from tierd.tiering.download.markerless_transactions import (
     read_unknown,
     remove_markerless,
 )
+from tierd.tiering.download.segment_download import restore_mtime
 from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tools.restore.abort_markers import AbortMarkerWriter
 from tierd.tools.restore.control_batches import empty_foreign_controls
@@ -171,6 +172,9 @@ class PartitionDirectory:
         prefixes = [item for item in self.plan.prefixes if item.base not in self.failed]
         bases, ends = [item.base for item in prefixes], [item.stop for item in prefixes]
         self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
+        for prefix in prefixes:  # a power failure can undo an earlier run's append, but keep the mtime that it caused
+            if restore_mtime(disk, path := self.path / log_file(prefix.base), prefix):
+                disk.fsync_file(path)
         prefixes = remove_markerless(disk, self.path, prefixes)
         if self.is_for_kafka:
             prefixes = [empty_foreign_controls(disk, self.path, prefix) for prefix in prefixes]

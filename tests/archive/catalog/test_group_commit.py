@@ -36,13 +36,15 @@ class Database:
             work(db)
         return self.values()
 
-    def write_together(self, first: Write, *others: Write, durable: bool = True) -> list[Future[list[object]]]:
+    def write_together(
+        self, first: Write, *others: Write, durable: bool = True, others_durable: bool = True
+    ) -> list[Future[list[object]]]:
         """Run *first*, and let it finish only when all *others* are waiting for it."""
         futures = []
         with ThreadPoolExecutor(1 + len(others)) as threads:
 
             def lead(db: sqlite3.Connection) -> None:
-                futures.extend(threads.submit(self.write, work) for work in others)
+                futures.extend(threads.submit(self.write, work, durable=others_durable) for work in others)
                 while len(self.committer._waiting) < len(others):
                     time.sleep(0.001)
                 first(db)
@@ -63,17 +65,26 @@ def insert(value: object) -> Write:
     return lambda db: db.execute("INSERT INTO t VALUES (?)", (value,))
 
 
-def test_concurrent_writers_share_one_commit_and_return_after_it(database: Database) -> None:
-    futures = database.write_together(*map(insert, range(10)))
+@pytest.mark.parametrize("durable", [True, False])
+def test_concurrent_writers_share_one_commit_and_return_after_it(database: Database, durable: bool) -> None:
+    futures = database.write_together(*map(insert, range(10)), durable=durable, others_durable=durable)
     assert [future.result() for future in futures] == [list(range(10))] * 10
     assert database.statements.count("COMMIT") == 1
 
 
-def test_failing_writer_undoes_only_its_own_changes(database: Database) -> None:
-    def fail(db: sqlite3.Connection) -> None:
-        insert(2)(db)
-        raise ValueError("no")
+def fail(db: sqlite3.Connection) -> None:
+    insert(2)(db)
+    raise ValueError("no")
 
+
+def test_first_writer_is_undone_without_a_savepoint(database: Database) -> None:
+    failed, other = database.write_together(fail, insert(3))
+    assert isinstance(failed.exception(), ValueError)
+    assert other.result() == [3]
+    assert "SAVEPOINT writer" not in database.statements
+
+
+def test_failing_writer_undoes_only_its_own_changes(database: Database) -> None:
     first, failed, last = database.write_together(insert(1), fail, insert(3))
     assert isinstance(failed.exception(), ValueError)
     assert (first.exception(), last.exception(), database.values()) == (None, None, [1, 3])

@@ -25,8 +25,8 @@ class _Transaction:
 class SqliteGroupCommitter:
     """Runs atomic, durable writes on one connection. Thread-safe.
 
-    Each writer runs in a savepoint. It leaves the transaction open if another writer is waiting, and the last one
-    commits. A writer without company therefore commits at once.
+    A writer leaves the transaction open if another writer is waiting, and the last one commits. A writer without
+    company therefore commits at once. Those that join a transaction run in a savepoint.
     """
 
     def __init__(self, db: sqlite3.Connection, path: Path, on_end: Callable[[], None] = lambda: None) -> None:
@@ -48,7 +48,7 @@ class SqliteGroupCommitter:
         Unless they are *durable*, a power failure before the next durable write may undo them.
         An exception in the block undoes only its own changes. Raises the errors of `translate_errors`.
         """
-        with self._turn(durable) as transaction, translate_errors(self._path), self._savepoint():
+        with self._turn(durable) as transaction, translate_errors(self._path), self._undo_on_error(transaction):
             yield self._db
         transaction.ended.wait()
         if transaction.error is not None:
@@ -65,6 +65,8 @@ class SqliteGroupCommitter:
         """Hold the lock and join the open transaction. Afterwards commit it, unless a waiting writer will."""
         self._acquire()
         try:
+            if durable and self._open is not None and not self._open.durable:
+                self._end()
             if self._open is None:
                 self._open = self._begin(durable)
             self._open.writers += 1
@@ -75,7 +77,7 @@ class SqliteGroupCommitter:
             self._end()
             raise
         else:
-            if not self._waiting or not self._open.durable or self._open.writers >= MAX_WRITERS:
+            if not self._waiting or self._open.writers >= MAX_WRITERS:
                 self._end()
         finally:
             self._lock.release()
@@ -101,12 +103,16 @@ class SqliteGroupCommitter:
         self._waiting.discard(thread_id)
 
     @contextmanager
-    def _savepoint(self) -> Iterator[None]:
-        self._db.execute("SAVEPOINT writer")
+    def _undo_on_error(self, transaction: _Transaction) -> Iterator[None]:
+        is_first = transaction.writers == 1
+        if not is_first:
+            self._db.execute("SAVEPOINT writer")
         try:
             yield
         except BaseException:
-            if self._db.in_transaction:
+            if is_first:
+                self._db.rollback()
+            elif self._db.in_transaction:
                 self._undo_writer()
             raise
         # The savepoint is not released: COMMIT does that, and ROLLBACK TO finds the latest one of its name.

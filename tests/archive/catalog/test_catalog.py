@@ -1,8 +1,10 @@
 """The catalog's segment states, lookups, persistence and schema check."""
 
 import sqlite3
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -169,3 +171,15 @@ def test_newer_schema_is_refused(tmp_path: Path) -> None:
     db.close()
     with pytest.raises(StartRefused, match="newer tierd"):
         Catalog.open(tmp_path / "c")
+
+
+def test_empty_partition_is_not_queried_again_until_it_has_a_row(tmp_path: Path) -> None:
+    with closing(Catalog.open(tmp_path / "c")) as catalog:
+        assert catalog.segments(PART) == []
+        with patch.object(catalog, "_rows", side_effect=AssertionError):
+            assert (catalog.last(PART), catalog.covering(PART, 0), catalog.views(PART)) == (None, None, [])
+            assert catalog.segments(PART, CopyState.COPY_STARTED) == catalog.segments_between(PART, 0) == []
+        catalog.mark_copy_started(replace(segment(0), state=CopyState.COPY_STARTED))
+        assert len(catalog.segments(PART, CopyState.COPY_STARTED)) == 1
+        catalog.mark_copy_finished(segment(0))
+        assert catalog.covering(PART, 0) == segment(0).remote

@@ -14,15 +14,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from tierd.archive.catalog import segment_lifecycle
+from tierd.archive.catalog import expiry_records, segment_lifecycle
 from tierd.archive.catalog.erased_offsets import ErasedOffsets
 from tierd.archive.catalog.expiry_records import ExpiryRecords, forget_expiry
 from tierd.archive.catalog.gap_records import DroppedOffsets, OffsetRanges, subtract_committed
 from tierd.archive.catalog.group_commit import SqliteGroupCommitter
 from tierd.archive.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
-from tierd.archive.catalog.partition_cache import Key, PartitionCache
-from tierd.archive.catalog.range_cache import SegmentRangeCache
+from tierd.archive.catalog.range_cache import Key, SegmentRangeCache
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.row_cache import RowCache
 from tierd.archive.catalog.schema import (
     ADOPTED,
     COLUMNS,
@@ -41,6 +41,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers
+from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.status.views import RemotePartition
@@ -65,6 +66,8 @@ _PREFIX = "key_prefix"
 IN_MEMORY = Path(":memory:")
 """A database with this path is private to its connection."""
 _MAX_VARIABLES = 10_000
+_MAX_CACHED_ROWS = 512
+"""Topics and expiry records are cached for the uploads in progress, and not for every partition."""
 _MARKS = ", ".join("?" * len(COLUMNS.split(",")))
 _SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
 _VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
@@ -95,7 +98,13 @@ class Catalog:
         self._db = connection
         self._path = path
         with translate_errors(path, opening=True):
-            self._partition_cache = PartitionCache(connection)
+            self._partition_cache = RowCache[Key, CatalogPartition](connection, "partitions", ("topic_id", "partition"))
+            self._topic_cache = RowCache[tuple[bytes], tuple[TopicState, bool]](
+                connection, "topics", ("topic_id",), max_rows=_MAX_CACHED_ROWS
+            )
+            self._expiry_cache = RowCache[tuple[str], Expiry](
+                connection, "meta", ("key",), key_prefix=expiry_records.KEY_PREFIX, max_rows=_MAX_CACHED_ROWS
+            )
             self._range_cache = SegmentRangeCache(connection)
         self._totals = SegmentTotals(self._rows, self._range_cache)
         self._committer = SqliteGroupCommitter(connection, path, self._on_transaction_end)
@@ -112,7 +121,7 @@ class Catalog:
         self.dropped = DroppedOffsets(self.get(_DROPPED))
         self.heads = HeadStates(self._rows, self._commit)
         self.erased = ErasedOffsets(self._rows, self._commit)
-        self.expiries = ExpiryRecords(self._rows, self._commit)
+        self.expiries = ExpiryRecords(self._rows, self._commit, self._expiry_cache)
 
     @classmethod
     def open(cls, path: Path) -> Self:
@@ -144,8 +153,8 @@ class Catalog:
         return self._committer.write(durable=durable)
 
     def _on_transaction_end(self) -> None:
-        self._partition_cache.on_transaction_end()
-        self._range_cache.on_transaction_end()
+        for cache in (self._partition_cache, self._topic_cache, self._expiry_cache, self._range_cache):
+            cache.on_transaction_end()
 
     def _rows(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         if self._reader is None:
@@ -176,6 +185,11 @@ class Catalog:
     def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
         return [from_row(row) for row in self._rows(_SELECT + where, values)]
 
+    def _segments_of(self, part: PartitionId, condition: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
+        """Select from one partition's rows. A new partition is searched many times before its first upload."""
+        key = _key(part)
+        return [] if self._totals.is_known_empty(key) else self._segments(_OF + condition, (*key, *values))
+
     def use_prefix(self, keys: Keys) -> None:
         """Rewrite the object keys of all segments if the archive has been relocated to another prefix."""
         if self.get(_PREFIX) == keys.prefix:
@@ -196,12 +210,12 @@ class Catalog:
 
     # --- lookups for readers (SegmentSource) -------------------------------------------------------------------------
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        where = _OF + _READABLE + "AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1"
-        found = self._segments(where, (*_key(part), offset, offset))
+        condition = _READABLE + "AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1"
+        found = self._segments_of(part, condition, (offset, offset))
         return found[0].remote if found else None
 
     def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        found = self._segments(_OF + _READABLE + "AND base >= ? ORDER BY base LIMIT 1", (*_key(part), offset))
+        found = self._segments_of(part, _READABLE + "AND base >= ? ORDER BY base LIMIT 1", (offset,))
         return found[0].remote if found else None
 
     def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
@@ -214,16 +228,20 @@ class Catalog:
     # --- segments ----------------------------------------------------------------------------------------------------
     def segments(self, part: PartitionId, state: CopyState | None = None) -> list[CatalogSegment]:
         """Return the partition's rows in offset order, optionally only those in *state*."""
+        if self._totals.is_known_empty(_key(part)):
+            return []
         if state is None:
-            return self._segments(_OF + "ORDER BY base", _key(part))
+            if not (rows := self._segments_of(part, "ORDER BY base")):
+                self._totals.list_blocks(_key(part))  # so that it is known to be empty
+            return rows
         if state is CopyState.COPY_FINISHED:
-            return self._segments(_OF + _READABLE + "ORDER BY base", _key(part))
+            return self._segments_of(part, _READABLE + "ORDER BY base")
         where = _UNFINISHED + "AND topic_id = ? AND partition = ? ORDER BY base"
         return self._segments(where, (int(state), *_key(part)))
 
     def segments_between(self, part: PartitionId, start: int, stop: int = MAX_OFFSET) -> list[CatalogSegment]:
         """Return the rows, in any state, whose base offset is in [start, stop), ascending."""
-        return self._segments(_OF + "AND base >= ? AND base < ? ORDER BY base", (*_key(part), start, stop))
+        return self._segments_of(part, "AND base >= ? AND base < ? ORDER BY base", (start, stop))
 
     def digest_segments(self, part: PartitionId, start: int, stop: int) -> bytes:
         """Return a digest of the ids and key ids of the committed segments whose base offset is in [start, stop)."""
@@ -237,7 +255,7 @@ class Catalog:
 
     def committed_exactly(self, part: PartitionId, base: int, next_base: int) -> list[CatalogSegment]:
         """Return the committed segments whose offset range is [base, next_base)."""
-        return self._segments(_OF + _READABLE + "AND base = ? AND next_base = ?", (*_key(part), base, next_base))
+        return self._segments_of(part, _READABLE + "AND base = ? AND next_base = ?", (base, next_base))
 
     def committed(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
         """Return the committed segments that overlap [start, stop), ascending."""
@@ -248,6 +266,8 @@ class Catalog:
 
     def views(self, part: PartitionId, *, below: int = MAX_OFFSET) -> list[SegmentView]:
         """Return summaries of the committed segments, ascending. This is ten times cheaper than reading full rows."""
+        if self._totals.is_known_empty(_key(part)):
+            return []
         query = _VIEWS + _OF + _READABLE + "AND base < ? ORDER BY base"
         return [_view(row) for row in self._rows(query, (*_key(part), below))]
 
@@ -287,7 +307,7 @@ class Catalog:
 
     def last(self, part: PartitionId) -> CatalogSegment | None:
         """Return the committed segment with the highest base offset, even if retention has released it for deletion."""
-        found = self._segments(_OF + _READABLE + "ORDER BY base DESC LIMIT 1", _key(part))
+        found = self._segments_of(part, _READABLE + "ORDER BY base DESC LIMIT 1")
         return found[0] if found else None
 
     def key_uses(self) -> dict[str, tuple[int, int]]:
@@ -464,7 +484,7 @@ class Catalog:
         return [_partition(row) for row in self._rows(_PARTITIONS + where)]
 
     def released_before(self, part: PartitionId, limit_ms: int) -> list[CatalogSegment]:
-        return self._segments(_OF + _NOT_KEPT + "AND released_ms <= ? ORDER BY base", (*_key(part), limit_ms))
+        return self._segments_of(part, _NOT_KEPT + "AND released_ms <= ? ORDER BY base", (limit_ms,))
 
     # --- partitions --------------------------------------------------------------------------------------------------
     def partitions(self) -> list[CatalogPartition]:
@@ -619,7 +639,10 @@ class Catalog:
 
     def topic(self, topic_id: Uuid) -> tuple[TopicState, bool] | None:
         """Return the topic and whether its topic file is dirty."""
-        rows = self._rows(_TOPICS + "WHERE topic_id = ?", (topic_id.raw,))
+        return self._topic_cache.get((topic_id.raw,), self._query_topic)
+
+    def _query_topic(self, key: tuple[bytes]) -> tuple[TopicState, bool] | None:
+        rows = self._rows(_TOPICS + "WHERE topic_id = ?", key)
         return (_topic(rows[0]), bool(rows[0][7])) if rows else None
 
     def topics(self, *, dirty: bool = False) -> list[TopicState]:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from tierd.archive.catalog.head_states import Commit
+from tierd.archive.catalog.row_cache import RowCache
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId
@@ -26,12 +27,18 @@ class ExpiryRecords:
     A record may end above the log start offset, because it is written before that moves.
     """
 
-    def __init__(self, query: Callable[[str, Sequence[Any]], list[tuple[Any, ...]]], commit: Commit) -> None:
+    def __init__(
+        self,
+        query: Callable[[str, Sequence[Any]], list[tuple[Any, ...]]],
+        commit: Commit,
+        cache: RowCache[tuple[str], Expiry],
+    ) -> None:
         self._query = query
         self._commit = commit
+        self._cache = cache
 
     def get(self, part: PartitionId) -> Expiry | None:
-        return _parse(self._query(_READ, (_meta_key(part),)), part)
+        return self._cache.get((_meta_key(part),), lambda key: _parse(self._query(_READ, key), part))
 
     def begin(self, part: PartitionId, log_start: int, target: int) -> None:
         """Record that a retention limit is about to move the log start offset from *log_start* to *target*."""

@@ -5,10 +5,11 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from tierd.archive.catalog.partition_cache import Key
 from tierd.base.offset_ranges import Span
 
 T = TypeVar("T")
+Key = tuple[bytes, int]
+"""The topic id and the partition number."""
 
 
 class SegmentRangeCache:
@@ -42,6 +43,13 @@ class SegmentRangeCache:
             result = query(key, bases)
             with self._lock:
                 results[query, bases] = result
+        return result
+
+    def peek(self, query: Callable[[Key, Span], T], key: Key, bases: Span) -> T | None:
+        """Like `get`, but return None instead of running the query."""
+        with self._lock:
+            is_changing = _overlaps(bases, self._changing.get(key, (0, 0)))
+            result: T | None = None if is_changing else self._results.get(key, {}).get((query, bases))
         return result
 
     def on_transaction_end(self) -> None:

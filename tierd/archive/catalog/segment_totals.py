@@ -4,8 +4,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from tierd.archive.catalog.partition_cache import Key
-from tierd.archive.catalog.range_cache import SegmentRangeCache
+from tierd.archive.catalog.range_cache import Key, SegmentRangeCache
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -47,6 +46,11 @@ class SegmentTotals:
             starts = {start for bases, totals in blocks.items() for start in self._split(key, bases, totals.rows)}
             self._boundaries[key] = sorted(starts)[1:]
         return list(blocks.values())
+
+    def is_known_empty(self, key: Key) -> bool:
+        """Return whether `list_blocks` has found no row in any state, and none was added since. This runs no query."""
+        totals = self._cache.peek(self._sum, key, (0, ALL_OFFSETS))
+        return totals is not None and not totals.rows
 
     def find_lowest_base(self, key: Key, offset: int) -> int:
         """Return a lower bound for the base offsets of the segments that end above *offset*."""

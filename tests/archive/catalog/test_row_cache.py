@@ -1,4 +1,4 @@
-"""Cached partition rows always equal the committed ones."""
+"""Cached rows always equal the committed ones."""
 
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -9,6 +9,7 @@ import pytest
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogPartition
+from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
 
 PART = PartitionId(Uuid(b"t" * 16), 3)
@@ -58,3 +59,34 @@ def test_row_that_changes_during_its_query_is_not_cached(catalog: Catalog) -> No
     with patch.object(catalog, "_query_partition", overtaken):
         assert copied_to(catalog) is None
     assert copied_to(catalog) == 5
+
+
+def test_topic_is_queried_once_per_change(catalog: Catalog) -> None:
+    topic = TopicState(topic="t", topic_id=PART.topic_id, partitions=4, config={}, created_ms=1)
+    with patch.object(catalog, "_query_topic", wraps=catalog._query_topic) as query:
+        assert [catalog.topic(PART.topic_id) for _ in range(3)] == [None] * 3
+        catalog.set_topic(topic)
+        assert [catalog.topic(PART.topic_id) for _ in range(3)] == [(topic, True)] * 3
+        catalog.mark_topic_clean(topic)
+        assert [catalog.topic(PART.topic_id) for _ in range(3)] == [(topic, False)] * 3
+        assert query.call_count == 3
+
+
+def test_expiry_record_is_queried_once_per_change(catalog: Catalog) -> None:
+    with patch.object(catalog.expiries, "_query", wraps=catalog.expiries._query) as query:
+        assert [catalog.expiries.get(PART) for _ in range(3)] == [None] * 3
+        for stop in (5, 9):
+            catalog.expiries.begin(PART, 0, stop)
+            assert [catalog.expiries.get(PART).stop for _ in range(3)] == [stop] * 3
+        assert query.call_count == 3
+    catalog.drop_partition(PART)
+    assert catalog.expiries.get(PART) is None
+
+
+def test_absent_rows_do_not_accumulate(catalog: Catalog) -> None:
+    for number in range(2000):
+        catalog.partition(part := PartitionId(Uuid(number.to_bytes(16)), 0))
+        catalog.topic(part.topic_id)
+        catalog.expiries.get(part)
+    caches = catalog._partition_cache, catalog._topic_cache, catalog._expiry_cache
+    assert [len(cache._rows) for cache in caches] == [0, 512, 512]

@@ -1,5 +1,6 @@
 """Slices of segments that a real Kafka wrote, and the search for batch boundaries."""
 
+import os
 import shutil
 import struct
 from unittest.mock import Mock
@@ -76,6 +77,18 @@ def test_boundaries_are_found_whatever_the_state_of_the_index(tmp_path, index):
         for position, header in iter_batches(raw):
             assert file.find_position(header.base_offset) == file.find_position(header.last_offset) == position
         assert file.find_boundary().position == len(raw)
+
+
+def test_preallocated_index_of_a_small_log_is_read_once(tmp_path, monkeypatch):
+    batches = [encode_batch([Record(offset, 0, None, b"x")]) for offset in range(100)]
+    (tmp_path / file_names.log_file(0)).write_bytes(b"".join(batches))
+    (index := tmp_path / file_names.index_file(0)).write_bytes(struct.pack(">ii", 50, 50 * len(batches[0])))
+    os.truncate(index, 10 << 20)
+    with open_log(tmp_path, 0) as file:
+        monkeypatch.setattr(os, "pread", pread := Mock(wraps=os.pread))
+        assert file.find_boundary().offset == 100
+        assert sum(call.args[0] != file.fd for call in pread.call_args_list) == 1
+        assert all(call.args[2] for call in pread.call_args_list if call.args[0] == file.fd), "the entry is used"
 
 
 @pytest.mark.parametrize("index", ["complete", "preallocated", "missing", "shifted"])

@@ -19,8 +19,9 @@ from tierd.storage.segment.first_append import find_earliest_ms
 from tierd.tiering.upload.segment_slice import LogBoundary
 
 _INDEX_ENTRY = struct.Struct(">ii")
+_INDEX_PAGE_BYTES = 4096
 _CHUNK_BYTES = 8192
-"""Small batches are read together, because each system call passes the GIL to another thread."""
+"""Small batches and index entries are read together, because each system call passes the GIL to another thread."""
 
 
 class LogFile:
@@ -35,10 +36,10 @@ class LogFile:
     def find_boundary(self, offset: int = file_names.MAX_OFFSET, hint: LogBoundary | None = None) -> LogBoundary | None:
         """Return the end of the last complete batch below *offset*, or None. *hint* is an earlier result."""
         known = hint if hint is not None and hint.offset <= offset and hint.is_in(self.fd) else None
-        indexed = self._search_index(offset)
+        size_bytes = os.fstat(self.fd).st_size
+        indexed = self._search_index(size_bytes, offset)
         if known is None or (indexed is not None and indexed.position > known.position):
             known = indexed
-        size_bytes = os.fstat(self.fd).st_size
         for position, header in self._iter_headers(0 if known is None else known.position):
             start = self._base if known is None else known.offset
             is_in_range = start <= header.base_offset <= header.last_offset < offset
@@ -57,7 +58,7 @@ class LogFile:
         last = self.find_boundary(stop)
         position, epoch = 0, -1
         while last is not None and epoch < last.leader_epoch:
-            if epoch >= 0 and (indexed := self._search_index(stop, epoch)) is not None:
+            if epoch >= 0 and (indexed := self._search_index(last.position, stop, epoch)) is not None:
                 position = max(position, indexed.position)
             if (found := self._find_epoch_after(epoch, position)) is None:
                 return
@@ -91,15 +92,23 @@ class LogFile:
             yield position, header
             position += header.size_bytes
 
-    def _search_index(self, offset: int, epoch: int | None = None) -> LogBoundary | None:
-        """Return the end of the last batch below *offset* that the index points to, or the last one of that *epoch*."""
+    def _search_index(self, size_bytes: int, offset: int, epoch: int | None = None) -> LogBoundary | None:
+        """Return the end of the last batch below *offset* that the index points to, or the last one of that *epoch*.
+
+        Only as many entries are searched as there can be batches in *size_bytes* of the log.
+        """
         try:
             index = os.open(self._index_path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
 
+        pages: dict[int, bytes] = {}
+
         def read_entry(number: int) -> tuple[int, int]:
-            raw = os.pread(index, _INDEX_ENTRY.size, number * _INDEX_ENTRY.size)
+            page, at = divmod(number * _INDEX_ENTRY.size, _INDEX_PAGE_BYTES)
+            if page not in pages:
+                pages[page] = os.pread(index, _INDEX_PAGE_BYTES, page * _INDEX_PAGE_BYTES)
+            raw = pages[page][at : at + _INDEX_ENTRY.size]
             return _INDEX_ENTRY.unpack(raw) if len(raw) == _INDEX_ENTRY.size else (0, 0)
 
         def is_beyond(number: int) -> bool:
@@ -109,7 +118,7 @@ class LogFile:
             return epoch is not None and ((header := self.read_header(position)) is None or header.leader_epoch > epoch)
 
         try:
-            count = bisect_left(range(os.fstat(index).st_size // _INDEX_ENTRY.size), True, key=is_beyond)
+            count = bisect_left(range(size_bytes // HEADER_BYTES), True, key=is_beyond)
             entries = [read_entry(number) for number in reversed(range(max(0, count - 2), count))]
         finally:
             os.close(index)

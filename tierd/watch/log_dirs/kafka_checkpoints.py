@@ -19,6 +19,7 @@ from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.watch.model.replicas import EndOffsets, Replica
+from tierd.watch.model.small_files import read_small_file
 
 log = logging.getLogger(__name__)
 
@@ -52,9 +53,10 @@ def read_epochs(directory: Path) -> list[EpochStart]:
     """Return the leader epochs of a replica, or an empty list if they cannot be read."""
     path = directory / file_names.LEADER_EPOCH_CHECKPOINT
     try:
-        return [EpochStart(entry.epoch, entry.start_offset) for entry in parse_epochs(path.read_bytes(), str(path))]
+        entries = parse_epochs(read_small_file(path), str(path))
     except (OSError, CorruptFile):
         return []
+    return [EpochStart(entry.epoch, entry.start_offset) for entry in entries]
 
 
 def read_cleaned_end(replica: Replica) -> int:

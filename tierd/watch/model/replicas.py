@@ -15,6 +15,7 @@ from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.fs.directory_identity import DirectoryIdentity, identify_directory
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix
+from tierd.watch.model.small_files import read_small_file
 
 _PROCESS_SALT = os.urandom(ID_BYTES)
 
@@ -73,7 +74,7 @@ class Replica:
         """
         if not self.has_topic_id:
             return self.is_same_directory()
-        return parse_partition_metadata((self.directory / PARTITION_METADATA).read_bytes()) == self.kafka_topic_id
+        return parse_partition_metadata(read_small_file(self.directory / PARTITION_METADATA)) == self.kafka_topic_id
 
     def list_paths(self, name: str) -> list[Path]:
         """The paths under which the file *name* may exist now, in the order in which Kafka renames it."""

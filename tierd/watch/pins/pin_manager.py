@@ -400,13 +400,14 @@ class PinManager:
         return list(self._due)
 
     def _pin(self, part: PartitionId, ends: EndOffsets | None) -> None:
-        if part in self._skipped:
-            self.pins.unpin_active(part)
-        else:
-            replica, durable = self.broker.replicas[part], self._matching_durable_ranges(part)
-            self._strand_contradicted(part, replica)
-            self.pins.pin(replica, self._omit_uncompared(replica, durable), ends)
-            self.truncated.check(replica)
+        with self.pins.turns.take():
+            if part in self._skipped:
+                self.pins.unpin_active(part)
+            else:
+                replica, durable = self.broker.replicas[part], self._matching_durable_ranges(part)
+                self._strand_contradicted(part, replica)
+                self.pins.pin(replica, self._omit_uncompared(replica, durable), ends)
+                self.truncated.check(replica)
         if ends is not None:
             self._applied[part] = ends
         self._due.discard(part)

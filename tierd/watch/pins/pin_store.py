@@ -55,6 +55,7 @@ from tierd.watch.pins.pin_directory import (
     write_origin,
     write_stable,
 )
+from tierd.watch.pins.pin_turns import PinTurns
 from tierd.watch.pins.pinned_epochs import read_history, restore_trimmed_epochs
 from tierd.watch.pins.replica_pinner import (
     Pin,
@@ -207,6 +208,8 @@ class PinStore:
     """The confirmed offsets that the last gap fill has left out, because they may be of another history."""
     final_logs: set[PartitionId] = field(default_factory=set)
     """The partitions that the broker has led until their deletion, during this run."""
+    turns: PinTurns = field(default_factory=PinTurns)
+    """Concurrent callers of `pin` should take a turn, which it gives up during its usual fsyncs."""
     _parts: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     _with_closed: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     """Those of `_parts` that have a closed segment."""
@@ -341,6 +344,7 @@ class PinStore:
             before.folder,
             dict(before.pins),
             keep_discarded=partial(self._strand, replica.id, before),
+            turns=self.turns,
             active=before.active,
             prefixes=dict(before.prefixes),
         )
@@ -349,7 +353,8 @@ class PinStore:
         if after.log_bases and after.detached != before.detached:
             write_detached(self.disk, after.folder, after.detached)
         if after.log_bases and after.stable != before.stable:
-            write_stable(self.disk, after.folder, after.stable)
+            with self.turns.give_up():
+                write_stable(self.disk, after.folder, after.stable)
         if pinner.has_unused_files:
             self._store(replica.id, after)
         elif after.log_bases and after != before:

@@ -39,6 +39,7 @@ from tierd.watch.pins.pin_directory import (
     read_detached,
     read_stable,
 )
+from tierd.watch.pins.pin_turns import PinTurns
 from tierd.watch.pins.pinned_epochs import read_replica_epochs
 
 log = logging.getLogger(__name__)
@@ -149,6 +150,7 @@ class ReplicaPinner:
     keep_discarded: Callable[[Mapping[int, tuple[int, int]]], None]
     """Preserves segments of the folder elsewhere. It gets the offset and leader epoch of the last confirmed record of
     each, by base offset."""
+    turns: PinTurns
     active: ActivePin | None = None
     prefixes: dict[int, LogBoundary] = field(default_factory=dict)
     """The end of each confirmed prefix, by the base offset of its segment."""
@@ -175,7 +177,7 @@ class ReplicaPinner:
             self._release_reused_offsets(epochs)
             missing = self._find_unpinned(durable)
             if missing:
-                create_partition_folder(self.disk, self.folder)
+                self._create_folder()
             for base, next_base in missing:
                 self._pin_segment(base, next_base)
             self._check_deleted(known)
@@ -191,8 +193,14 @@ class ReplicaPinner:
         if self._added and not self._is_same_topic():
             self._forget(self._added)
         elif self._added:
-            self.disk.fsync_dir(self.folder)
+            with self.turns.give_up():
+                self.disk.fsync_dir(self.folder)
         return failure
+
+    def _create_folder(self) -> None:
+        if not self.folder.exists():
+            with self.turns.give_up():
+                create_partition_folder(self.disk, self.folder)
 
     def _read_epochs(self) -> list[EpochStart]:
         if not self.pins and not self.prefixes:
@@ -286,7 +294,7 @@ class ReplicaPinner:
             return
         if is_new:
             self.has_unused_files = True  # until the log is pinned
-            create_partition_folder(self.disk, self.folder)
+            self._create_folder()
             self._drop_stale(file_names.segment_file(base, suffix) for suffix in _INDEX_SUFFIXES)
             self._pin_file(file_names.snapshot_file(base))
             if not self._pin_file(file_names.log_file(base)):

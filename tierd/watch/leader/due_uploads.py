@@ -81,7 +81,7 @@ def build_view(
         name=name,
         id=part,
         directory=pinned.directory,
-        settings=replace(settings, local_retention_ms=None, local_retention_bytes=None),
+        settings=_without_local_retention(settings),
         log_start=log_start,
         local_start=pinned.closed[0].base if pinned.closed else end,
         log_end=max(end, ends.high_watermark),
@@ -96,6 +96,11 @@ def build_view(
         is_external=True,
         kafka_log=kafka_log,
     )
+
+
+def _without_local_retention(settings: TopicSettings) -> TopicSettings:
+    has_limit = settings.local_retention_ms is not None or settings.local_retention_bytes is not None
+    return replace(settings, local_retention_ms=None, local_retention_bytes=None) if has_limit else settings
 
 
 class SliceRequest(NamedTuple):
@@ -231,7 +236,7 @@ class UploadViewBuilder:
     def _resolve_settings(self) -> TopicSettings:
         defaults = self.context.options.topics
         if self._settings is None or self._settings[0] is not defaults:
-            self._settings = defaults, defaults.resolve_watched(self.replica.name.topic)
+            self._settings = defaults, _without_local_retention(defaults.resolve_watched(self.replica.name.topic))
         return self._settings[1]
 
     # --- slices ------------------------------------------------------------------------------------------------------
@@ -307,18 +312,17 @@ class UploadViewBuilder:
         self, view: PartitionView, active: SegmentView | None, end: int, since_ms: int | None
     ) -> PartitionView:
         """Add the age of the unarchived records, and the part of the active segment that is in no slice."""
-        if since_ms is not None:
-            clock = self.context.clock
-            view = replace(view, unarchived_since_ms=clock.now_ms() - (clock.monotonic_ms() - since_ms))
-        start = max(end, view.active_base)
+        clock, start = self.context.clock, max(end, view.active_base)
+        wall_ms = None if since_ms is None else clock.now_ms() - (clock.monotonic_ms() - since_ms)
         if active is None or min(active.next_base, view.log_end) <= start:
-            return replace(view, active_base=start)
+            return replace(view, unarchived_since_ms=wall_ms, active_base=start)
         last, first = view.closed[-1] if view.closed else None, self._first
         if isinstance(last, SegmentSlice) and last.file_base == active.base:
             position = last.position + last.size_bytes
         else:
             position = first.position if first is not None and first[:2] == (active.base, start) else 0
-        return replace(view, active_base=start, active_bytes=max(0, active.size_bytes - position))
+        active_bytes = max(0, active.size_bytes - position)
+        return replace(view, unarchived_since_ms=wall_ms, active_base=start, active_bytes=active_bytes)
 
     # --- missing and diverged records --------------------------------------------------------------------------------
     def _add_losses(self, view: PartitionView, pinned: PinnedSegments, copied_to: int) -> PartitionView:
@@ -328,7 +332,7 @@ class UploadViewBuilder:
             fields = {"partition": str(view.name), "start": start, "stop": stop}
             log.error("records are missing from Kafka's log although its indexes mention them", extra=fields)
         self._losses.update(missing)
-        return replace(view, lost=tuple(sorted(self._losses)))
+        return replace(view, lost=tuple(sorted(self._losses))) if self._losses else view
 
     def _skip_gap(self, start: int, stop: int) -> None:
         """Skip offsets that are not available here. The head shows the gap at once to operators and other instances."""

@@ -35,6 +35,6 @@ def write_lost_markers(
     markers = b"".join(encode_markers(entries, producers, timestamp_ms, epoch_at))
     with closing(context.disk.open(segment.handle.path)) as file:
         file.pwrite(markers, segment.size_bytes)
+        context.disk.set_mtime(segment.handle.path, segment.append_ms)
         file.fsync()
-    context.disk.set_mtime(segment.handle.path, segment.append_ms)
     reopen_segment(context, segments, segment, segment.size_bytes + len(markers), has_txn_index=True)

@@ -56,7 +56,7 @@ def _run(brokers: Brokers, version: str, scale: float) -> _Run:
         daemon_ops.copy(daemon, roll=True)
         daemon_ops.evict(daemon)
         backlog = testbed.run_client(events.fill, address, evicted.ends, _BACKLOG_MB * scale)
-        daemon_ops.until("the WAL has the backlog", lambda: _is_logged(daemon.status()), timeout_s=120)
+        daemon_ops.until("the WAL has the backlog", lambda: daemon.status()["wal"]["at_risk_ms"] == 0, timeout_s=120)
         with (
             run_in_background(events.produce_steadily, address, backlog.ends) as producer,
             run_in_background(raw_clients.probe, address, PROBE_TOPIC) as probe,
@@ -84,10 +84,6 @@ def _run(brokers: Brokers, version: str, scale: float) -> _Run:
         upload_s=uploading.seconds,
         peak_mib=max(reading.peak_mib, uploading.peak_mib),
     )
-
-
-def _is_logged(status: dict[str, dict[str, int]]) -> bool:
-    return status["wal"]["pending_ms"] == 0
 
 
 def select_delays_ms(delays: Sequence[raw_clients.Delay], start_s: float, duration_s: float) -> list[float]:

@@ -36,6 +36,10 @@ class TransferScheduler:
         """The number of tasks of one priority and nesting level that can run at once."""
         return max(_MIN_SLOTS, self.concurrency.limit)
 
+    def yield_cpu(self) -> None:
+        """Let other processes go first on a busy core, except before METADATA work, such as the write-ahead log."""
+        self._pool.yield_cpu()
+
     def group(self, priority: Priority | None = None, max_running: int | None = None) -> TaskGroup:
         """Create a group of tasks. Without a *priority*, each has that of the thread that submits it."""
         return TaskGroup(self._pool, priority, max_running)

@@ -2,12 +2,17 @@
 
 Tasks queue in lanes, one for each priority and nesting level, and each lane has its own slots. A task waits only for
 tasks of the next level, so waiting tasks can never occupy the threads that their children need.
+
+After `yield_cpu`, all tasks but those of METADATA priority run in *background threads*, which have a higher nice value.
+A thread cannot lower that value again, and passes it on to those that it starts, so the two kinds wait separately.
 """
 
+import os
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, TypeVar
@@ -18,11 +23,14 @@ from tierd.remote.transfer.priority import Priority, current_priority, use_prior
 Result = TypeVar("Result")
 
 _IDLE_S = 5.0
+BACKGROUND_NICE = 10
+"""Such a thread gets a tenth of a contended core. With SCHED_IDLE, it could hold a lock for seconds."""
 
 
 class _ThreadState(threading.local):
     level = 0
     """The nesting level of the tasks that this thread creates."""
+    is_background = False
 
 
 _THREAD = _ThreadState()
@@ -66,6 +74,13 @@ class _Lane:
     running: int = 0
 
 
+@dataclass(slots=True)
+class _IdleThreads:
+    handoff: SimpleQueue[Task[Any]] = field(default_factory=SimpleQueue)
+    count: int = 0
+    """The number of threads that wait on `handoff`, less the tasks in it."""
+
+
 class WorkerPool:
     """Runs the tasks of each lane in order of submission, at most `slots()` at a time."""
 
@@ -73,9 +88,15 @@ class WorkerPool:
         self.slots = slots
         self._lock = threading.Lock()
         self._lanes: defaultdict[tuple[Priority, int], _Lane] = defaultdict(_Lane)
-        self._handoff: SimpleQueue[Task[Any]] = SimpleQueue()
-        self._idle = 0
-        """The number of threads that wait on `_handoff`, less the tasks in it."""
+        self._idle = {False: _IdleThreads(), True: _IdleThreads()}
+        """By whether they are background threads."""
+        self._yields_cpu = False
+
+    def yield_cpu(self) -> None:
+        self._yields_cpu = True
+
+    def _is_background(self, task: Task[Any]) -> bool:
+        return self._yields_cpu and task.priority is not Priority.METADATA
 
     def submit(self, task: Task[Any]) -> None:
         with self._lock:
@@ -89,18 +110,27 @@ class WorkerPool:
         unassigned = []
         while lane.queue and lane.running < self.slots():
             lane.running += 1
-            if self._idle:
-                self._idle -= 1
-                self._handoff.put(lane.queue.popleft())
+            task = lane.queue.popleft()
+            if idle := self._find_idle(task):
+                idle.count -= 1
+                idle.handoff.put(task)
             else:
-                unassigned.append(lane.queue.popleft())
+                unassigned.append(task)
         return unassigned
+
+    def _find_idle(self, task: Task[Any]) -> _IdleThreads | None:
+        """A background thread can start only background threads, so it uses idle ones for any task as well."""
+        idle = self._idle[self._is_background(task)]
+        if not idle.count and _THREAD.is_background:
+            idle = self._idle[True]
+        return idle if idle.count else None
 
     def _start_threads(self, tasks: list[Task[Any]]) -> None:
         while tasks:
             task = tasks.pop(0)
+            arguments = [task], _THREAD.is_background
             try:
-                threading.Thread(target=self._work, args=([task],), name="transfer", daemon=True).start()
+                threading.Thread(target=self._work, args=arguments, name="transfer", daemon=True).start()
             except RuntimeError as error:
                 if task.future.set_running_or_notify_cancel():
                     cause = f"cannot start a transfer thread ({error}); raise the process's task limit"
@@ -111,24 +141,37 @@ class WorkerPool:
         with self._lock:
             lane = self._lanes[task.priority, task.level]
             lane.running -= 1
-            self._idle += idle_threads
+            self._idle[_THREAD.is_background].count += idle_threads
             return self._dispatch(lane)
 
-    def _work(self, first: list[Task[Any]]) -> None:
+    def _work(self, first: list[Task[Any]], has_background_parent: bool) -> None:
         """Run tasks until idle. *first* is a list, so that the Thread object does not keep that task's result alive."""
         task: Task[Any] | None = first.pop()
+        _THREAD.is_background = has_background_parent
         while task is not None:
+            if self._is_background(task) and not _THREAD.is_background:
+                _enter_background()
             task.run()
             self._start_threads(self._free_slot(task, idle_threads=1))
             del task
             task = self._wait_for_task()
 
     def _wait_for_task(self) -> Task[Any] | None:
+        idle = self._idle[_THREAD.is_background]
         while True:
             try:
-                return self._handoff.get(timeout=_IDLE_S)
+                return idle.handoff.get(timeout=_IDLE_S)
             except Empty:
                 with self._lock:
-                    if self._idle:
-                        self._idle -= 1
+                    if idle.count:
+                        idle.count -= 1
                         return None
+
+
+def _enter_background() -> None:
+    """On Linux, both calls affect only this thread. With SCHED_BATCH, its wakeups preempt no other thread."""
+    _THREAD.is_background = True
+    with suppress(PermissionError):  # a system call filter may forbid it
+        os.nice(BACKGROUND_NICE)
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:  # otherwise the operator has chosen a policy
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

@@ -93,6 +93,8 @@ class OwnModeHandlers:
             raise TierdError(
                 f"{error}; it was moved to {kept}, and the next start rebuilds it from the bucket"
             ) from error
+        if self._tierer.context.options.mirror is None:  # From here on, the broker has producers to serve.
+            self._tierer.context.bucket.transfers.yield_cpu()
         self._tierer.schedule()
         return report
 

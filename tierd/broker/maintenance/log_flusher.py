@@ -20,7 +20,7 @@ _PARTITIONS_PER_YIELD = 4
 """For each of the FLUSH_THREADS tasks, which check a file even if they have nothing to flush."""
 _MAX_THREADS = 16
 """For `flush_together`."""
-_MAX_GROUP_SIZE = 64
+_MAX_GROUP_SIZE = 32
 
 
 class LogFlusher:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import count, repeat, takewhile
+from itertools import count, takewhile
 from typing import NamedTuple
 
 from bench import raw_client
@@ -23,6 +23,8 @@ from tierd.storage.format.records import Record
 
 PROBE_INTERVAL_S = 0.015
 _SMALL_VALUE_BYTES = 200
+_DISTINCT_RECORDS = 20_000
+"""They have more bytes than the compression of the WAL sees at once."""
 _PARK_S = 0.002
 """The time in which the broker begins to wait with a Fetch request."""
 _FETCH_WAIT_MS = 500
@@ -90,18 +92,18 @@ def fill_each_partition(address: str, topic: str, partitions: int) -> None:
 
 def saturate(is_stopped: IsStopped, address: str, topic: str, batch_records: int) -> float:
     """Produce as fast as the broker responds, and return the rate in MB/s."""
-    batch = _encode_plain_batch(batch_records)
-    frame = raw_client.produce_frame(topic, batch)
-    start_s, sent = time.monotonic(), 0
+    batches = [_encode_plain_batch(batch_records, seed) for seed in range(_DISTINCT_RECORDS // batch_records)]
+    frames = [raw_client.produce_frame(topic, batch) for batch in batches]
+    start_s, rounds = time.monotonic(), 0
 
     def iter_frames() -> Iterator[bytes]:
-        nonlocal sent
+        nonlocal rounds
         while not is_stopped():
-            yield from repeat(frame, 100)
-            sent += 100
+            yield from frames
+            rounds += 1
 
     raw_client.send_produce_frames(address, topic, iter_frames(), max_in_flight=64)
-    return sent * len(batch) / 1e6 / (time.monotonic() - start_s)
+    return rounds * sum(map(len, batches)) / 1e6 / (time.monotonic() - start_s)
 
 
 def cycle_session(address: str, pid: int, topic: str, partitions: int, changed: int, cycles: int) -> float:
@@ -181,6 +183,6 @@ def _encode_idempotent_batches(batches: int) -> list[bytes]:
     return list(Orders(1, batches, (1,), value_bytes=_SMALL_VALUE_BYTES).batches.values())
 
 
-def _encode_plain_batch(records: int) -> bytes:
-    rng, now_ms = random.Random(1), time.time_ns() // 10**6
+def _encode_plain_batch(records: int, seed: int = 0) -> bytes:
+    rng, now_ms = random.Random(seed), time.time_ns() // 10**6
     return bytes(encode_batch([Record(at, now_ms, None, make_value(rng, _SMALL_VALUE_BYTES)) for at in range(records)]))

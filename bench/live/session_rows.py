@@ -14,6 +14,7 @@ from bench.release import CURRENT, RELEASE
 from kit.servers import kafka
 
 _CYCLES = 1_500
+_KAFKA_WARM_UP_RUNS = 2
 _JAVA_PARTITIONS = 100
 _JAVA_RECORDS_PER_S = 5_000
 _JAVA_WARM_UP_S, _JAVA_DURATION_S = 10, 20
@@ -41,6 +42,8 @@ def measure_session(brokers: Brokers, scale: float) -> Iterator[Figure]:
                         results_us.append(testbed.run_client(raw_clients.cycle_session, *arguments))
         return results_us
 
+    for _ in range(_KAFKA_WARM_UP_RUNS if KAFKA in brokers.with_kafka else 0):
+        run_cycles(KAFKA)
     measured = brokers.alternate(brokers.with_kafka, run_cycles)
     by_shape = {name: list(zip(*runs, strict=True)) for name, runs in measured.items()}
     for at, target in enumerate((0.55, 0.25, None)):

@@ -225,7 +225,7 @@ class IndexBuilder:
         """Return whether an index file of *file_bytes* is full. One time entry is reserved for closing."""
         max_offset_entries = file_bytes // OFFSET_ENTRY_BYTES
         max_time_entries = file_bytes // TIME_ENTRY_BYTES
-        return len(self.offsets) >= max_offset_entries or len(self.times) >= max_time_entries - 1
+        return len(self.offsets.relatives) >= max_offset_entries or len(self.times.timestamps) >= max_time_entries - 1
 
 
 def preallocated_index_bytes(file_bytes: int, entry_bytes: int) -> int:

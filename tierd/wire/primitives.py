@@ -145,6 +145,8 @@ def uvarint(value: int) -> bytes:
     """Encode an unsigned varint. Raise ValueError if *value* is negative."""
     if 0 <= value < 0x100:
         return _SMALL[value]
+    if 0x100 <= value < 0x4000:  # the records length of a consumer that follows the log
+        return bytes((value & 0x7F | 0x80, value >> 7))
     if 0x4000 <= value < 0x200000:  # the records length of most fetches
         return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
     if value < 0:

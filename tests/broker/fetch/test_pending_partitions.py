@@ -299,7 +299,7 @@ def test_request_visits_only_the_changed_partitions(broker, idle_consumer, monke
     with Client(broker.address) as producer:
         producer.produce("wide", batch(1), 7)
     idle_consumer.send()
-    assert (list(idle_consumer.receive()), len(visited)) == ([("wide", 7)], 2)
+    assert (list(idle_consumer.receive()), len(visited)) == ([("wide", 7)], 1)
 
 
 def test_change_without_a_wake_is_found_by_the_revalidation(broker, idle_consumer):

@@ -97,7 +97,7 @@ class FetchHandler:
             return self._reply(header, context, read_pass)
         # A task that is cancelled before it starts cannot release slices, so release them here and let it read again.
         read_pass.release()
-        return self._handle_async(header, context)
+        return self._handle_async(header, context, None if read_pass.size else read_pass)
 
     def _authorize(self, context: FetchContext, auth: RequestAuth) -> FetchContext:
         """Return *context* with the topic READ check attached.
@@ -126,21 +126,24 @@ class FetchHandler:
         # Waiting for an append would not add to remote records.
         return read_pass.read_bytes < request.min_bytes and not read_pass.remote_bytes and request.max_wait_ms > 0
 
-    async def _handle_async(self, header: RequestHeader, context: FetchContext) -> Reply:
+    async def _handle_async(
+        self, header: RequestHeader, context: FetchContext, empty_pass: ReadPass | None = None
+    ) -> Reply:
+        """An *empty_pass*, in which all partitions were idle, need not be repeated."""
         rows = context.rows
         if rows <= PARTITIONS_PER_YIELD:
-            return await self._wait_and_reply(header, context)
+            return await self._wait_and_reply(header, context, empty_pass)
         await self.limiter.acquire(rows)
         try:
-            return await self._wait_and_reply(header, context)
+            return await self._wait_and_reply(header, context, empty_pass)
         finally:
             self.limiter.release(rows)
 
-    async def _wait_and_reply(self, header: RequestHeader, context: FetchContext) -> Reply:
+    async def _wait_and_reply(self, header: RequestHeader, context: FetchContext, empty_pass: ReadPass | None) -> Reply:
         waiter = FetchWaiter(self._reads)
         self._waiters.add(waiter)
         try:
-            read_pass = await self._poll(context, waiter)
+            read_pass = await self._poll(context, waiter, empty_pass)
         finally:
             self.limiter.mark_busy(waiter.expire)
             self._waiters.remove(waiter)
@@ -155,14 +158,14 @@ class FetchHandler:
             raise
         return self._with_records(chunks, read_pass)
 
-    async def _poll(self, context: FetchContext, waiter: FetchWaiter) -> ReadPass:
+    async def _poll(self, context: FetchContext, waiter: FetchWaiter, empty_pass: ReadPass | None) -> ReadPass:
         """Read the partitions again after each append or remote read, until there is enough data or the time is up.
 
         No log slices are held while waiting.
         """
         loop, request = asyncio.get_running_loop(), context.request
         started_s = loop.time()
-        read_pass = await self._reader.read_all_yielding(context)
+        read_pass = empty_pass or await self._reader.read_all_yielding(context)
         brief_wait_s = max(REMOTE_WAIT_WITH_DATA_MS / 1000, _WAIT_PASSES * (loop.time() - started_s))
         waiter.start_reads(read_pass)
         if not self._needs_more(read_pass, context):

@@ -52,7 +52,7 @@ class CachedPartition:
     def on_change(self) -> None:
         """Implements `IdleReader`."""
         if self.idle_in is not None:
-            self.idle_in[0].mark_pending(self)
+            self.idle_in[0].mark_pending(self, may_be_idle=False)
 
     def update_sent(self, row: PartitionFetched) -> bool:
         """Record *row* as sent, and return whether it contains anything new for the client."""
@@ -83,7 +83,8 @@ class FetchSession:
         """How often a partition has become pending."""
         self.waiters: dict[Callable[[], None], None] = {}
         """They are called whenever that happens."""
-        self._pending: dict[CachedPartition, None] = {}
+        self._pending: dict[CachedPartition, bool] = {}
+        """The value is whether to check if it is idle. One that has just changed is read without that."""
         self._positions = count()
         self._is_closed = False
         self._validated_ms = now_ms
@@ -102,7 +103,7 @@ class FetchSession:
                 if cached is None:
                     cached = self.partitions[topic, want.partition] = CachedPartition(topic, want, name)
                     cached.position = next(self._positions)
-                    self._pending[cached] = None
+                    self._pending[cached] = True
                 else:
                     cached.want = want
                     self.mark_pending(cached)
@@ -135,12 +136,12 @@ class FetchSession:
         self._is_closed = True
         self._mark_all_pending()
 
-    def mark_pending(self, cached: CachedPartition) -> None:
+    def mark_pending(self, cached: CachedPartition, *, may_be_idle: bool = True) -> None:
         if cached.idle_in is None:
             return
         cached.idle_in[1].remove_idle_reader(cached)
         cached.idle_in = None
-        self._pending[cached] = None
+        self._pending[cached] = may_be_idle
         self.changes += 1
         for wake in self.waiters:
             wake()
@@ -151,8 +152,10 @@ class FetchSession:
 
     def list_pending(self, find_idle: Callable[[CachedPartition], Partition | None]) -> TopicRequests:
         """Return the partitions to read, in request form. *find_idle* returns the `Partition` of one that is idle."""
-        for cached in () if self._is_closed else list(self._pending):
-            if (partition := find_idle(cached)) is not None:
+        for cached, may_be_idle in () if self._is_closed else list(self._pending.items()):
+            if not may_be_idle:
+                self._pending[cached] = True
+            elif (partition := find_idle(cached)) is not None:
                 del self._pending[cached]
                 cached.idle_in = self, partition
                 partition.add_idle_reader(cached)

@@ -12,6 +12,7 @@ from kit.fakes.power_cut_disk import PowerCutDisk
 from kit.harnesses.compaction import flush
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import FlushDeferred, StorageFailed
+from tierd.storage.log.flush import FlushJob, run_together
 
 
 def test_flushing_moves_the_recovery_point(opened: OpenLog) -> None:
@@ -146,3 +147,19 @@ def test_append_does_not_use_the_disk_reserve(opened: OpenLog, tmp_path: Path) -
     log = data_dir.new_log(data_dir.open())
     with pytest.raises(DiskFull, match="reserve"):
         fill(log, 1)
+
+
+def test_jobs_that_run_together_fail_separately_and_a_write_error_outweighs_the_open_file_limit(tmp_path):
+    disk = FailingDisk()
+    jobs = []
+    for name in ("intact", "limited", "failed"):
+        files = [tmp_path / name / file for file in ("first", "second", "missing")]
+        files[0].parent.mkdir()
+        for path in files[:2]:
+            path.touch()
+        jobs.append(FlushJob(1, 0, tmp_path / name, disk, tuple(files), names=True, parent=None))
+    for name in ("limited", "failed"):
+        disk.fail(errno.EMFILE, "fsync_file", below=tmp_path / name / "first")
+    disk.fail(errno.EIO, "fsync_file", below=tmp_path / "failed" / "second")
+    assert {at: type(error) for at, error in run_together(jobs).items()} == {1: FlushDeferred, 2: StorageFailed}
+    assert [(job.put_off, job.failed) for job in jobs] == [(False, False), (True, False), (False, True)]

@@ -91,7 +91,7 @@ class HeldRange:
     start: int
     stop: int
     stable: bool
-    """Whether the cluster has confirmed the records. Otherwise the instance does not upload them."""
+    """Whether the instance will upload them: the cluster has confirmed them, and no gap fill has left them out."""
     epochs: tuple[int, int] | None = None
     """The leader epochs in which the first and the last segment of a stable range end."""
 

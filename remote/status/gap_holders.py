@@ -18,7 +18,7 @@ class HoldState(StrEnum):
     STABLE = "stable"
     """It has stable pins, which it uploads without any action by the operator."""
     UNCONFIRMED = "unconfirmed"
-    """It has pins that the cluster has not confirmed as committed."""
+    """It has pins that the cluster has not confirmed as committed, or that may be of another history."""
     UNLISTED = "unlisted"
     """It holds more ranges than its report lists, so it may have these."""
 
@@ -49,7 +49,7 @@ def _describe_holder(holder: GapHolder) -> str:
     if holder.state is HoldState.UNLISTED:
         text = f"{node} has more pinned ranges than it reports, and may hold {offsets}"
     elif holder.state is HoldState.UNCONFIRMED:
-        text = f"{node} holds {offsets} in pins that the cluster has not confirmed (see `tierd gaps vouch`)"
+        text = f"{node} holds {offsets} in pins that are unconfirmed or stranded (see `tierd gaps vouch`)"
     else:
         text = f"{node} holds {offsets} in its pins" + ("" if holder.stale else " and will upload them")
     if holder.stale:

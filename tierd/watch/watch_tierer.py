@@ -207,7 +207,14 @@ class WatchTierer(BaseTierer):
         )
         unarchived = UnarchivedPartitions(context.clock, broker, pin_manager, poller, ids, leadership)
         gap_filler = GapFillScheduler(
-            context, broker, pin_manager.pins, pin_manager.erased, dropped, inventory, self._create_gap_filler
+            context,
+            broker,
+            pin_manager.pins,
+            pin_manager.erased,
+            pin_manager.unconnected,
+            dropped,
+            inventory,
+            self._create_gap_filler,
         )
         in_sync = InSyncCheck(poller, watch.rescan_ms)
         removed = RemovedReplicas(context, poller, pin_manager, in_sync, DeletedPins(context, poller, pin_manager))

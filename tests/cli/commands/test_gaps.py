@@ -45,7 +45,7 @@ HOLDER = {
         ),
         (OPEN, {"stop": 150}, "100 to 149 in its pins and will upload them; no node reports offsets 150 to 199"),
         (OPEN, {"stale": True}, "in its pins, but has not reported since 2023-11-14"),
-        (OPEN, {"state": "unconfirmed"}, "has not confirmed (see `tierd gaps vouch`)"),
+        (OPEN, {"state": "unconfirmed"}, "are unconfirmed or stranded (see `tierd gaps vouch`)"),
         (OPEN, {"state": "unlisted"}, "may hold offsets 100 to 199"),
         (ACCEPTED, {}, "the disk burnt; consumers may skip them, although node 2"),
     ],

@@ -45,10 +45,10 @@ def _open_reader(watched, **options):
         yield ArchiveReader(BucketInventory(watched.harness.bucket, catalog), **options)
 
 
-def read_topics(watched, **options):
+def read_topics(watched, *, skip_missing=False, **options):
     """Return the values of `orders`, and those of each other topic that has any, in order of their first value."""
     with _open_reader(watched, **options) as reader:
-        found = {name: read_all(reader, name, skip_missing=False)[0] for name in reader.contents(None).readable}
+        found = {name: read_all(reader, name, skip_missing=skip_missing)[0] for name in reader.contents(None).readable}
     values = {name: [bytes(record.value) for record in records] for name, records in found.items()}
     return values.pop("orders"), sorted(filter(None, values.values()))
 

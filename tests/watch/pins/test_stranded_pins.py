@@ -21,9 +21,11 @@ def test_only_what_the_bucket_keeps_lacking_is_reported(tmp_path, durable, repor
     context = SimpleNamespace(clock=clock, options=SimpleNamespace(remote=SimpleNamespace(round_ms=ROUND_MS)))
     broker = Mock(replicas={PART: Mock()}, topics={}, **{"last_scan.replicas.by_topic": {}})
     found = [StrandedRecords(PART, tmp_path, 20, 30)]
-    pins = SimpleNamespace(stranded=lambda: found, origin_of=lambda _: None, list_unconnected=list)
+    pins = SimpleNamespace(stranded=lambda: found, origin_of=lambda _: None)
     erased = SimpleNamespace(find_erased_end=lambda *_: 0)
-    stranded = StrandedPins(context, broker, pins, erased, lambda _: (head, durable))
+    stranded = StrandedPins(
+        context, broker, pins, erased, SimpleNamespace(list_stranded=list), lambda _: (head, durable)
+    )
     stranded.refresh()
     assert list(stranded.list_failures()) == []
     clock.advance(4 * ROUND_MS)
@@ -37,7 +39,8 @@ def test_unconnected_pins_are_reported_unless_their_records_were_purged(tmp_path
     head = Head(topic="t", topic_id=PART.topic_id, partition=0, epoch=1, incarnation=None, updated_ms=0, gaps=gaps)
     broker = Mock(topics={}, **{"last_scan.replicas.by_topic": {}})
     found = StrandedRecords(PART, tmp_path, 0, 30)
-    pins = SimpleNamespace(origin_of=lambda _: None, list_unconnected=lambda: [found], find_unconnected=lambda _: found)
-    stranded = StrandedPins(None, broker, pins, None, lambda _: (head, [(0, 20), (40, 90)]))
+    pins = SimpleNamespace(origin_of=lambda _: None)
+    unconnected = SimpleNamespace(list_stranded=lambda: [found], find_stranded=lambda _: found)
+    stranded = StrandedPins(None, broker, pins, None, unconnected, lambda _: (head, [(0, 20), (40, 90)]))
     assert [failure.offsets for failure in stranded.list_failures()] == reported
     assert stranded.list_purged(PART) == ([] if reported else [(0, 30)])

@@ -11,6 +11,7 @@ from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import create_fleet
 from tierd.remote.metadata.node_reports import put_node
 from tierd.storage.format.batch import iter_batches
+from tierd.watch.commands.vouch_command import vouch_for_pins
 from tierd.watch.reports.held_ranges import list_held_ranges
 
 pytestmark = pytest.mark.slow
@@ -51,6 +52,10 @@ def list_epochs(node):
 
 def list_kept(node):
     return [failure.offsets for failure in node.tierer.context.failures.current() if failure.pin_folder]
+
+
+def list_held(node):
+    return [(item.start, item.stop, item.stable) for item in node.tierer.reporter.build_report().held_ranges]
 
 
 async def leave_gap(old, new, leader):
@@ -120,6 +125,7 @@ def test_pins_that_may_be_of_another_history_are_reported_and_can_be_vouched_for
             await old.start()
             await settle(old)
             assert (list_gaps(old), list_kept(old)) == ([("orders", 0, 2, 8)], [(2, 5)])
+            assert list_held(old) == [(2, 5, False)]
             old.options["vouched"] = ("orders",)
             await old.restart()
             await settle(old, old)
@@ -146,6 +152,63 @@ def test_batch_that_spans_the_end_of_a_gap_causes_no_upload_twice(tmp_path):
             await settle(old)
             logs = [info.key for info in old.store.list(KEYS.prefix + "orders") if info.key.endswith(".log")]
             assert (old.spans, len(logs), list_kept(old)) == ([(0, 2), (2, 3), (4, 6)], 3, [(3, 4)])
+
+    asyncio.run(run())
+
+
+async def leave_gap_inside_batch(old, node, leader, *, is_closed):
+    """The archive has the old history up to offset 3. The new one has the batch [3, 5), so offset 4 is a gap.
+
+    Retention has hidden the election from the leader. The follower *node* still has the batch in its log.
+    """
+    write(old.replica, 2)
+    lead(old)
+    await old.start()
+    await settle(old)
+    await old.stop()
+    for replica in (node.replica, leader.replica):
+        replica.elect()
+        replica.append(1)
+        replica.append(1, records=2)
+    leader.replica.roll()
+    write(leader.replica, 2)
+    expire(leader.replica, 5)
+    node.replica.append(2)
+    if is_closed:
+        node.replica.roll()
+    lead(leader)
+    for started in (leader, node):
+        await started.start()
+    await settle(leader, node)
+    assert list_gaps(node) == [("orders", 0, 4, 5)]
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("by_setting", [False, True])
+def test_pins_that_cannot_fill_a_gap_are_stranded_although_kafka_has_them(tmp_path, is_closed, by_setting):
+    async def run():
+        async with fleet(tmp_path, 3) as (old, node, leader):
+            await leave_gap_inside_batch(old, node, leader, is_closed=is_closed)
+            assert (list_held(node), list_kept(node)) == ([(4, 5, False)], [(2, 5)])
+            if by_setting:
+                node.options["vouched"] = ("orders",)
+                await node.restart()
+            else:
+                await vouch_for_pins(node.tierer.pipeline, "orders", is_dry_run=False)
+            await settle(node, node)
+            assert (list_held(node), list_kept(node), node.pinned_logs) == ([], [], [])
+            for replica in (node.replica, leader.replica):
+                replica.append(2)
+            lead(leader)
+            for _ in range(2):
+                await node.harness.pin()
+            assert (list_held(node), node.tierer.pipeline.gap_filler.notes()) == ([], [])
+            await node.restart()  # which pins the segment again
+            await settle(leader, node, node)
+            assert (list_held(node), list_kept(node), node.pinned_logs) == ([], [], [])
+            await leader.tierer.gaps.accept("orders", 0, None, None, who="a", why="b", dry=False)
+            await settle(leader)
+            assert read_topics(node, skip_missing=True) == (values(0, 4) + values(5, 9, 1), [values(2, 5, 1)])
 
     asyncio.run(run())
 
@@ -260,8 +323,8 @@ def test_gap_is_filled_from_the_active_segment_of_a_follower(tmp_path):
             await asyncio.to_thread(harness.inventory.scan)
             for _ in range(2):
                 await harness.pin()
-            tierer = harness.tierer
-            held, _ = list_held_ranges(tierer.pipeline.broker, tierer.pin_manager.pins, harness.inventory.heads)
+            manager = harness.tierer.pin_manager
+            held, _ = list_held_ranges(manager.broker, manager.pins, manager.unconnected, harness.inventory.heads)
             await harness.close()
             assert [(item.start, item.stop) for item in held] == [(2, 5)]
             await follower.start()

@@ -14,7 +14,7 @@ async def vouch_for_pins(pipeline: WatchPipeline, topic: str, *, is_dry_run: boo
     await pipeline.run_once()
     found = tuple(
         PinnedRange(topic, item.part.partition, item.start, item.stop, str(item.folder))
-        for item in (*manager.stranded.records, *manager.pins.list_unconnected())
+        for item in (*manager.stranded.records, *manager.unconnected.list_stranded())
         if item.topic == topic
     )
     if not found:

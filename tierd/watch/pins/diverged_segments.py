@@ -21,15 +21,17 @@ from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.watch.pins.pin_directory import copy_bytes
 
 
-def truncate_pinned_segment(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
-    """Durably replace *segment* in *folder* with its part before offset *stop*.
+def truncate_pinned_segment(
+    disk: Disk, folder: Path, segment: SegmentView, stop: int, *, source: Path | None = None
+) -> None:
+    """Durably replace *segment* in *folder* with its part before offset *stop*, read from there or from *source*.
 
     Files are replaced, never modified, because they may be linked to Kafka's. The log is replaced last, so the
     operation can be repeated after a crash. Raises CorruptFile, DiskFull, OSError.
     """
     scratch = folder.with_name(f"{folder.name}{file_names.TMP}")
     try:
-        _copy_prefix(disk, folder, scratch, segment, stop)
+        _copy_prefix(disk, source or folder, scratch, segment, stop)
         disk.set_mtime(scratch / file_names.log_file(segment.base), segment.append_ms)
         files = (file_names.index_file, file_names.time_index_file, file_names.txn_index_file, file_names.log_file)
         for name in (file_names.snapshot_file(stop), *(file(segment.base) for file in files)):

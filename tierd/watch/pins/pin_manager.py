@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from tierd.archive.inventory.head_summary import HeadSummary
-from tierd.base.errors import DiskFull
+from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, subtract, uncovered
 from tierd.base.text import counted
@@ -24,7 +24,7 @@ from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.head_coverage import divergence_start, find_skipped, has_other_record
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
-from tierd.watch.pins.discarded_pins import find_archived_copies
+from tierd.watch.pins.discarded_pins import discarded_id, find_archived_copies
 from tierd.watch.pins.erased_pins import ErasedPins
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
 from tierd.watch.pins.pin_store import PinStore, SoleCopy
@@ -32,6 +32,7 @@ from tierd.watch.pins.pinned_epochs import has_other_batch, restore_trimmed_epoc
 from tierd.watch.pins.release_check import PinReleaseCheck
 from tierd.watch.pins.stranded_pins import StrandedPins
 from tierd.watch.pins.truncated_tails import TruncatedTails
+from tierd.watch.pins.unconnected_pins import UnconnectedPins
 from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
 
 log = logging.getLogger(__name__)
@@ -63,6 +64,7 @@ class PinManager:
     release_check: PinReleaseCheck = field(init=False)
     erased: ErasedPins = field(init=False)
     truncated: TruncatedTails = field(init=False)
+    unconnected: UnconnectedPins = field(init=False)
     stranded: StrandedPins = field(init=False)
     scanned_ms: int = 0
     """The monotonic time at which the last scan of all directories began."""
@@ -91,7 +93,10 @@ class PinManager:
         self.release_check = PinReleaseCheck(self.context)
         self.erased = ErasedPins(self.context.catalog, self.pins, self.durable_ranges)
         self.truncated = TruncatedTails(self.pins, self.durable_ranges)
-        self.stranded = StrandedPins(self.context, self.broker, self.pins, self.erased, self.durable_ranges)
+        self.unconnected = UnconnectedPins(self.pins, self.durable_ranges)
+        self.stranded = StrandedPins(
+            self.context, self.broker, self.pins, self.erased, self.unconnected, self.durable_ranges
+        )
         self.pins.on_change = self.broker.changes.mark
         self._changes = self.broker.changes.subscribe()
 
@@ -162,15 +167,15 @@ class PinManager:
             self.stranded.refresh()
 
     def vouch_for_topic(self, topic: str) -> None:
-        """Do once what `watch.pin.vouched` does. Blocking. Raises DiskFull, OSError."""
+        """Do once what `watch.pin.vouched` does. Blocking. Raises CorruptFile, DiskFull, OSError."""
         with self._lock:
             self._vouch(lambda name: name == topic)
             self.stranded.refresh()
 
     def _vouch(self, is_selected: Callable[[str], bool]) -> None:
-        for records in self.pins.list_unconnected():
+        for records in self.unconnected.list_stranded():
             if is_selected(records.topic):
-                self.pins.discard(records)
+                self.unconnected.discard(records.part)
         for part, name in self.pins.names.items():
             if is_selected(name.topic) and part not in self._due and part not in self._skipped:
                 self.pins.vouch(part)
@@ -215,6 +220,7 @@ class PinManager:
                 self._rescue(replica, ends.get(replica.id))
         for replica in broker.last_scan.replicas.gone:
             self.truncated.forget(replica.id)
+            self.unconnected.forget_copies(replica.id)
         self._due |= self.needing_update(ends)
         self._due.update(self._damaged)
         if clock.monotonic_ms() >= self._full_check_at_ms:
@@ -230,6 +236,9 @@ class PinManager:
             if part in replicas:
                 head, spans = self.durable_ranges(part)
                 end = active.base if active.end is None else active.end.offset
+                spans = (
+                    merge_spans([*spans, *copied]) if (copied := self.unconnected.list_copied_spans(part)) else spans
+                )
                 is_covered = bool(spans) and spans[-1][1] >= end and covers(spans, active.base, end)
                 last = None if head is None else head.last_entry
                 archived_epoch = last.epochs[-1].epoch if last is not None and last.epochs else -1
@@ -263,8 +272,9 @@ class PinManager:
                 unneeded = merge_spans(chain.from_iterable(pieces))
                 self._strand_contradicted(part, self.broker.replicas.get(part))
                 reused = (kept_as for kept_as, _ in self.erased.find_reused(part, self.broker.replicas.get(part)))
+                releasable = self.unconnected.list_releasable(part, self.broker.replicas.get(part))
                 waiting: dict[tuple[PartitionId, Span], HeadSummary] = {}
-                for archived_as in (*copies, *reused):
+                for archived_as in (*copies, *reused, *(discarded_id(part, item.last) for item in releasable)):
                     waiting |= self._find_unconfirmed(part, archived_as, unneeded)
                 unconfirmed |= waiting
                 kept = [span for _, span in waiting]
@@ -278,10 +288,11 @@ class PinManager:
 
         Call it between reading the durable ranges and releasing pins by them. Raises DiskFull, OSError.
         """
-        head, durable = self.durable_ranges(part)
+        head, durable = self._read_kept_ranges(part, replica)
         if head is None or self.pins.origin_of(part) is not None:
             return
-        found = self._find_contradicted(part, head, durable)
+        copied = [span for item in self.unconnected.list_releasable(part, replica) for span in item.segments]
+        found = self._find_contradicted(part, head, durable, dict(sorted(copied)))
         if found.items() <= self._contradicted.get(part, {}).items():
             return
         # If the replica's history is the newer one, its pins stay for the leader that will replace those segments.
@@ -291,9 +302,12 @@ class PinManager:
         self._contradicted[part] = found
 
     def _find_contradicted(
-        self, part: PartitionId, head: HeadSummary, durable: Sequence[Span]
+        self, part: PartitionId, head: HeadSummary, durable: Sequence[Span], copied_to: Mapping[int, int]
     ) -> dict[int, tuple[int, int]]:
-        """Select from `PinStore.last_confirmed`. Only files that are due for release and span an election are read."""
+        """Select from `PinStore.last_confirmed`. Only files that are due for release and span an election are read.
+
+        *copied_to* has, by base offset, the end of a segment's records that are already kept as discarded.
+        """
         confirmed = self.pins.last_confirmed(part)
         found = {base: last for base, last in confirmed.items() if has_other_record(head, *last)}
         if (pinned := self.pins.list_before(part, ALL_OFFSETS)) is None:
@@ -302,7 +316,8 @@ class PinManager:
             base, last = segment.base, confirmed.get(segment.base)
             if last is None or base in found or not covers(durable, base, segment.next_base):
                 continue
-            if has_other_record(head, base, last[1]) and has_other_batch(head, pinned.directory, segment):
+            start = copied_to.get(base, base)
+            if has_other_record(head, start, last[1]) and has_other_batch(head, pinned.directory, segment, start=start):
                 found[base] = last
         return found
 
@@ -425,7 +440,7 @@ class PinManager:
 
         The cluster can no longer be queried about its topic, so something else must show that it is archived.
         """
-        head, durable = self.durable_ranges(replica.id)
+        head, durable = self._read_kept_ranges(replica.id, replica)
         first_head, _ = self.durable_ranges(PartitionId(replica.id.topic_id, 0))
         is_archived = ends is not None or head is not None or first_head is not None
         if not (is_archived and self.broker.needs_pins(replica)) and not self.pins.has_pins(replica.id):
@@ -446,9 +461,18 @@ class PinManager:
             ranges += self._list_unconfirmed(part)
         return [*ranges, *self.stranded.list_purged(part)]
 
+    def _read_kept_ranges(
+        self, part: PartitionId, replica: Replica | None
+    ) -> tuple[HeadSummary | None, Sequence[Span]]:
+        """Like `durable_ranges`, but with the gaps whose pinned records are kept under another topic id."""
+        head, spans = self.durable_ranges(part)
+        copied = [item.span for item in self.unconnected.list_releasable(part, replica)]
+        return head, merge_spans([*spans, *copied]) if copied else spans
+
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
         """Return the offset ranges that are erased, or in the bucket with the same history as the replica."""
-        (head, spans), replica = self.durable_ranges(part), self.broker.replicas.get(part)
+        replica = self.broker.replicas.get(part)
+        head, spans = self._read_kept_ranges(part, replica)
         end = None if head is None or replica is None else self._find_divergence(head, replica)
         if head is not None and (first_start := self.pins.first_starts.of(part)):
             spans = merge_spans([find_skipped(head, first_start), *spans])
@@ -497,7 +521,7 @@ class PinManager:
         """Record an error instead of raising it, so that one partition cannot stop the others."""
         try:
             yield
-        except (DiskFull, OSError) as error:
+        except (CorruptFile, DiskFull, OSError) as error:
             if all(action != failed_action for failed_action, _ in chain(self._failures, failures)):
                 log.warning("%s: %s", action, error)
             failures[action, name] = str(error)

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, covers, intersect
+from tierd.base.offset_ranges import Span, covers
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
@@ -41,6 +41,7 @@ from tierd.watch.pins.active_pin import (
     write_prefixes,
 )
 from tierd.watch.pins.discarded_pins import discarded_id
+from tierd.watch.pins.diverged_segments import truncate_pinned_segment
 from tierd.watch.pins.first_start_offsets import FirstStartOffsets
 from tierd.watch.pins.pin_directory import (
     PinHolder,
@@ -56,7 +57,7 @@ from tierd.watch.pins.pin_directory import (
     write_stable,
 )
 from tierd.watch.pins.pin_turns import PinTurns
-from tierd.watch.pins.pinned_epochs import read_history, restore_trimmed_epochs
+from tierd.watch.pins.pinned_epochs import read_batch_end, read_batch_epochs, read_history, restore_trimmed_epochs
 from tierd.watch.pins.replica_pinner import (
     Pin,
     ReplicaPinner,
@@ -191,6 +192,11 @@ class _PartitionPins:
         return {pin.view.next_base for pin in self.pins.values()}
 
 
+def _load_discarded(folder: Path, origin: PartitionId) -> _PartitionPins:
+    closed, active = load_pins(folder, {})
+    return _PartitionPins(folder, closed, active=active, origin=origin.topic_id).without_log()
+
+
 @dataclass(slots=True)
 class PinStore:
     disk: Disk
@@ -204,8 +210,6 @@ class PinStore:
     """The partitions that had pins at startup."""
     confirmed_earlier: dict[PartitionId, tuple[int, LastRecord]] = field(default_factory=dict)
     """The result of `read_confirmed_range` at startup, until `TruncatedTails` has taken it."""
-    unconnected: dict[PartitionId, Sequence[Span]] = field(default_factory=dict)
-    """The confirmed offsets that the last gap fill has left out, because they may be of another history."""
     final_logs: set[PartitionId] = field(default_factory=set)
     """The partitions that the broker has led until their deletion, during this run."""
     turns: PinTurns = field(default_factory=PinTurns)
@@ -282,6 +286,11 @@ class PinStore:
         """Return the pinned closed segments of *part*, or None if there are none."""
         pinned = self._with_closed.get(part)
         return None if pinned is None else pinned.segments
+
+    def list_kafka_bases(self, part: PartitionId) -> Sequence[int]:
+        """Return the base offsets of the segments that Kafka had when *part* was last pinned."""
+        pinned = self._parts.get(part)
+        return () if pinned is None else pinned.bases
 
     def list_before(self, part: PartitionId, offset: int) -> PinnedSegments | None:
         """Like `segments`, but with the active one if that begins before *offset*, as it can after DeleteRecords."""
@@ -398,42 +407,42 @@ class PinStore:
         if copied:
             transfer_segments(self.disk, source.folder, folder, copied, (), link=False)
         transfer_segments(self.disk, source.folder, folder, discarded.keys(), source.ends, link=True)
-        closed, active = load_pins(folder, {})
-        kept = _PartitionPins(folder, closed, active=active, origin=part.topic_id).without_log()
+        kept = _load_discarded(folder, part)
         # Retention may have trimmed the replica's epochs, and the upload of these segments needs theirs.
         checkpoint = read_epochs(folder)
         if (epochs := read_history(folder, kept.segments.closed, checkpoint)) not in ([], checkpoint):
-            raw = encode_epochs([EpochEntry(entry.epoch, entry.start) for entry in epochs])
-            write_atomically(self.disk, folder / file_names.LEADER_EPOCH_CHECKPOINT, raw)
+            self._write_epochs(folder, epochs)
         self._set(kept_as, kept)
 
-    def list_unconnected(self) -> list[StrandedRecords]:
-        """Return the result of `find_unconnected` for each partition that has one. Thread-safe."""
-        return list(filter(None, map(self.find_unconnected, self.unconnected.copy())))
+    def _write_epochs(self, folder: Path, epochs: Sequence[EpochStart]) -> None:
+        raw = encode_epochs([EpochEntry(entry.epoch, entry.start) for entry in epochs])
+        write_atomically(self.disk, folder / file_names.LEADER_EPOCH_CHECKPOINT, raw)
 
-    def find_unconnected(self, part: PartitionId) -> StrandedRecords | None:
-        """Return those offsets of `unconnected` that Kafka no longer has, as one range. Thread-safe.
-
-        It begins with a segment, because the archive may have other records at that segment's earlier offsets.
-        """
-        spans, pinned = self.unconnected.get(part), self._with_closed.get(part)
-        if not spans or pinned is None:
-            return None
-        deleted = (pin.view for base, pin in pinned.pins.items() if base not in pinned.bases)
-        held = [(view.base, stop) for view in deleted for _, stop in intersect(spans, view.base, view.next_base)]
-        return StrandedRecords(part, pinned.folder, min(held)[0], max(held)[1]) if held else None
-
-    def discard(self, records: StrandedRecords) -> None:
-        """Treat the segments of a result of `list_unconnected` as if an election had discarded them."""
-        part, source = records.part, self._parts[records.part]
-        spans = intersect(self.unconnected.get(part, ()), records.start, records.stop)
-        discarded = {}
-        for base, last in self.last_confirmed(part).items():
-            if base in source.pins and base not in source.bases and intersect(spans, base, last[0] + 1):
-                discarded[base] = last
-        if discarded:
+    def discard(self, part: PartitionId, bases: Collection[int]) -> None:
+        """Treat these segments, which Kafka has deleted, as if an election had discarded them."""
+        if discarded := {base: last for base, last in self.last_confirmed(part).items() if base in bases}:
+            source = self._parts[part]
             self._strand(part, source, discarded)
             self._store(part, replace(source, pins={b: pin for b, pin in source.pins.items() if b not in discarded}))
+
+    def copy_as_discarded(self, part: PartitionId, bases: Sequence[int], last: tuple[int, int]) -> None:
+        """Like `discard`, for the records up to *last* of segments that Kafka may still have. Their pins stay.
+
+        The last segment is copied up to that record, and the others are linked. Nothing happens if Kafka has truncated
+        the record. A repeated call continues an interrupted one. Raises CorruptFile, DiskFull, OSError.
+        """
+        source, pinned = self._parts[part], self.list_before(part, last[0] + 1)
+        views = [view for view in (() if pinned is None else pinned.closed) if view.base in bases]
+        if len(views) < len(bases) or read_batch_end(source.folder, bases[-1], last[0]) != last:
+            return
+        kept_as, stop = discarded_id(part, last), last[0] + 1
+        folder = source.folder.with_name(str(kept_as))
+        write_origin(self.disk, folder, part.topic_id)
+        if epochs := read_batch_epochs(source.folder, [*views[:-1], replace(views[-1], next_base=stop)]):
+            self._write_epochs(folder, epochs)
+        transfer_segments(self.disk, source.folder, folder, bases[:-1], bases, link=True)
+        truncate_pinned_segment(self.disk, folder, views[-1], stop, source=source.folder)
+        self._set(kept_as, _load_discarded(folder, part))
 
     def transfer(self, old: PartitionId, replica: Replica) -> None:
         """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError. Unconfirmed

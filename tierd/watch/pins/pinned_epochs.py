@@ -70,17 +70,28 @@ def read_replacing_epochs(pinned: PinnedSegments, record: LastRecord) -> list[Ep
     return merge_epochs(entry for entry in entries if entry.epoch > record.epoch)
 
 
-def has_other_batch(head: HeadSummary, directory: Path, segment: SegmentView, stop: int = ALL_OFFSETS) -> bool:
+def read_batch_end(directory: Path, base: int, offset: int) -> tuple[int, int] | None:
+    """Return the last offset and the leader epoch of a segment's first batch that reaches *offset*. Raises OSError."""
+    with open_log(directory, base) as file:
+        header = file.read_header(file.find_position(offset))
+    return None if header is None else (header.last_offset, header.leader_epoch)
+
+
+def has_other_batch(
+    head: HeadSummary, directory: Path, segment: SegmentView, stop: int = ALL_OFFSETS, *, start: int = 0
+) -> bool:
     """Return whether the archive has another history where a leader epoch of the pinned *segment* begins.
 
     Its last record can match nevertheless: after a hidden election, the archive continues the old log with the new one.
-    With *stop*, only the offsets below it are compared, including the last of them. Raises OSError.
+    Only the offsets [start, stop) are compared, including the first and the last of them. Raises OSError.
     """
     epochs = merge_epochs(_read_segment(directory, segment))
     records = [(entry.start, entry.epoch) for entry in epochs if entry.start < stop]
     if records and stop <= segment.next_base:
         records.append((stop - 1, records[-1][1]))
-    return any(has_other_record(head, *record) for record in records)
+    if earlier := [epoch for offset, epoch in records if offset < start < segment.next_base]:
+        records.append((start, earlier[-1]))
+    return any(has_other_record(head, *record) for record in records if record[0] >= start)
 
 
 def read_history(directory: Path, run: Sequence[SegmentView], checkpoint: Sequence[EpochStart]) -> list[EpochStart]:

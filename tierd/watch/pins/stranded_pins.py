@@ -22,6 +22,7 @@ from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.head_coverage import divergence_start
 from tierd.watch.pins.erased_pins import ErasedPins
 from tierd.watch.pins.pin_store import PinStore, StrandedRecords
+from tierd.watch.pins.unconnected_pins import UnconnectedPins
 
 _GRACE_ROUNDS = 4
 """In rounds of head write and bucket scan."""
@@ -33,6 +34,7 @@ class StrandedPins:
     broker: BrokerState
     pins: PinStore
     erased: ErasedPins
+    unconnected: UnconnectedPins
     durable_ranges: Callable[[PartitionId], tuple[HeadSummary | None, Sequence[Span]]]
     records: Sequence[StrandedRecords] = ()
     """What the bucket lacks of them."""
@@ -59,7 +61,7 @@ class StrandedPins:
     def list_purged(self, part: PartitionId) -> list[Span]:
         """Return the offsets of the stranded and unconnected pins that a purge has made unnecessary."""
         stranded = (item for item in self.records if item.part == part)
-        pinned = filter(None, (*stranded, self.pins.find_unconnected(part)))
+        pinned = filter(None, (*stranded, self.unconnected.find_stranded(part)))
         return [(item.start, item.stop) for item in pinned if self._is_purged(item)]
 
     def _is_purged(self, stranded: StrandedRecords) -> bool:
@@ -106,7 +108,7 @@ class StrandedPins:
             if self._is_at_risk(stranded) and not self._is_in_grace_period(stranded):
                 cause = "Kafka removed them in a truncation, or before the cluster confirmed them"
                 yield self._describe(stranded, cause)
-        for records in self.pins.list_unconnected():
+        for records in self.unconnected.list_stranded():
             if not self._is_purged(records):
                 yield self._describe(records, "an unclean election may separate them from the archived records")
 

@@ -69,6 +69,7 @@ from tierd.watch.pins.erased_pins import ErasedPins, ReusedArchive
 from tierd.watch.pins.pin_limits import DroppedPins
 from tierd.watch.pins.pin_store import PinStore
 from tierd.watch.pins.pinned_epochs import read_history, select_contiguous
+from tierd.watch.pins.unconnected_pins import UnconnectedPins
 from tierd.watch.repair.fill_plan import FillPlan, plan_fill
 from tierd.watch.repair.pin_destinations import Destination, PinDestinations
 
@@ -350,6 +351,7 @@ class GapFillScheduler:
     broker: BrokerState
     pins: PinStore
     erased: ErasedPins
+    unconnected: UnconnectedPins
     dropped: DroppedPins
     inventory: BucketInventory
     filler: Callable[[TopicPartition, PartitionId], GapFiller]
@@ -451,8 +453,8 @@ class GapFillScheduler:
         return found
 
     def notes(self) -> list[str]:
-        parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}
-        parts = {part for part in parts if not self.pins.unconnected.get(part)}
+        due = ((part, start) for part, start, action in self._due_ms if action is _Delay.TO_FILL)
+        parts = {part for part, start in due if not self.unconnected.is_left_out(part, start)}
         names = sorted(str(name) for name in map(self.pins.name_of, parts) if name is not None)
         others = f" and {counted(len(names) - 1, 'other partition')}" if names[1:] else ""
         return [f"{names[0]}{others}: this node will upload pinned records in place of a leader"] if names else []
@@ -500,14 +502,15 @@ class GapFillScheduler:
                 found[part, missing[0][0], delay] = partial(self._fill, filler, pinned, beyond_end=is_leaderless)
             else:
                 found[part, missing[0][0], _Delay.TO_FILL] = partial(self._fill_discarded, filler, origin, pinned)
-        for part in self.pins.unconnected.keys() - {part for part, _, _ in found}:
-            del self.pins.unconnected[part]
+        self.unconnected.retain({part for part, _, _ in found})
         return found
 
     def _fill(self, filler: GapFiller, pinned: PinnedSegments, *, beyond_end: bool) -> None:
         """Blocking."""
         filler = replace(filler, discarded=self.pins.list_discarded(filler.part))
-        self.pins.unconnected[filler.part] = filler.fill(pinned, beyond_end=beyond_end)
+        left_out, head = filler.fill(pinned, beyond_end=beyond_end), self.inventory.heads.get(filler.part)
+        passed_to = ALL_OFFSETS if not beyond_end else 0 if head is None else head.end_offset
+        self.unconnected.record(filler.part, left_out, passed_to)
 
     def _fill_discarded(self, filler: GapFiller, origin: PartitionId, pinned: PinnedSegments) -> None:
         """Upload vouched pins that an election discarded from *origin*, except what was erased there. Blocking."""

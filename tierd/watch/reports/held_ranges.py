@@ -8,19 +8,20 @@ from dataclasses import replace
 
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import merge_spans, uncovered
+from tierd.base.offset_ranges import intersect, merge_spans, uncovered
 from tierd.remote.metadata.node_reports import HeldRange
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.model.head_coverage import list_with_gaps, missing_ranges
 from tierd.watch.model.replicas import PinnedSegments, PinnedTail
 from tierd.watch.pins.pin_store import PinStore
+from tierd.watch.pins.unconnected_pins import UnconnectedPins
 
 MAX_HELD_RANGES = 1_000
 """Limits their share of a node report to about 100 kB."""
 
 
 def list_held_ranges(
-    broker: BrokerState, pins: PinStore, heads: Mapping[PartitionId, HeadSummary]
+    broker: BrokerState, pins: PinStore, unconnected: UnconnectedPins, heads: Mapping[PartitionId, HeadSummary]
 ) -> tuple[tuple[HeldRange, ...], int]:
     """Return the pinned ranges that the bucket lacks and that Kafka's log no longer has or the leader has passed.
 
@@ -36,10 +37,12 @@ def list_held_ranges(
         below = None if replica is None else max(replica.bases[0], remote_end)
         for held in _missing(part, pinned, pins.tail(part), head, pins.first_starts.of(part)):
             if below is None or held.start < below:
-                (gaps if held.start < remote_end else others).append(_with_epochs(held, pins))
+                (gaps if held.start < remote_end else others).append(held)
     for part in sorted(list_with_gaps(heads)):
-        gaps += (_with_epochs(held, pins) for held in _list_gaps_in_active(part, pins, heads[part]))
-    found = (*gaps, *others)
+        gaps += _list_gaps_in_active(part, pins, heads[part])
+    found = tuple(
+        _with_epochs(piece, pins) for held in (*gaps, *others) for piece in _split_stranded(held, unconnected)
+    )
     return found[:MAX_HELD_RANGES], len(found[MAX_HELD_RANGES:])
 
 
@@ -51,6 +54,22 @@ def _list_gaps_in_active(part: PartitionId, pins: PinStore, head: HeadSummary) -
     confirmed = [(prefix.base, prefix.next_base) for prefix in tail.prefixes if prefix.base == tail.active.base]
     for start, stop in missing_ranges(head, confirmed, beyond_end=False, first_start=pins.first_starts.of(part)):
         yield HeldRange(topic_id=part.topic_id, partition=part.partition, start=start, stop=stop, stable=True)
+
+
+def _split_stranded(held: HeldRange, unconnected: UnconnectedPins) -> list[HeldRange]:
+    """A stable range promises an upload, so the offsets that a gap fill has left out are not stable.
+
+    They are omitted once they are kept under another topic id.
+    """
+    part = PartitionId(held.topic_id, held.partition)
+    left_out, copied = unconnected.list_spans(part), unconnected.list_copied_spans(part)
+    if not held.stable or not (left_out or copied):
+        return [held]
+    pieces = [(span, True) for span in uncovered([*left_out, *copied], held.start, held.stop)]
+    pieces += [
+        (rest, False) for span in intersect(left_out, held.start, held.stop) for rest in uncovered(copied, *span)
+    ]
+    return [replace(held, start=start, stop=stop, stable=stable) for (start, stop), stable in sorted(pieces)]
 
 
 def _with_epochs(held: HeldRange, pins: PinStore) -> HeldRange:

@@ -54,7 +54,10 @@ class NodeReporter(NodeReportWriter):
         since_ms = [view.unarchived_since_ms for view in views if view.settings.remote_storage_enable]
         since_ms += self.unacquired.list_since_ms()
         held, omitted = list_held_ranges(
-            pipeline.broker, pipeline.pin_manager.pins, pipeline.leadership.inventory.heads
+            pipeline.broker,
+            pipeline.pin_manager.pins,
+            pipeline.pin_manager.unconnected,
+            pipeline.leadership.inventory.heads,
         )
         since_ms += list_append_times_ms(held, pipeline.pin_manager.pins)
         now_ms = self.context.clock.now_ms()

@@ -48,6 +48,8 @@ class PartitionUpdate(NamedTuple):
     """Whether the state begins to rely on segments for offsets that the needed objects do not have."""
     error: str | None = None
     """Why the broker cannot supply the ranges. Only `log_start` and `log_end` count then."""
+    is_deleted: bool = False
+    """Whether the *error* is only that the topic was deleted after the instant of the cut."""
 
 
 class OfflineEnd(NamedTuple):

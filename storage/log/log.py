@@ -652,7 +652,7 @@ class Log:
     ) -> None:
         starts_after_end = offset == self.log_start > self.log_end  # Kafka deletes all segments then
         log.log(
-            logging.WARNING if self.log_end else logging.INFO,  # an empty log loses nothing
+            logging.WARNING if self.log_end else logging.DEBUG,  # an empty log loses nothing, and a recovery has many
             "the log start offset is above the log end offset; resetting the local log to it"
             if starts_after_end and not over and seed is None
             else "resetting the local log to the remote end offset",

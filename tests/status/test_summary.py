@@ -111,3 +111,9 @@ def test_archive_mode_does_not_call_a_partition_without_segments_archived():
     offsets = {"local_start": 0, "copied_to": None, "log_end": 0}
     row = partition_row(**offsets, oldest_uncopied_ms=None, oldest_unarchived_ms=None)
     assert summarize(status_document(row, mode="archive")).totals.lag_ms is None
+
+
+@pytest.mark.parametrize(("log_end", "state"), [(0, "ok"), (1, "blocked")])
+def test_new_partition_that_the_tierer_does_not_know_yet_is_blocked_only_with_records(log_end, state):
+    row = partition_row(log_end=log_end, waiting={"reason": "unknown", "detail": "its remote state is not known yet"})
+    assert summarize(status_document(partitions=[row])).topics[row["topic"]].state == state

@@ -1,21 +1,18 @@
 """Connects the broker's `WalCutter` with the tierer's `WalWriter`: the messages, and the proxy of each side."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
 from typing import TYPE_CHECKING, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.time_slices import iter_slices
 from tierd.ipc.rpc import Notification, Reply, Request, RpcPeer
 from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd, PartitionUpdate
 
 if TYPE_CHECKING:
     from tierd.tiering.upload.scheduler import UploadScheduler
     from tierd.tiering.wal.writer import WalWriter
-
-_UPDATES_PER_MESSAGE = 64
 
 
 @dataclass(frozen=True)
@@ -82,12 +79,13 @@ class WalClient:
     async def open(self) -> dict[PartitionId, LoggedEnd]:
         return await self._tierer.call(OpenWal())
 
-    async def write(self, cut: Cut) -> CutResult:
-        transfer_id = next(self._transfer_ids)
-        async for updates in iter_slices(cut.partitions, _UPDATES_PER_MESSAGE):
+    async def write(self, cut: Cut, partitions: AsyncIterable[Sequence[PartitionUpdate]]) -> CutResult:
+        transfer_id, staged_count = next(self._transfer_ids), 0
+        async for updates in partitions:
+            staged_count += len(updates)
             if self._tierer.ready:
                 self._tierer.rpc.notify(StageUpdates(transfer_id, tuple(updates)))
-        return await self._tierer.call(WriteCut(replace(cut, partitions=()), transfer_id, len(cut.partitions)))
+        return await self._tierer.call(WriteCut(cut, transfer_id, staged_count))
 
     async def select_uploading(self, parts: tuple[PartitionId, ...]) -> tuple[PartitionId, ...]:
         return await self._tierer.call(SelectUploading(parts))

@@ -338,6 +338,7 @@ def test_topic_that_is_deleted_during_the_plan_leaves_the_cut_one_instant(host, 
     assert during_plan(change).left_out == (deleted.id,)
     rows = map(host.find_row, (before, deleted, after))
     assert [(row.logged_end, row.log_end) for row in rows] == [(2, 2), (0, 2), (2, 2)]
+    assert not host.boot.run(host.boot.tierer.call(m.GetFailures()))
     host.cut()
     assert host.check_logged(after) == [(0, 2), (2, 4)]
     assert not host.wal.status().behind

@@ -3,13 +3,13 @@
 The tierer accesses the bucket. The workers compact logs and validate large batches.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
-from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd
+from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd, PartitionUpdate
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.record_validation import RecordChecks, ValidationResult
 from tierd.storage.view import ComparedSegment, LogSeed, LogSlice, PartitionView, TimestampOffset
@@ -42,7 +42,8 @@ class WalTier(Protocol):
     async def open(self) -> dict[PartitionId, LoggedEnd]:
         """Return where the WAL has each partition up to. Call it before the first cut, and after `needs_open`."""
 
-    async def write(self, cut: Cut) -> CutResult: ...
+    async def write(self, cut: Cut, partitions: AsyncIterable[Sequence[PartitionUpdate]]) -> CutResult:
+        """Write *cut* with *partitions*, each piece of which is sent as one message."""
 
     async def select_uploading(self, parts: tuple[PartitionId, ...]) -> tuple[PartitionId, ...]:
         """Return the partitions that have a segment whose upload nothing holds up."""

@@ -6,9 +6,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
 from tierd.base.clock import Clock
-from tierd.base.time_slices import iter_slices
 from tierd.broker.common.ports import RemoteTier
-from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.common.tasks import iter_slices, iter_yielding
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.errors import FlushDeferred
 from tierd.storage.log.flush import FlushJob, run_together

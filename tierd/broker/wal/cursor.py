@@ -143,7 +143,8 @@ class Cursor:
 
     def plan_without_log(self) -> Step:
         """Return the step of a partition that was deleted, or has gone offline or failed, since the cut."""
-        return self.plan_failure(self.partition.log.failed or "it is deleted or offline")
+        step = self.plan_failure(self.partition.log.failed or "it is deleted or offline")
+        return step._replace(update=step.update._replace(is_deleted=self.partition.deleted))
 
     def plan_failure(self, error: str) -> Step:
         """Return a step without ranges, for which the tierer leaves the partition out and reports *error*."""

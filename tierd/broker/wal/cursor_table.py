@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.time_slices import iter_slices
 from tierd.broker.common.cut_listener import CutDemands
+from tierd.broker.common.tasks import iter_slices
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.wal.backlog import Backlog, ByteLimits, Overdue, find_overdue

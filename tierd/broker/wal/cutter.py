@@ -33,6 +33,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.common.cut_listener import CutDemands, CutListener
 from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.tasks import iter_slices
 from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.wal.backlog import Backlog
@@ -51,6 +52,7 @@ _LATE_MS = 5_000
 _REPORT_AFTER_FAILURES = 2
 _LAST_CUT_TIMEOUT_S = 3.0
 _BACKLOG_POLL_S = 1.0
+_UPDATES_PER_MESSAGE = 64
 
 
 class WalPaused(TierdError):
@@ -240,7 +242,6 @@ class WalCutter:
         cut = Cut(
             sequence=self._sequence,
             cut_ms=cut_ms,
-            partitions=tuple(step.update for step in plan.steps.values()),
             removed=plan.removed,
             incomplete=tuple(demands.incomplete),
             offline=tuple(demands.offline),
@@ -251,7 +252,8 @@ class WalCutter:
             needs_record=needs_record,
         )
         self._sequence += 1
-        result = await self._wal_tier.write(cut)
+        updates = (step.update for step in plan.steps.values())
+        result = await self._wal_tier.write(cut, iter_slices(updates, _UPDATES_PER_MESSAGE))
 
         # Step 5.
         if result.needs_open:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.time_slices import iter_slices
+from tierd.broker.common.tasks import iter_slices
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition

@@ -73,10 +73,13 @@ class CutAdmission:
             suspects = [partition for partition in partitions if partition.part in self._unreadable]
             self._unreadable = await asyncio.to_thread(_find_read_errors, suspects)
         errors = self._unreadable | {partition.part: partition.error for partition in partitions if partition.error}
+        unreadable = set(errors)
+        for deleted in (partition.part for partition in partitions if partition.is_deleted):
+            del errors[deleted]
         self._context.failures.retain(Operation.WAL, errors)
         for part, error in errors.items():
             self._context.partition_failed(Operation.WAL, TierdError(error), part)
-        return set(errors)
+        return unreadable
 
     async def _publish_gaps(self, partition: PartitionUpdate) -> bool:
         """Record which missing offsets are lost or purged, and return whether that has succeeded.

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tierd.base.time_slices import iter_slices
+from tierd.broker.common.tasks import iter_slices
 
 
 @pytest.mark.parametrize(("client_s", "turns"), [(0, [1] * 11), (10, [1, 5, 5])])

@@ -73,6 +73,22 @@ def test_failed_disk_fails_exactly_its_files(disk, tmp_path):
 
 
 @pytest.mark.e2e
+def test_flushed_appends_survive_a_power_failure(disk, tmp_path):
+    with mounts.ext4(tmp_path / "disk") as mounted:
+        paths = write_files(mounted.path, 21)
+        for path in (*paths, mounted.path):
+            disk.fsync_file(path)
+        for path in paths:
+            with path.open("ab") as file:
+                file.write(bytes(range(256)) * 40)
+        assert disk.fsync_files(paths[:20]) == {}
+        mounted.fail()
+        mounted.unmount()
+        mounted.mount()
+        assert [path.read_bytes() == b"record" + bytes(range(256)) * 40 for path in paths] == [True] * 20 + [False]
+
+
+@pytest.mark.e2e
 @pytest.mark.skipif(not shutil.which("strace"), reason="needs strace")
 @pytest.mark.parametrize(("fault", "reported"), [("EIO", errno.EIO), ("ENOSPC", DiskFull.__name__)])
 def test_each_file_gets_an_fsync_whose_error_is_reported(disk, tmp_path, fault, reported):

@@ -5,6 +5,8 @@ import os
 from stat import S_ISDIR
 
 from simulation.kernel import kernel
+from tierd.base.disk import fsync_each
+from tierd.storage.fs.posix_disk import PosixDisk
 
 
 class DataDisk:
@@ -22,6 +24,7 @@ class DataDisk:
         """The paths and the inodes that a directory had at an fsync."""
         self._pwrite, self._statvfs, self._fsync = os.pwrite, os.statvfs, os.fsync
         os.pwrite, os.statvfs, os.fsync = self._write, self._measure, self._sync
+        PosixDisk.fsync_files = fsync_each  # the C module would bypass `os.fsync`
 
     def cut_power(self, rng):
         """Keep a random part of what was appended to each file since its last fsync, sometimes followed by zeros."""

@@ -274,6 +274,8 @@ def install():
     os.stat = os.fstat = _stat
     os.statvfs = lambda _: os.statvfs_result((4096, 4096, *[2**28] * 6, 0, 255))
     os.fsync = os.fdatasync = os.posix_fallocate = os.nice = fcntl.lockf = fcntl.flock = signal.signal = _ignore
+    os.sched_setscheduler = _ignore
+    time.thread_time = lambda: 0.0  # real CPU time would decide when a job yields
 
     logging.basicConfig = _ignore
     logging.root.addHandler(_TraceHandler())

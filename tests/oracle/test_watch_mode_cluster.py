@@ -112,7 +112,9 @@ def assert_archived(instance: WatchTiererHarness, part: PartitionId, sent: list[
 
 
 def fill(cluster: Cluster, topic: str, first: int, count: int) -> list[bytes]:
-    producer = Producer({"bootstrap.servers": cluster.bootstrap, "acks": "all", "batch.size": 4_000})
+    """Only one request is in flight, because the retry of a batch for a new leader would follow later ones."""
+    settings = {"bootstrap.servers": cluster.bootstrap, "acks": "all", "batch.size": 4_000, "max.in.flight": 1}
+    producer = Producer(settings)
     values = [b"%08d" % at + b"x" * 1000 for at in range(first, first + count)]
     for value in values:
         producer.produce(topic, value, partition=0, on_delivery=_acknowledged)

@@ -14,7 +14,7 @@ WAIT_S = 30
 
 
 def unflushed_partition(fsync: Callable[[], object]) -> Mock:
-    partition = Mock(deleted=False, offline=False, needs_notification=False)
+    partition = Mock(is_gone=False, needs_notification=False)
     log = partition.log
     log.settings.flush_ms = None
     disk = Mock(fsync_files=lambda paths: (fsync(), {})[1])

@@ -86,7 +86,7 @@ class FetchFastPath:
 
     def _can_serve(self, session: Session) -> bool:
         partition, authorizer = self._partition, self._authorizer
-        if partition.deleted or partition.offline:
+        if partition.is_gone:
             return False
         if authorizer is not None and not authorizer.permissions(session).may_read(partition.name.topic):
             return False

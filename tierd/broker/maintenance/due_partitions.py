@@ -69,7 +69,7 @@ class DuePartitions:
     def _is_due(self, partition: Partition) -> bool:
         """Return whether the partition is due now. If not, record its deadline."""
         try:
-            deadline_ms = None if partition.deleted or partition.offline else self._deadline_ms(partition, self._clock)
+            deadline_ms = None if partition.is_gone else self._deadline_ms(partition, self._clock)
         except (TierdError, OSError):
             return True  # the work that is due meets the same error and handles it
         if deadline_ms is not None and deadline_ms <= self._clock.now_ms():

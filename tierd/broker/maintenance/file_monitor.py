@@ -87,7 +87,7 @@ class FileMonitor:
         ]
         results = await asyncio.to_thread(lambda: [(partition, _run(check)) for partition, check in checks])
         async for partition, result in iter_yielding(results, _PARTITIONS_PER_YIELD):
-            if not (partition.deleted or partition.offline):
+            if not partition.is_gone:
                 self._apply(partition, result)
 
     def _apply(self, partition: Partition, suspects: Sequence[Segment] | OSError) -> None:

@@ -215,7 +215,7 @@ class Housekeeping:
         rolled = []
         async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
             tiered = self._tier is not None and partition.tiered
-            if partition.deleted or partition.offline or (partition.remote is not None and not tiered):
+            if partition.is_gone or (partition.remote is not None and not tiered):
                 continue
             try:
                 if partition.log.roll_if_expired(now_ms, partition.copied_to, tiered=tiered):
@@ -248,7 +248,7 @@ class Housekeeping:
         verdict = self._clock_guard.check()
         moving: dict[Partition, int] = {}
         async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
-            if partition.deleted or partition.offline or partition.remote is not None:
+            if partition.is_gone or partition.remote is not None:
                 continue
             if self._tier is not None and partition.tiered:
                 continue
@@ -269,7 +269,7 @@ class Housekeeping:
         view = partition.view()
         start = log_start_after_retention(view, verdict.now_ms, verdict)
         expiring = [segment for segment in view.closed if view.log_start < segment.next_base <= start]
-        if not await partition.validate_expiring(expiring) or partition.deleted or partition.offline:
+        if not await partition.validate_expiring(expiring) or partition.is_gone:
             return view.log_start
         return min(start, log_start_after_retention(partition.view(), verdict.now_ms, verdict))
 
@@ -278,7 +278,7 @@ class Housekeeping:
         for partition, start in targets.items():
             if partition in failed:
                 self._retention_failed(partition, failed[partition])
-            elif not (partition.deleted or partition.offline):
+            elif not partition.is_gone:
                 log.info("retention moved the log start", extra={"partition": str(partition), "log_start": start})
                 self._mark_checkpoints_stale()
 

@@ -116,7 +116,7 @@ class LogCleaner:
     def _plan(self, partition: Partition) -> CleanPlan | None:
         """Plan a cleaning from the last known remote state. Return None if none is due or possible."""
         local_log = partition.log
-        if not local_log.settings.compacted or partition.deleted or partition.offline or local_log.failed is not None:
+        if not local_log.settings.compacted or partition.is_gone or local_log.failed is not None:
             return None
         if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
             return None
@@ -191,7 +191,7 @@ class LogCleaner:
             reserve_bytes=self._limits.reserve_bytes,
         )
         is_durable = await self._flusher.flush_to_end(partition)
-        if partition.deleted or partition.offline:
+        if partition.is_gone:
             return
         if not is_durable:
             raise StorageFailed(f"cannot flush {partition.log.directory} before compacting it")
@@ -222,7 +222,7 @@ class LogCleaner:
         log.info("partition compacted", extra={**fields, "left": report.bytes_after, "took_ms": took_ms})
 
     def _swap_in(self, partition: Partition, group: CleanedGroup) -> bool:
-        if partition.deleted or partition.offline:
+        if partition.is_gone:
             return False
         try:
             return partition.log.compaction.swap_in(group)

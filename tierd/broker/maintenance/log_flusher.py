@@ -70,7 +70,7 @@ class LogFlusher:
     async def _flush(self, partition: Partition, *, force_active: bool = False) -> None:
         while (running := self._running.get(partition)) is not None:
             await asyncio.wait([running])
-        if partition.deleted or partition.offline:
+        if partition.is_gone:
             return
         local_log = partition.log
         job = local_log.unflushed(active=force_active or local_log.flush_due(self._clock.monotonic_ms()))
@@ -94,7 +94,7 @@ class LogFlusher:
         jobs: dict[Partition, FlushJob] = {}
         tasks = []
         for partition in partitions:
-            if partition in self._running or partition.deleted or partition.offline:
+            if partition in self._running or partition.is_gone:
                 tasks.append(asyncio.create_task(self._flush(partition, force_active=True)))
             elif (job := partition.log.unflushed(active=True, rechecks_file=partition.internal)) is not None:
                 jobs[partition] = job

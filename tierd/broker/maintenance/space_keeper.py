@@ -159,7 +159,7 @@ class SpaceKeeper:
         rolled = []
         async for partition in iter_yielding(selected, _ROLLS_PER_YIELD):
             has_rolled_since = _active_bytes(partition) < usage.active_sizes[partition]
-            if partition.deleted or partition.offline or has_rolled_since:
+            if partition.is_gone or has_rolled_since:
                 continue
             try:
                 if partition.log.roll():

@@ -103,7 +103,7 @@ class TiererCallbacks:
         local_only = [segment for segment in before if (partition.copied_to or 0) < segment.next_base <= log_start]
         if not await partition.validate_expiring(local_only):
             return False
-        return partition.deleted or partition.offline or partition.view().closed == before
+        return partition.is_gone or partition.view().closed == before
 
     async def _move(self, partition: Partition, log_start: int) -> None:
         """Durably advance the partition's log start offset.

@@ -228,7 +228,7 @@ class BucketCommitter(CutListener):
     def on_confirmed(self, logged_end: Callable[[PartitionId], int], position: object) -> None:
         """Advance the partitions that `on_cut` has noted, and wake the waiting requests."""
         for partition, at_cut in self._offsets_at_cut.items():
-            if partition.deleted or partition.offline:
+            if partition.is_gone:
                 continue
             is_completely_logged = partition.internal or logged_end(partition.id) >= at_cut.log_end
             if is_completely_logged:

@@ -113,7 +113,7 @@ class GapResolver:
             return True
         try:
             seed = await self._tier.seed(partition.id)
-            is_unchanged = partition.copied_to == copied_to and not (partition.deleted or partition.offline)
+            is_unchanged = partition.copied_to == copied_to and not partition.is_gone
             if is_unchanged and not seed.needs_thaw and awaits_remote_snapshot(partition):
                 restore_lost_aborts(partition.log, copied_to, seed.snapshot)
         except (RemoteUnavailable, CorruptFile) as error:
@@ -172,7 +172,7 @@ class GapResolver:
 
     async def _resolve_with_retries(self) -> None:
         partition = self._partition
-        while not (partition.deleted or partition.offline):
+        while not partition.is_gone:
             try:
                 if await self.resolve():
                     break

@@ -72,7 +72,7 @@ class LogStartUpdater:
 
     def _directory(self, partition: Partition) -> LogDirectory | None:
         """Return the partition's data directory, or None if it is deleted or offline."""
-        if partition.deleted or partition.offline:
+        if partition.is_gone:
             return None
         return self._data_dirs.of(partition.log).directory
 

@@ -160,7 +160,7 @@ class Partition:
         Return False if a repair is in progress. Stop if the partition is deleted or goes offline.
         """
         async for segment in iter_yielding(segments, _SEGMENTS_PER_YIELD):
-            if self.deleted or self.offline:
+            if self.is_gone:
                 break
             try:
                 self.log.settled(segment.base)
@@ -172,7 +172,7 @@ class Partition:
 
     def notify_tierer(self, tier: RemoteTier | None) -> None:
         """Send the partition's state to the tierer. An unreadable partition is not sent, so it stays unchanged."""
-        if tier is None or self.deleted or self.offline:
+        if tier is None or self.is_gone:
             return
         if self.changes is not None:
             self.changes[self] = None

@@ -66,8 +66,8 @@ class MirroredLogs:
         return appender
 
     def _is_writable(self, partition: Partition) -> bool:
-        is_gone = partition.deleted or partition.offline or partition.log.failed is not None
-        return not (is_gone or partition.id in self._partitions.waiting or is_fenced(self._tier))
+        is_out_of_service = partition.is_gone or partition.log.failed is not None
+        return not (is_out_of_service or partition.id in self._partitions.waiting or is_fenced(self._tier))
 
     def has_space(self, partition: Partition) -> bool:
         try:

@@ -64,7 +64,7 @@ async def _preview_untiered(
 
 
 def _preview(context: CommandContext, partition: Partition, within_ms: int) -> RetentionPreview | None:
-    if partition.deleted or partition.offline or partition.remote is not None:
+    if partition.is_gone or partition.remote is not None:
         return None
     if context.tierer is not None and partition.tiered:
         return None

@@ -106,7 +106,7 @@ class LocalLogs:
         for partition, stop in stops.items():
             while partition.log.compaction.running or partition.log.repairing:
                 await asyncio.sleep(_BUSY_POLL_S)
-            if partition.deleted or partition.offline:
+            if partition.is_gone:
                 continue
             # A segment that was still active when DeleteRecords passed it is not removed by the move.
             await asyncio.to_thread(partition.log.start_moved(partition.log.log_start))

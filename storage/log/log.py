@@ -883,8 +883,10 @@ class Log:
         """Return a job that flushes the closed segments (and the *active* one), or None if they are durable.
 
         It is called shortly after appends, so it checks that they have reached the file, and has the next append check
-        again. Only the appends between these two checks can be acknowledged into a removed file. A caller that has the
-        file read afterwards can save the check with *rechecks_file*, if nothing was appended since the previous one.
+        again. Only the appends between these two checks can be acknowledged into a removed file.
+
+        Without *rechecks_file*, the check is skipped if nothing was appended since the last one. Use that only if the
+        file is read afterwards.
         """
         if rechecks_file or self._is_file_checked:
             self._check_active_file()

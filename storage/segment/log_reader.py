@@ -69,9 +69,10 @@ class LogReader:
             return EMPTY_SLICE
         active = self._segments.active
         start = active.hints.get(offset)
-        is_at_tail = start is not None and stop >= log_end and 0 < active.size_bytes - start <= max_bytes
-        if start is not None and is_at_tail and offset >= active.base and active is not self.misnumbered:
-            return self._read_tail(active, offset, start, log_end, committed=committed)
+        if start is not None and offset >= active.base and active is not self.misnumbered:
+            reaches_log_end = stop >= log_end and 0 < active.size_bytes - start <= max_bytes
+            if reaches_log_end:
+                return self._read_tail(active, offset, start, log_end, committed=committed)
         at = self._segments.find(offset)
         segment = self._segments[at]
         start = segment.hints.get(offset)

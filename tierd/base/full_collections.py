@@ -1,6 +1,6 @@
 """Decides when a long-running process of tierd collects all of its garbage cycles.
 
-A full collection stops every thread while it visits the objects of all partitions, for 100 ms with a few thousand.
+A full collection stops every thread while it visits the objects of all partitions, so it takes long with thousands.
 Python starts one when enough objects have been promoted to the oldest generation, even if they have been freed since.
 The objects of each cut of the write-ahead log, and of each status report, are such objects. Here, only growth counts.
 """

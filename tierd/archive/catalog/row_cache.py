@@ -29,7 +29,7 @@ class RowCache(Generic[RowKey, Row]):
     ) -> None:
         """Only keys whose first column begins with *key_prefix* may be requested.
 
-        With *max_rows*, the oldest result makes room for a new one, and the absence of a row is cached too.
+        With *max_rows*, a full cache evicts its oldest entry, and the absence of a row is cached too.
         """
         self._max_rows = max_rows
         self._lock = threading.Lock()

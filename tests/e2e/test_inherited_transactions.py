@@ -30,4 +30,4 @@ def test_open_transaction_is_aborted_after_restore_and_recovery(
             transactions.write(transactions.producer(daemon.address, "one"), "t", [b"after"], commit=True)
             daemon_ops.until("all is stable", lambda: daemon.partition("t")["last_stable"] == 6)
             assert transactions.values(daemon.address, "t") == [b"before", b"after"]
-            assert ("t-0 without a common cut" in str(daemon.status())) is bool(how)
+            assert ("t-0 to different times" in str(daemon.status())) is bool(how)

@@ -55,7 +55,7 @@ def test_every_report_knows_the_wal(daemon, bucket, address, capsys):
 
     assert daemon.partition("orders")["oldest_unarchived_ms"] is not None
     check_logged(daemon.partition("orders"))
-    assert "write-ahead log: every 200ms, last cut" in get(address, "/")
+    assert "write-ahead log: every 200ms, last object" in get(address, "/")
     assert "\ntierd_wal_at_risk_seconds " in get(address, "/metrics")
     assert "billed indefinitely" in doctor(capsys, *daemon.location_args).text("wal")
     assert "write-ahead log every 200ms" in run("plan", "--per-day", "1GiB")
@@ -66,7 +66,7 @@ def test_every_report_knows_the_wal(daemon, bucket, address, capsys):
     assert daemon.stop() == 0
     assert "Recovery point: now" in run("status")
     check_logged(json.loads(run("status", "--json"))["partitions"][0])
-    assert "write-ahead log: last cut" in tierd(capsys, "status", "--remote", bucket.url).out
+    assert "write-ahead log: last object" in tierd(capsys, "status", "--remote", bucket.url).out
 
     store = bucket.bucket.store
     store.delete([info.key for info in store.list(bucket.bucket.keys.wal_folder)])

@@ -384,7 +384,7 @@ def directory_is_lost_while_the_wal_has_a_backlog_of_it(case):
     case.bucket.observers.pop()
     case.lose(case.directory)
     case.start()
-    assert "recovered t-0 without a common cut" in str(node.command("status")[1]["warnings"])
+    assert "recovered t-0 to different times" in str(node.command("status")[1]["warnings"])
 
 
 def host_is_lost_while_a_topic_file_is_slow(case):

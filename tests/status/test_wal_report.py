@@ -37,9 +37,9 @@ def test_recovery_point_relies_on_the_wal_only_for_what_it_has(status, row, figu
     wal = build_running_row(replace(HEALTHY, **status), [ROW | row], 4_000)
     text = summarize(status_document(ROW | row, wal=wal, recovery_point={"state": "per partition"})).recovery
     assert text.figure == figure
-    assert text.details[0].startswith("write-ahead log: every 5s, last cut 3s ago")
+    assert text.details[0].startswith("write-ahead log: every 5s, last object 3s ago")
     assert text.details[0].endswith("nothing is waiting for it") == (wal["at_risk_ms"] == 0)
-    assert ("behind the last cut: orders-0" in text.details) == is_behind
+    assert ("not yet completely in the write-ahead log: orders-0" in text.details) == is_behind
 
 
 def test_lasting_error_and_stall_are_problems():

@@ -47,15 +47,15 @@ def add_wal_details(text: RecoveryText, row: WalRow | None) -> RecoveryText:
 def _list_details(row: WalRow) -> Iterator[str]:
     facts = [] if row["interval_ms"] is None else [f"every {show_ms(row['interval_ms'])}"]
     if row["last_cut_ms"] is not None:
-        facts.append(f"last cut {age(row['last_cut_age_ms'])} ago")
+        facts.append(f"last object {age(row['last_cut_age_ms'])} ago")
     if row["at_risk_ms"]:
         facts.append(f"up to {age(row['at_risk_ms'])} not in it")
     elif row["at_risk_ms"] == 0 and row["last_cut_ms"] is not None:
         facts.append("nothing is waiting for it")
     if row["error"] is not None and row["at_risk_ms"] is None:  # otherwise it is a problem, or will soon be retried
         facts.append(row["error"])
-    yield f"{WAL_NAME}: {', '.join(facts) or 'no readable cut'}"
+    yield f"{WAL_NAME}: {', '.join(facts) or 'no readable object'}"
     if row["behind"]:
         first, *others = row["behind"]
         more = f" and {counted(len(others), 'more partition')}" if others else ""
-        yield f"behind the last cut: {first['topic']}-{first['partition']}{more}"
+        yield f"not yet completely in the write-ahead log: {first['topic']}-{first['partition']}{more}"

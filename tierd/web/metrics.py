@@ -80,7 +80,7 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule(
         "tierd_wal_last_cut_timestamp_seconds",
         _GAUGE,
-        "Unix time of the last cut that this run has uploaded to the write-ahead log. An idle daemon uploads none.",
+        "Unix time of the last object that this run has uploaded to the write-ahead log. An idle daemon uploads none.",
     ),
     MetricRule(
         "tierd_wal_at_risk_seconds",

@@ -229,7 +229,7 @@ def test_backlog_is_a_warning(wal, capsys, to):
     done = tierd(capsys, "restore", "--remote", wal.bucket.url, "--to", to)
     assert done.code == 0
     assert "adds 4 offsets of 2 partitions to the segments; it was last written at 2023-11-14 22:13:30" in done.out
-    assert "WARNING: the cut is incomplete: offsets 2 to 2 of t-1" in done.out
+    assert "WARNING: the write-ahead log is incomplete: offsets 2 to 2 of t-1" in done.out
 
 
 def test_later_uploads_do_not_change_the_view(wal, restore, to, before, monkeypatch, tmp_path):

@@ -74,7 +74,7 @@ def print_status(capsys: pytest.CaptureFixture[str], tmp_path: Path, *flags: str
 
 def test_overview_has_a_verdict_and_one_line_per_topic(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert print_status(capsys, tmp_path, partitions=[ROW, ROW | {"partition": 4}]) == [
-        "OK: tierd 0.1.0, running, epoch 4, claim held",
+        "OK: tierd 0.1.0, running",
         "",
         "TOPIC   PARTITIONS    LOCAL    REMOTE    LAG  STATE",
         "orders           2  3.0 KiB  20.0 MiB  1d 2h  ok",

@@ -94,7 +94,7 @@ def test_host_that_is_lost_while_a_disk_is_offline_has_no_common_cut(host, isola
     host.disks[1].mkdir(exist_ok=True)
     host.replace()
     assert host.list_gaps() == [("b", 3, 4)] * (isolated == "b")
-    assert "recovered a-0, b-0 without a common cut" in str(host.daemon.status()["warnings"])
+    assert "recovered a-0, b-0 to different times" in str(host.daemon.status()["warnings"])
 
 
 def test_rollback_past_a_recovery_needs_no_flag(host):

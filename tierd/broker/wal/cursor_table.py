@@ -127,7 +127,7 @@ class CursorTable:
     def _add_step(self, plan: CutPlan, cursor: Cursor, limits: ByteLimits) -> None:
         partition = cursor.partition
         if partition.rewinds != plan.rewinds.get(partition, 0):
-            raise CutInterrupted(f"the log of {partition} was shortened during the cut")
+            raise CutInterrupted(f"the log of {partition} was shortened while a WAL object was prepared")
         step = plan.steps[cursor] = self._plan_step(cursor, limits)
         for item in step.update.ranges:
             plan.paths.add(item.path)

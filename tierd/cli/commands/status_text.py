@@ -195,8 +195,8 @@ def _format_verdict(summary: Summary) -> str:
     facts = [f"tierd {document['version']}", state]
     if document["claim"] == ClaimState.NONE:
         facts += [f"{summary.mode} mode"] if summary.mode else []  # these modes do not claim the bucket
-    elif document["running"]:
-        facts += [f"epoch {document['epoch']}", f"claim {document['claim']}" if document["claim"] else "no bucket"]
+    elif document["running"] and document["claim"] != ClaimState.HELD:
+        facts.append(f"claim {document['claim']}" if document["claim"] else "no bucket")
     if describe_mode(summary.mode).mirrors_cluster:
         facts.insert(2, f"{summary.mode} mode")
     if document["unverified"]:  # their notes may not fit on the screen

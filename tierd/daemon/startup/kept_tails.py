@@ -119,7 +119,7 @@ async def _read_advances(
             advances[partition] = await read_offset_advances(partition.log, committed.get(partition, ()))
         except (TierdError, OSError) as error:  # `tierd status` reports a partition that the coordinator cannot load
             log.error(
-                "cannot check whether groups are ahead of the cut: %s", error, extra={"partition": str(partition)}
+                "cannot check whether groups are ahead of the WAL: %s", error, extra={"partition": str(partition)}
             )
     return advances
 

@@ -78,7 +78,7 @@ def report_missing_cut(partitions: PartitionManager, recovered: Iterable[Partiti
     """Report that the *recovered* logs end at different times, if they have transactions."""
     if names := sorted(str(one) for one in recovered if not one.internal and one.log.has_transactions):
         note = (
-            f"recovered {list_some(names)} without a common cut, because the write-ahead log was off or had left out "
+            f"recovered {list_some(names)} to different times, because the write-ahead log was off or had left out "
             "partitions: the last transactions may be incomplete, and their groups may skip or repeat input"
         )
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())

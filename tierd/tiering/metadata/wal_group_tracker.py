@@ -39,7 +39,7 @@ class WalGroupTracker:
 
     async def build_sections(self, cut: Cut, state: object) -> Sequence[WalSection]:
         raw = next((section.data for section in cut.sections if section.name == GROUPS), None)
-        self._section = None if raw is None else parse_group_section(raw, "the new cut", max_groups=0)
+        self._section = None if raw is None else parse_group_section(raw, "the new WAL object", max_groups=0)
         return ()
 
     def on_confirmed(self, position: WalPosition | None) -> None:

@@ -9,6 +9,7 @@ from itertools import islice
 
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode
+from tierd.remote.status.views import ClaimState
 from tierd.status.deleted_records import summarize_deleted_records
 from tierd.status.document import DirectoryRow, Row
 from tierd.status.findings import Cause
@@ -53,7 +54,7 @@ def render_page(snapshot: Snapshot, view: View) -> str:
         tag("style", _STYLE),
     )
     facts = [f"version {document['version']}", f"{summary.mode} mode"]
-    if describe_mode(summary.mode).owns_logs:
+    if describe_mode(summary.mode).owns_logs and document["claim"] != ClaimState.HELD:
         facts.append(f"claim {document['claim']}" if document["claim"] else "no bucket")
     if cluster_id := (document["source"] or {}).get("cluster_id"):
         facts.append(f"source cluster {shorten(cluster_id, 64)}")

@@ -127,7 +127,7 @@ def _build_report(conversion: WalConversion, documents: WalDocuments) -> WalRepo
     if plan.has_unknown_end:
         failures.append(
             f"the end of every partition is unknown, because the newest WAL object ({plan.tail.last}) is missing or "
-            "corrupt; any records after the last readable cut are left out"
+            "corrupt; any records after the last readable object are left out"
         )
     report = WalReport(
         cut_ms=plan.cut_ms,
@@ -161,8 +161,8 @@ def _list_warnings(conversion: WalConversion) -> Iterator[str]:
     plans = {f"{item.topic}-{part.partition}": item for part, item in conversion.plan.partitions.items()}
     if unlogged := {name: item.unlogged for name, item in plans.items() if item.unlogged}:
         yield (
-            f"the cut is incomplete: {_name_ranges(unlogged)} had not reached the bucket, so transactions and group "
-            "offsets may be ahead of these partitions"
+            f"the write-ahead log is incomplete: {_name_ranges(unlogged)} had not reached the bucket, so transactions "
+            "and group offsets may be ahead of these partitions"
         )
     if reused := {name: item.reused for name, item in plans.items() if item.reused}:
         yield f"the WAL's {_name_ranges(reused)} are left out, because an earlier release has assigned them again"

@@ -93,7 +93,7 @@ class SourceChanged(TransferCorrupted):
 
 
 class ClaimLost(TierdError):
-    """A writer with a later epoch has fenced this process, which must stop writing to the bucket (LAYOUT.md, "Claims
+    """A writer with a later epoch has fenced this process, which must stop writing to the bucket (PROTOCOLS.md, "Claims
     and fencing")."""
 
 

@@ -1,4 +1,4 @@
-"""The names and ids of the topics that keep displaced records (LAYOUT.md, "Displaced records"). No I/O.
+"""The names and ids of the topics that keep displaced records (PROTOCOLS.md, "Displaced records"). No I/O.
 
 Records are displaced when Kafka truncates a log below the end of its archive. They move to a topic of another name, so
 that no release takes them for Kafka's log. That name ends with a part of the topic's id, by which it is recognized.

@@ -1,4 +1,4 @@
-"""The part of a head that records why offsets are below the log start offset (LAYOUT.md, "Deleting"). No I/O.
+"""The part of a head that records why offsets are below the log start offset (PROTOCOLS.md, "Deleting"). No I/O.
 
 Every deletion covers all offsets below its own, so one range says which of them can be taken back.
 """

@@ -351,7 +351,7 @@ def _fences(stored: Head, new: Head) -> bool:
     """Return whether the writer of *stored* fences the writer of *new*.
 
     Kafka's leader epochs (watch mode) and tierd's own are not comparable. Whether a writer may use a bucket of the
-    other mode is checked earlier (LAYOUT.md, "Claims and fencing"). In watch mode, each epoch has only one leader.
+    other mode is checked earlier (PROTOCOLS.md, "Claims and fencing"). In watch mode, each epoch has only one leader.
     """
     if stored.node is None or new.node is None:
         return stored.node is new.node and stored.epoch > new.epoch

@@ -1,4 +1,4 @@
-"""The purge record: how far the old versions were searched for damage, and what was found (LAYOUT.md, "Old versions").
+"""The purge record: how far the old versions were searched for damage, and the result (PROTOCOLS.md, "Old versions").
 
 A purge destroys the evidence of who changed what, so it first stores its conclusions here. No I/O.
 """

@@ -1,4 +1,4 @@
-"""The ids of the histories that a mirror keeps of one topic of its source (LAYOUT.md, "Mirror mode")."""
+"""The ids of the histories that a mirror keeps of one topic of its source (PROTOCOLS.md, "Mirror mode")."""
 
 import hashlib
 

@@ -1,4 +1,4 @@
-"""Evidence that tierd, and no other client, replaced a version of an object (LAYOUT.md, "Old versions"). No I/O.
+"""Evidence that tierd, and no other client, replaced a version of an object (PROTOCOLS.md, "Old versions"). No I/O.
 
 A conditional write names the ETag that it replaces. A copy of an old version still names its old predecessor, so it
 does not fit the version that it overwrites. This detects mistakes, but not a client that forges the evidence.

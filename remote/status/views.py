@@ -14,7 +14,7 @@ from tierd.remote.status.gap_holders import GapHolder
 
 
 class ClaimState(StrEnum):
-    """Whether this process may write to the bucket (LAYOUT.md, "Claims and fencing")."""
+    """Whether this process may write to the bucket (PROTOCOLS.md, "Claims and fencing")."""
 
     HELD = "held"
     PENDING = "pending"

@@ -1,6 +1,6 @@
 """Assembles watch mode, which uploads the partitions that the Kafka broker leads. Event loop thread only.
 
-It learns of segments by scanning the broker's log directories and querying the cluster. remote/LAYOUT.md describes how
+It learns of segments by scanning the broker's log directories and querying the cluster. PROTOCOLS.md describes how
 the instances of one cluster share a bucket.
 """
 

@@ -25,7 +25,7 @@ The *head* is a partition's metadata object. It has the epoch of its writer and 
 considers authoritative; any other is *unlisted*. It is written after the manifests, so it may lack the newest segments.
 It also has the log start offset, the offset below which `tierd erase` has erased the records, and the *accepted gaps*:
 offsets that are recorded as lost, so that readers skip them. A segment is *faulty* if one of its objects is missing or
-corrupt, and otherwise *intact*. remote/LAYOUT.md specifies the formats, and numbers the rules in the same way.
+corrupt, and otherwise *intact*. remote/PROTOCOLS.md numbers the rules in the same way.
 
 A segment's *last known epoch* is that of the latest run that appended its last record, uploaded it or listed it. Its
 uploader is *unknown* (`owner_epoch is None`) if other software wrote it, or if it was loaded from a head's entry.

@@ -29,7 +29,7 @@ later run's first append on belong to that run (`later_runs.py`).
     The bucket does not respond, or a     It fails, because that proves no loss.
     decryption key is missing
 
-remote/LAYOUT.md ("Recovering from the WAL") has the protocol.
+remote/PROTOCOLS.md ("Recovering from the WAL") has the protocol.
 """
 
 import logging

@@ -76,7 +76,7 @@ The states of a claim
 A lost claim stays lost until the daemon starts again. The rule protects the bucket, not the clients of a replaced
 daemon: until its next check, and throughout an outage, that daemon acknowledges records that the new owner will never
 have. They stay on its disk. Only acks=all with `tierd.acks.durability=bucket` prevents this: the response then waits
-for the write-ahead log in the bucket, and for an ownership check after it (remote/LAYOUT.md, "Fencing a writer").
+for the write-ahead log in the bucket, and for an ownership check after it (remote/PROTOCOLS.md, "Fencing a writer").
 
 Where the parts are
 -------------------
@@ -90,7 +90,7 @@ Where the parts are
     tiering/core/claim_ownership.py     The checks of a running daemon, which share requests through `claim_check.py`
     watch/leader/leader_ownership.py    Watch mode, which has no claims: Kafka's leader owns each partition
 
-remote/LAYOUT.md has the requests in "Claims and fencing", and the readers' rules in "Overlapping segments". The code
+PROTOCOLS.md has the requests in "Claims and fencing", and the readers' rules in "Overlapping segments". The code
 below is the interface through which every writer asks, and the state of the claim.
 """
 

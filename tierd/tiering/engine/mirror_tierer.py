@@ -1,6 +1,6 @@
 """Own mode's tierer for a mirror, which also describes the source cluster in the bucket as watch mode does.
 
-Event loop only. remote/LAYOUT.md, "Mirror mode", describes what it writes.
+Event loop only. remote/PROTOCOLS.md, "Mirror mode", describes what it writes.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Plans and carries out `tierd erase` in the bucket when tierd is the broker (remote/LAYOUT.md, "Erasing").
+"""Plans and carries out `tierd erase` in the bucket when tierd is the broker (remote/PROTOCOLS.md, "Erasing").
 
 Event loop thread only.
 """

@@ -1,4 +1,4 @@
-"""Removes erased records from the write-ahead log (LAYOUT.md, "Deleting objects"). Event loop thread only.
+"""Removes erased records from the write-ahead log (PROTOCOLS.md, "Deleting objects"). Event loop thread only.
 
 An object is never edited. The other records in it are stored again first, and then the whole object is deleted.
 """

@@ -109,7 +109,7 @@ class TiererOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunIdentity:
-    """Identifies this run in its claim (remote/LAYOUT.md, "Claims and fencing")."""
+    """Identifies this run in its claim (remote/PROTOCOLS.md, "Claims and fencing")."""
 
     holder: ClaimHolder
     host: str

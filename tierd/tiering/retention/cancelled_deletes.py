@@ -3,7 +3,7 @@
 A limit can be lowered by mistake. The log start offset then moves at once, but the objects wait for the delete delay.
 They must not be deleted if the limit has been raised again by then.
 
-The catalog and the head have an *expiry record* for each partition (remote/LAYOUT.md, "Deleting"). It is the range of
+The catalog and the head have an *expiry record* for each partition (PROTOCOLS.md, "Deleting"). It is the range of
 offsets that only a limit has deleted. Below it, the deletion is *final*, because DeleteRecords or an erasure asked for
 it or its cause is unknown. Before each delete, the current limits are applied as if the log still began at the start of
 the range. It therefore does not matter when or on which host a limit was changed.

@@ -4,7 +4,7 @@ A segment is released when the log start offset passes it or its topic is delete
 `tierd.delete.delay.ms` has elapsed, unless the current limits retain it (`cancelled_deletes.py`).
 
 A reader of the bucket must never take a deletion for a loss, nor find a manifest without its data. The order is
-therefore (remote/LAYOUT.md, "Deleting"):
+therefore (remote/PROTOCOLS.md, "Deleting"):
 
 1. Write the head with the new log start offset. A partition whose head cannot be written is skipped. The segments of a
    deleted topic are released only after its tombstone is written.

@@ -1,6 +1,6 @@
 """Decides which heads (per-partition metadata objects) a startup must rewrite. No bucket access.
 
-See remote/LAYOUT.md, "When heads are written".
+See remote/PROTOCOLS.md, "When heads are written".
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Finds and purges noncurrent object versions in a versioned bucket (LAYOUT.md, "Old versions").
+"""Finds and purges noncurrent object versions in a versioned bucket (PROTOCOLS.md, "Old versions").
 
 The purge record shows up to which time all changes are tierd's own, apart from the damage that it lists. A purge keeps
 the whole archive as it was at each damage, because a damaged object is of no use without the metadata of its time.

@@ -1,4 +1,4 @@
-"""Uploads one segment and commits it (remote/LAYOUT.md, "Writing a segment"). Blocking; runs in a thread.
+"""Uploads one segment and commits it (remote/PROTOCOLS.md, "Writing a segment"). Blocking; runs in a thread.
 
 1. Record COPY_STARTED in the catalog, under a new segment id for each attempt.
 2. Upload `.log` and `.indexes` concurrently, validating every batch and the sizes and checksums in the responses.

@@ -1,4 +1,4 @@
-"""Carries out `tierd erase` in watch mode (remote/LAYOUT.md, "Erasing"). Event loop only.
+"""Carries out `tierd erase` in watch mode (remote/PROTOCOLS.md, "Erasing"). Event loop only.
 
 The node that receives the command records the erasure in the heads. Every node then does the same for each such head,
 once per run: it stops its uploads of the erased offsets, unlinks its pins and deletes the objects. An upload that was

@@ -1,4 +1,4 @@
-"""Applies total retention to one partition that has no leader (remote/LAYOUT.md, "Deleted topics"). Blocking.
+"""Applies total retention to one partition that has no leader (remote/PROTOCOLS.md, "Deleted topics"). Blocking.
 
 Every step is a conditional write or an idempotent delete, so any number of instances may run it at once, and each
 completes what another has left. The head is never deleted: its log start offset is what keeps an instance that still

@@ -1,4 +1,4 @@
-"""Accounts for the last records of the topics that Kafka has deleted (remote/LAYOUT.md, "The end of a topic").
+"""Accounts for the last records of the topics that Kafka has deleted (remote/PROTOCOLS.md, "The end of a topic").
 
 A node that saw a partition's final log records its end in the head. Offsets below it that no node uploads become a
 gap. Unless the leader's node saw it, the later offsets are an unverified range. Event loop only.

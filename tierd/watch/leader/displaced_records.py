@@ -1,4 +1,4 @@
-"""Keeps the archived records that a truncation in Kafka has displaced (remote/LAYOUT.md, "Displaced records").
+"""Keeps the archived records that a truncation in Kafka has displaced (remote/PROTOCOLS.md, "Displaced records").
 
 They are copied to a topic of their own before the partition's head drops them. All progress is in the bucket, so any
 later leader resumes an interrupted copy. Blocking.

@@ -15,7 +15,7 @@ because the writer did not know them: their pins may be gone. Three things preve
 
 A former leader may still commit a segment, since the check before a manifest looks only at local state. That is
 harmless: either the new leader's listing adds the segment to its head, or readers ignore it as an unlisted segment of
-an older epoch. `leader_takeover.py` acquires a partition, with the steps in remote/LAYOUT.md, "Watch mode".
+an older epoch. `leader_takeover.py` acquires a partition, with the steps in remote/PROTOCOLS.md, "Watch mode".
 """
 
 import logging

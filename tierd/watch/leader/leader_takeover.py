@@ -1,6 +1,6 @@
 """Loads a partition from the bucket when this broker becomes its leader, and compares it with the local epochs.
 
-Blocking (remote/LAYOUT.md, "Watch mode"). After an unclean election, the bucket can have records that no
+Blocking (remote/PROTOCOLS.md, "Watch mode"). After an unclean election, the bucket can have records that no
 replica has. Their segments stop being authoritative, and the new leader's segments replace them. The caller must keep
 the displaced records before it writes the head.
 """

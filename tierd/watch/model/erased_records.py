@@ -1,6 +1,6 @@
 """Tells erased records from the later ones to which Kafka gave the same offsets after a truncation. No I/O.
 
-The leader epoch is the evidence (remote/LAYOUT.md, "Displaced records from pins").
+The leader epoch is the evidence (remote/PROTOCOLS.md, "Displaced records from pins").
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Decides which pinned offsets may fill a gap without mixing two histories (remote/LAYOUT.md, "Filling gaps"). No I/O.
+"""Decides which pinned offsets may fill a gap without mixing two histories (PROTOCOLS.md, "Filling gaps"). No I/O.
 
 Each node uploads only what leads up to the records after the gap, so what several nodes upload agrees too. At the end
 of an archive there are no such records, and the first node to record its last one in the head decides.

@@ -1,4 +1,4 @@
-"""Uploads records kept on this broker that the partition's leader will not upload (remote/LAYOUT.md, "Filling gaps").
+"""Uploads records kept on this broker that the partition's leader will not upload (PROTOCOLS.md, "Filling gaps").
 
 This happens if the leader's tierd was down for longer than Kafka's retention, if a partition was reassigned or deleted
 during a bucket outage, or if the cluster is gone.

@@ -1,6 +1,6 @@
 """Creates the displaced topics for pinned records that the partition's own folder cannot take. Blocking.
 
-These are new records at erased offsets, and vouched pins that a truncation discarded (remote/LAYOUT.md, "Displaced
+These are new records at erased offsets, and vouched pins that a truncation discarded (remote/PROTOCOLS.md, "Displaced
 records from pins"). An erasure finds every head that exists once it is recorded. If it was recorded earlier, it is seen
 here, because the origin's head is read again after the topic is created.
 """

@@ -72,7 +72,7 @@ The cut refuses, moves back, or states its limit. `cut_report.py` prints those l
 |                                                          | older offset, and so repeats input instead of skipping it |
 | Kafka deleted a topic that is not archived to the time   | The topic is cut separately, outside the guarantee        |
 
-remote/LAYOUT.md has the formats, and summarizes the limits under "Restoring to a time".
+remote/LAYOUT.md has the formats, and PROTOCOLS.md summarizes the limits under "Restoring to a time".
 """
 
 from collections import defaultdict

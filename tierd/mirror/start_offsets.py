@@ -20,7 +20,10 @@ def _identify(name: str, source_id: Uuid) -> str:
 
 @dataclass(frozen=True, slots=True)
 class StartOffsets:
-    """It changes *state*, which the caller must save. `earlier_topics` tells whether each topic is certainly one."""
+    """Records the earlier topics in *state*, and gives each new partition its expected start. The caller saves *state*.
+
+    The values of `state.earlier_topics` tell whether each topic is certainly an earlier one.
+    """
 
     state: SavedState
 

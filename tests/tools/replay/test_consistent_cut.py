@@ -12,7 +12,7 @@ from tierd.api import open_archive
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused, UsageError
 from tierd.tools.replay.consistent_cut import ReplayCut, check_left_out
-from tierd.tools.replay.progress import Progress, Span
+from tierd.tools.replay.progress import Progress, ReplayedRange
 
 NEVER = 2**62
 NAMES = ("a", "b")
@@ -85,7 +85,9 @@ class Target:
                 for block in list(reader.read(name, Selection(), dict(progress.positions)).events()):
                     for offset in block.records.offsets[:kill_after]:
                         self.offsets[name].append(offset)
-                        self.commit(progress, offset + 1, transactions, [Span(0, offset, offset + 1, 0, 1, 1, 1)])
+                        self.commit(
+                            progress, offset + 1, transactions, [ReplayedRange(0, offset, offset + 1, 0, 1, 1, 1)]
+                        )
                     if (kill_after := kill_after - len(block.records)) < 0:
                         return None
                     self.commit(progress, block.next_offset, transactions, [])

@@ -9,7 +9,7 @@ from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.tools.replay.offset_translation import select_offsets, translate
-from tierd.tools.replay.progress import Progress, Span
+from tierd.tools.replay.progress import Progress, ReplayedRange
 from tierd.tools.replay.span_joining import SpanJoiner, summarize_progress
 
 MAX_BATCH = 9
@@ -28,7 +28,7 @@ def replay(random, offsets, cuts, foreign):
         for offset in batch:
             end += random.random() < foreign
             targets[offset], end = end, end + 1
-        joiner.add(Span(0, batch[0], batch[-1] + 1, targets[batch[0]], end, len(batch), 0))
+        joiner.add(ReplayedRange(0, batch[0], batch[-1] + 1, targets[batch[0]], end, len(batch), 0))
     return spans, targets
 
 
@@ -59,14 +59,14 @@ def test_translation_is_exact_or_flagged_and_never_skips(seed):
 
 
 def test_only_a_span_without_holes_grows_without_limit():
-    large = Span(0, 0, 10, 0, 10, 10, 8 << 20)
+    large = ReplayedRange(0, 0, 10, 0, 10, 10, 8 << 20)
     for start, index in ((10, 0), (11, 1)):
         joiner = SpanJoiner([], {})
-        assert (joiner.add(large), joiner.add(Span(0, start, start + 1, 10, 11, 1, 1))) == (0, index)
+        assert (joiner.add(large), joiner.add(ReplayedRange(0, start, start + 1, 10, 11, 1, 1))) == (0, index)
 
 
 def test_changed_archive_gives_the_start_of_the_span():
-    assert translate(15, [Span(0, 10, 20, 100, 105, 5, 0)], lambda _: [10, 11, 12, 19]) == (100, False)
+    assert translate(15, [ReplayedRange(0, 10, 20, 100, 105, 5, 0)], lambda _: [10, 11, 12, 19]) == (100, False)
 
 
 def test_offsets_are_lowered_after_a_truncation_and_at_a_cut():

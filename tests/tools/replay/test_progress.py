@@ -15,8 +15,8 @@ from tierd.cli.common.record_options import selection_options
 from tierd.tools.replay import rerun_checks
 from tierd.tools.replay.progress import (
     Progress,
+    ReplayedRange,
     ReplayKey,
-    Span,
     encode_checkpoint,
     encode_own_offsets,
     encode_restart,
@@ -28,7 +28,7 @@ from tierd.tools.replay.span_joining import summarize_progress
 KEY = ReplayKey("archive", "topic", "copy", Selection(partitions=(0, 2), since_ms=1000, key=b"\xff"))
 STEP = Progress(
     {0: 20},
-    [Span(0, 10, 20, 0, 5, 5, 500)],
+    [ReplayedRange(0, 10, 20, 0, 5, 5, 500)],
     [MissingRecords("t", 0, 3, 6, MissingCause.GAP, "lost")],
     Counter(zero_timestamp=1),
 )
@@ -98,7 +98,7 @@ def test_summary_replaces_earlier_checkpoints_only_once_it_is_complete():
         return history.replays[KEY], history.stale_keys
 
     def step(number):
-        span = Span(0, 10 * number, 10 * number + 10, 11 * number, 11 * number + 10, 10, 1)
+        span = ReplayedRange(0, 10 * number, 10 * number + 10, 11 * number, 11 * number + 10, 10, 1)
         return replace(STEP, positions={0: span.source_stop}, spans=[span], left_out={(0, number, 7)})
 
     old = [encode_checkpoint(KEY, "id", number, step(number)) for number in range(6)]
@@ -110,7 +110,7 @@ def test_summary_replaces_earlier_checkpoints_only_once_it_is_complete():
     for number in numbers:  # a run is killed, and the next one continues with this number
         after, stale = parse([*old, *new[: number - 6], encode_checkpoint(KEY, "id", number, step(6))])
         assert (after.spans, after.checkpoints, stale) == ([*before.spans, *step(6).spans], number + 1, [])
-    spans = [Span(0, 0, 40, 0, 43, 40, 4), *before.spans[4:]]
+    spans = [ReplayedRange(0, 0, 40, 0, 43, 40, 4), *before.spans[4:]]
     expected = replace(before, spans=spans, first_checkpoint=6, checkpoints=numbers.stop)
     for deleted in range(7):
         assert parse([*old[deleted:], *new]) == (expected, [key for key, _ in old[deleted:]])
@@ -176,7 +176,7 @@ def test_truncated_target_is_refused():
 
 
 def test_deleted_replayed_records_are_reported():
-    progress = Progress(spans=[Span(0, 10, 20, 3, 8, 5, 500)])
+    progress = Progress(spans=[ReplayedRange(0, 10, 20, 3, 8, 5, 500)])
     assert not any(rerun_checks.deletion_warnings(KEY, progress, {0: 3, 1: 9}))
     assert "copy-0 starts at offset 4" in next(rerun_checks.deletion_warnings(KEY, progress, {0: 4}))
 

@@ -12,7 +12,7 @@ from tierd.storage.format.batch import encode_batch, parse_header
 from tierd.storage.format.batch_header import ATTRIBUTES_AT
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
-from tierd.tools.replay.progress import Span
+from tierd.tools.replay.progress import ReplayedRange
 from tierd.tools.replay.record_checker import RecordChecker
 from tierd.tools.replay.target_policy import TargetTopic
 
@@ -67,7 +67,7 @@ def test_size_retention_counts_earlier_runs(prepare):
     record = Record(0, 5, None, b"x" * 100)
     prepare({"retention.bytes": "1000"}, record)
     with pytest.raises(StartRefused, match=r"retention\.bytes=1000"):
-        prepare({"retention.bytes": "1000"}, record, [Span(0, 0, 1, 0, 1, 1, 900)])
+        prepare({"retention.bytes": "1000"}, record, [ReplayedRange(0, 0, 1, 0, 1, 1, 900)])
 
 
 @pytest.mark.parametrize("length", [0, 63, 64, 8191, 8192])

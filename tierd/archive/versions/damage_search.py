@@ -40,12 +40,6 @@ _Check = Callable[[], Iterable[Change]]
 """Returns the changes that are damage, among those of one key or folder."""
 
 
-def list_damage(bucket: Bucket, reader: VersionReader) -> list[Damage]:
-    """Return all damage in ascending order, whether or not it has been repaired."""
-    record, _ = read_purge_record(bucket, reader)
-    return merge_damage([*record.damage, *find_damage(bucket, reader, record.searched_to_ms)])
-
-
 def read_purge_record(bucket: Bucket, reader: VersionReader) -> tuple[PurgeRecord, str | None]:
     """Return the record that reaches furthest, and the ETag of the current object, if there is one.
 

@@ -196,7 +196,7 @@ class HeadWriter:
             lineage=epochs or (old.lineage if old else ()),
             log_start=log_start if old is None else self._merge_log_start(part, old, log_start),
             copied_to=row.copied_to if row else None,
-            gaps=merge_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
+            gaps=add_accepted_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
             lost=compute_lost(old, view and self._without_pending(view), recoverable_from, rows),
             purged_to=context.purges.source_starts.get(part, old.purged_to if old else 0),
             pending_deletes=pending_deletes(context.catalog, row),
@@ -264,7 +264,7 @@ def known_gaps(catalog: Catalog, part: PartitionId) -> tuple[Gap, ...]:
     return tuple(Gap(start=start, stop=stop, reason=_UNKNOWN_REASON) for start, stop in catalog.gaps.spans(part))
 
 
-def merge_gaps(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:
+def add_accepted_gaps(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:
     """Return all gaps in ascending order. A new gap replaces the old ones that it contains."""
     remaining = [gap for gap in old if not any(added.start <= gap.start and gap.stop <= added.stop for added in new)]
     gaps = {(gap.start, gap.stop): gap for gap in (*remaining, *new)}

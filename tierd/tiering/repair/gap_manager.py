@@ -19,7 +19,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
 from tierd.remote.metadata.heads import Gap, read_head
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.metadata.head_writer import merge_gaps
+from tierd.tiering.metadata.head_writer import add_accepted_gaps
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.gap_rows import (
     HOLE,
@@ -135,7 +135,7 @@ class GapManager:
 
     def _all_accepted(self, part: PartitionId, in_head: Sequence[Gap] = ()) -> tuple[Gap, ...]:
         """Return the gaps *in_head*, or else those in the catalog, plus the offsets dropped for lack of disk space."""
-        return merge_gaps(in_head or self._publisher.known_gaps(part), self._context.catalog.list_dropped(part))
+        return add_accepted_gaps(in_head or self._publisher.known_gaps(part), self._context.catalog.list_dropped(part))
 
     def _not_yet_accepted(self, part: PartitionId, missing: Sequence[MissingRange]) -> list[MissingRange]:
         """Subtract the accepted gaps from *missing*.

@@ -19,7 +19,14 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import RecordBlock
 from tierd.archive.records.selection import Selection
 from tierd.tools.replay.offset_translation import SourceOffset, Translation, translate
-from tierd.tools.replay.progress import OwnOffsets, Progress, ReplayKey, Span, TargetHistory, encode_own_offsets
+from tierd.tools.replay.progress import (
+    OwnOffsets,
+    Progress,
+    ReplayedRange,
+    ReplayKey,
+    TargetHistory,
+    encode_own_offsets,
+)
 from tierd.tools.replay.target_cluster import UNREACHABLE, TargetError
 from tierd.tools.replay.target_groups import TargetGroups
 from tierd.tools.replay.target_policy import TargetTopic
@@ -68,7 +75,7 @@ def translate_offsets(
     """
 
     @lru_cache(maxsize=len(replays))
-    def read_offsets(selection: Selection, span: Span) -> Sequence[int]:
+    def read_offsets(selection: Selection, span: ReplayedRange) -> Sequence[int]:
         if selection.decoding or selection.latest_per_key:  # the span alone does not decide which records it has
             return ()
         bounded = replace(selection, from_offset=span.source_start, to_offset=span.source_stop)
@@ -79,7 +86,7 @@ def translate_offsets(
                 found.extend(event.records.offsets if isinstance(event, RecordBlock) else ())
         return found
 
-    by_partition: dict[int, list[tuple[Selection, list[Span]]]] = defaultdict(list)
+    by_partition: dict[int, list[tuple[Selection, list[ReplayedRange]]]] = defaultdict(list)
     for key, progress in replays.items():
         for partition, spans in progress.spans_by_partition().items():
             by_partition[partition].append((key.selection, spans))

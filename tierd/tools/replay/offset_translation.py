@@ -26,7 +26,7 @@ from typing import NamedTuple
 from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.metadata.offset_clamping import LoweredOffset, UnverifiedCommit, clamp_offset
-from tierd.tools.replay.progress import Span
+from tierd.tools.replay.progress import ReplayedRange
 
 
 class SourceOffset(NamedTuple):
@@ -87,7 +87,9 @@ def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
     return {partition: sorted(points) for partition, points in cuts.items()}
 
 
-def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span], Sequence[int]]) -> Translation:
+def translate(
+    offset: int, spans: Sequence[ReplayedRange], read_offsets: Callable[[ReplayedRange], Sequence[int]]
+) -> Translation:
     """Translate *offset*, given the non-empty *spans* of its partition, in order.
 
     *read_offsets* returns the source offsets of a span's records. It is called only for an offset inside a span whose

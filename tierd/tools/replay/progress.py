@@ -134,7 +134,7 @@ class ReplayKey:
         return f"tierd-replay-{replace(self, selection=timeless, as_of_ms=None).id}"
 
 
-class Span(NamedTuple):
+class ReplayedRange(NamedTuple):
     """Consecutive replayed records of a partition. Each range starts at the first record and ends after the last.
 
     A range is *dense* if each of its offsets is one of these records.
@@ -158,7 +158,7 @@ class Span(NamedTuple):
         """False if another producer's records, duplicates or, in a summary, commit markers are among the records."""
         return self.target_stop - self.target_start == self.records
 
-    def join(self, later: "Span") -> "Span":
+    def join(self, later: "ReplayedRange") -> "ReplayedRange":
         return self._replace(
             source_stop=later.source_stop,
             target_stop=later.target_stop,
@@ -177,7 +177,7 @@ class Progress:
 
     positions: dict[int, int] = field(default_factory=dict)
     """The source offset at which each partition resumes."""
-    spans: list[Span] = field(default_factory=list)
+    spans: list[ReplayedRange] = field(default_factory=list)
     """In the order in which they were written, and so ascending within each partition."""
     skipped: list[MissingRecords] = field(default_factory=list)
     """The ranges that could not be read, and that the positions have passed."""
@@ -210,7 +210,7 @@ class Progress:
         """Return the size as one checkpoint, in which a span counts as 1."""
         return _HEADER_ENTRIES + len(self.positions) + len(self.spans) + SKIPPED_ENTRIES * len(self.skipped)
 
-    def spans_by_partition(self) -> dict[int, list[Span]]:
+    def spans_by_partition(self) -> dict[int, list[ReplayedRange]]:
         by_partition = defaultdict(list)
         for span in self.spans:
             by_partition[span.partition].append(span)
@@ -521,7 +521,7 @@ def _parse_step(document: dict[str, Any]) -> Progress:
     left_out = document.get("left_out", ())
     return Progress(
         positions={int(partition): int(offset) for partition, offset in document["positions"]},
-        spans=[Span(*map(int, row)) for row in document["spans"]],
+        spans=[ReplayedRange(*map(int, row)) for row in document["spans"]],
         skipped=skipped + accepted,
         altered=Counter({str(kind): int(count) for kind, count in document["altered"].items()}),
         left_out={(int(partition), int(first), int(producer_id)) for partition, first, producer_id in left_out},

@@ -17,7 +17,7 @@ from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.record_columns import Headers, RecordColumns
 from tierd.tools.replay.pacing import SLICES_PER_S
-from tierd.tools.replay.progress import Span
+from tierd.tools.replay.progress import ReplayedRange
 from tierd.tools.replay.target_policy import TargetTopic, check_size
 
 _UNSENDABLE = re.compile("[\0\ud800-\udfff]")
@@ -45,7 +45,7 @@ class RecordChecker:
         self,
         topic: str,
         target: TargetTopic,
-        replayed: Iterable[Span],
+        replayed: Iterable[ReplayedRange],
         clock: Clock,
         warn: Callable[[str], None],
         *,

@@ -27,7 +27,7 @@ from tierd.base.shell_command import ShellCommand, quote
 from tierd.base.text import counted, list_some, printable
 from tierd.config.times import describe_as_of
 from tierd.remote.status.views import ArchivedTopic
-from tierd.tools.replay.progress import Progress, ReplayKey, Span, TargetHistory
+from tierd.tools.replay.progress import Progress, ReplayedRange, ReplayKey, TargetHistory
 from tierd.tools.replay.target_policy import RENAME_TARGET
 
 _MAX_LISTED = 3
@@ -115,7 +115,7 @@ def is_restart_resumable(key: ReplayKey, history: TargetHistory) -> bool:
     return not any(_has_deleted_records(span, history.start_offsets) for span in history.replays[key].spans)
 
 
-def _has_deleted_records(span: Span, start_offsets: Mapping[int, int]) -> bool:
+def _has_deleted_records(span: ReplayedRange, start_offsets: Mapping[int, int]) -> bool:
     return span.target_start < start_offsets.get(span.partition, 0)
 
 
@@ -232,7 +232,7 @@ def _may_repeat(key: ReplayKey, other: ReplayKey, progress: Progress) -> bool:
     return any(_selects_offsets_of(new, span) for span in progress.spans)
 
 
-def _selects_offsets_of(selection: Selection, span: Span) -> bool:
+def _selects_offsets_of(selection: Selection, span: ReplayedRange) -> bool:
     if selection.partitions is not None and span.partition not in selection.partitions:
         return False
     return _is_before(selection.from_offset, span.source_stop) and _is_before(span.source_start, selection.to_offset)

@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
-from tierd.tools.replay.progress import SKIPPED_ENTRIES, Progress, Span
+from tierd.tools.replay.progress import SKIPPED_ENTRIES, Progress, ReplayedRange
 
 T = TypeVar("T")
 Cuts = Mapping[int, Sequence[int]]
@@ -30,14 +30,14 @@ _MAX_OLD_SPARSE_BYTES = 64 << 20
 class SpanJoiner:
     """Appends spans to the list *spans*, or joins them to the last one that it has added for their partition."""
 
-    def __init__(self, spans: list[Span], cuts: Cuts, max_sparse_bytes: int = _MAX_SPARSE_BYTES) -> None:
+    def __init__(self, spans: list[ReplayedRange], cuts: Cuts, max_sparse_bytes: int = _MAX_SPARSE_BYTES) -> None:
         self._spans = spans
         self._cuts = cuts
         self._max_sparse_bytes = max_sparse_bytes
         self._last_indexes: dict[int, int] = {}
         """By partition, the index of its last span."""
 
-    def add(self, span: Span) -> int:
+    def add(self, span: ReplayedRange) -> int:
         """Return the index of the span that has these records."""
         last_index = self._last_indexes.get(span.partition)
         if last_index is not None:
@@ -50,7 +50,7 @@ class SpanJoiner:
         self._last_indexes[span.partition] = new_index
         return new_index
 
-    def _is_allowed(self, joined: Span) -> bool:
+    def _is_allowed(self, joined: ReplayedRange) -> bool:
         cuts = self._cuts.get(joined.partition, ())
         has_cut_inside = bisect_right(cuts, joined.source_start) < bisect_left(cuts, joined.source_stop)
         if has_cut_inside:
@@ -84,9 +84,9 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
     ]
 
 
-def _join_old_spans(spans: list[Span], cuts: Cuts, recent_spans: int) -> list[Span]:
+def _join_old_spans(spans: list[ReplayedRange], cuts: Cuts, recent_spans: int) -> list[ReplayedRange]:
     old_count = max(0, len(spans) - recent_spans)
-    joined: list[Span] = []
+    joined: list[ReplayedRange] = []
     joiner = SpanJoiner(joined, cuts, _MAX_OLD_SPARSE_BYTES)
     for span in spans[:old_count]:
         joiner.add(span)

@@ -41,8 +41,8 @@ from tierd.tools.replay.partition_queues import PartitionQueues
 from tierd.tools.replay.progress import (
     Progress,
     ProgressRecord,
+    ReplayedRange,
     ReplayKey,
-    Span,
     encode_checkpoint,
     encode_checkpoint_key,
 )
@@ -329,7 +329,7 @@ class TopicWriter:
         factor = min(max(self._producer.round_trip_s / _NEAR_ROUND_TRIP_S, 1), _MAX_INTERVAL_FACTOR)
         return min(factor * context.commit_interval_s, context.timeout_s / 10)
 
-    def _send(self, span: Span, payload: object, memory_bytes: int, altered: Counter[str]) -> None:
+    def _send(self, span: ReplayedRange, payload: object, memory_bytes: int, altered: Counter[str]) -> None:
         span_index = self._joiner.add(span)
         self._step.positions[span.partition] = span.source_stop
         self._step.altered.update(altered)
@@ -337,7 +337,7 @@ class TopicWriter:
         on_ack = partial(self._on_ack, span_index, memory_bytes)
         self._producer.send(self._target.name, span.partition, payload, on_ack)
 
-    def _count_stored(self, span: Span, altered: Counter[str]) -> None:
+    def _count_stored(self, span: ReplayedRange, altered: Counter[str]) -> None:
         """The span is joined to no other, because a marker may be between them."""
         self._step.spans.append(span)
         self._step.positions[span.partition] = span.source_stop
@@ -440,8 +440,8 @@ class TopicWriter:
         return TargetError(f"{text}; the same command resumes after the last commit", code)
 
 
-def _to_span(batch: PreparedBatch, target_start: int, target_stop: int) -> Span:
-    return Span(
+def _to_span(batch: PreparedBatch, target_start: int, target_stop: int) -> ReplayedRange:
+    return ReplayedRange(
         partition=batch.partition,
         source_start=batch.source_start,
         source_stop=batch.source_stop,

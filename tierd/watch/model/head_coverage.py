@@ -16,7 +16,7 @@ from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
 from tierd.remote.segment.manifest import EpochStart
-from tierd.tiering.metadata.head_writer import merge_gaps
+from tierd.tiering.metadata.head_writer import add_accepted_gaps
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 from tierd.watch.model.epoch_comparison import LastRecord
 
@@ -166,4 +166,4 @@ def with_entries(head: Head, entries: Iterable[HeadEntry]) -> Head:
 
 def with_gaps(head: Head, dropped: Iterable[Gap]) -> Head:
     gaps = unrecorded_gaps(head, dropped)
-    return replace(with_lower_log_start(head, gaps[0].start), gaps=merge_gaps(head.gaps, gaps)) if gaps else head
+    return replace(with_lower_log_start(head, gaps[0].start), gaps=add_accepted_gaps(head.gaps, gaps)) if gaps else head

@@ -2,6 +2,11 @@
 
 Every deletion by time asks a `ClockGuard`. The broker and the tierer each have one. Both start from the record that
 the broker saves and see the same clocks, so they agree without exchanging verdicts.
+
+The guard only ever delays a deletion. It governs time limits, the delete delay, the expiry of group offsets and of
+producer and transactional ids, compaction, the sweep and the pruning of metadata snapshots. Records that a fast clock
+has stamped simply expire late. After the clock is set back, downtime does not count toward time limits until it has
+made up for that step, or a bucket confirms the time.
 """
 
 import threading

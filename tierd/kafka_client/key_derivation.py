@@ -1,6 +1,7 @@
 """Limits the cost of deriving keys from a password, which a store or an encrypted key chooses itself.
 
-OpenSSL has no limit, and cannot be interrupted. All functions raise ValueError.
+OpenSSL has no limit, and cannot be interrupted. The limits do not cover a key inside an encrypted section of a PKCS12
+store, whose cost cannot be read without the password. All functions raise ValueError.
 """
 
 from collections.abc import Sequence

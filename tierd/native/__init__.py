@@ -3,6 +3,10 @@
 The Python code is the reference. A compiled function handles only input that is plainly valid, and otherwise leaves it
 to the Python code, so both report the same errors. Callers read `native.compiled` when they run, so that a test can
 replace it with None.
+
+Message formats v0 and v1, and batches of about 8 MiB or more when decompressed, are always left to the Python code.
+Without the module, reads, compaction and key indexing are slower, and a produced batch with tens of thousands of
+headers delays the requests of other clients.
 """
 
 import os

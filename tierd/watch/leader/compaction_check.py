@@ -2,6 +2,9 @@
 
 The archive may then keep a value that the tombstone deleted. Kafka keeps a tombstone for `delete.retention.ms` after
 the cleaning that removes the key's earlier values.
+
+If that setting was lowered and raised again during an outage, the only evidence is the delete horizon of a tombstone or
+marker that was cleaned in between and remains. Kafka writes those since 3.1.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -95,7 +95,11 @@ class NodeReporter(NodeReportWriter):
         )
 
     def _record_partition_counts(self, led_ms: Mapping[PartitionId, int]) -> None:
-        """The leader of a topic's first partition reports them. An isolated broker would not see them change."""
+        """The leader of a topic's first partition reports them. An isolated broker would not see them change.
+
+        A count is only as recent as the last refresh of the metadata, so it can hold the recovery point back by
+        `watch.rescan.interval.ms`.
+        """
         broker, poller = self.pipeline.broker, self.pipeline.poller
         for first in (replica for replica in broker.find_led() if not replica.id.partition and replica.id in led_ms):
             partitions = len(broker.topics[first.name.topic].partitions)

@@ -376,9 +376,11 @@ def test_confirmed_pins_are_stranded_if_the_replica_comes_back_empty(
         assert store.of_topic(replica.name.topic) == {stranded.part}  # so that `tierd erase` finds them
 
 
-def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: WatchedLogDir) -> None:
+@pytest.mark.parametrize("is_active", [False, True])
+def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: WatchedLogDir, is_active: bool) -> None:
     pins, replica = watched.pins(), watched.scan()
-    pins.pin(replica, ends=stable_to(replica.bases[-1]))
+    seen = replace(replica, bases=replica.bases[:2]) if is_active else replica
+    pins.pin(seen, ends=stable_to(replica.bases[2] if is_active else replica.bases[-1]))
     diverged = replica.bases[1]
     (whole,) = contents(replica.directory, diverged)
     position, first_discarded = list(iter_batches(whole))[2]
@@ -389,3 +391,5 @@ def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: WatchedLo
     for pinned in (pinned_segments(pins), pinned_segments(watched.pins())):
         assert pinned.stable.spans == [(0, diverged), (diverged, first_discarded.base_offset)]
         assert contents(pinned.directory, diverged) == [whole[:position]]
+    (stranded,) = pins.stranded()
+    assert stranded.start == diverged

@@ -172,7 +172,7 @@ class ReplicaPinner:
                 self.keep_discarded(discarded)
             self._keep_confirmed(durable)
             self._follow_active()
-            self._truncate_diverged(epochs)
+            self._truncate_discarded(discarded, epochs)
             self._forget(self._find_invalid(epochs))
             self._release_reused_offsets(epochs)
             missing = self._find_unpinned(durable)
@@ -212,14 +212,14 @@ class ReplicaPinner:
     def _find_discarded(self, epochs: Sequence[EpochStart]) -> dict[int, tuple[int, int]]:
         """Return the segments whose files still have confirmed records that an election discarded.
 
-        The later steps of `run` remove or truncate these pins, which may be the last copy. A prefix before the start of
+        The later steps of `run` remove or truncate these pins, which may be the last copy. A prefix that ends before
         the replica's log stays where it is.
         """
         start = self._find_log_start(epochs)
         prefixes = {
             base: end
             for base, end in self.prefixes.items()
-            if base >= start and is_divergent(epochs, end.offset - 1, end.leader_epoch)
+            if end.offset > start and is_divergent(epochs, end.offset - 1, end.leader_epoch)
         }
         found = {
             base: (end.offset - 1, end.leader_epoch) for base, end in keep_valid_prefixes(self.folder, prefixes).items()
@@ -376,12 +376,12 @@ class ReplicaPinner:
         if self.active is not None and self.active.base in bases:
             self.active = None
 
-    def _truncate_diverged(self, epochs: Sequence[EpochStart]) -> None:
-        """Truncate a diverged pin if an election made the replica restart its log at an offset inside the pin."""
+    def _truncate_discarded(self, discarded: Mapping[int, tuple[int, int]], epochs: Sequence[EpochStart]) -> None:
+        """Truncate a *discarded* pin if the replica has restarted its log at an offset among its confirmed records."""
         start = self._find_log_start(epochs)
-        for base, pin in self.pins.items():
-            if pin.stable and base < start < pin.view.next_base and pin.is_divergent(epochs) and self._is_same_topic():
-                self._truncate(pin, start)
+        for base, (last_offset, _) in discarded.items():
+            if base in self.pins and base < start <= last_offset:
+                self._truncate(self.pins[base], start)
 
     def _truncate(self, pin: Pin, stop: int) -> None:
         """Replace the pin with a stable copy of its records below offset *stop*."""

@@ -2,6 +2,7 @@
 
 import importlib.util
 import re
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,9 @@ PAGES = [
     *(ROOT / "storage").glob("*.md"),
     *(ROOT / "remote").glob("*.md"),
 ]
+MANUAL = sorted(set((ROOT / "docs").rglob("*.md")) - {ROOT / "docs" / "README.md"})
+MODES = ("mirror", "watch", "own", "archive")
+MAX_COLUMNS = 120
 LINK = re.compile(r"\]\(([^)#:]*)(?:#([^)]+))?\)")
 SOURCE = re.compile(
     r"(?<![\w/.-])((?:tierd|storage|remote|config|tests|docs|systemd|bench)/[\w/.-]+\.(?:py|md|toml|service))\b"
@@ -27,6 +31,25 @@ SOURCE = re.compile(
 def anchors(page):
     headings = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+
+
+def list_applicability_lines():
+    yield "Applies to: all modes."
+    for count in range(1, len(MODES)):
+        for *others, last in combinations(MODES, count):
+            yield f"Applies to: {', '.join(others)} and {last} mode." if others else f"Applies to: {last} mode."
+
+
+def find_long_prose_lines(text):
+    """Return the numbers of the long lines, except in code blocks and tables, and those that cannot be broken."""
+    numbers, in_code = [], False
+    for number, line in enumerate(text.splitlines(), 1):
+        content = line.lstrip()
+        in_code ^= content.startswith("```")
+        can_break = " " in re.sub(r"^[-*] |^\d+\. |!?\[[^]]*\]\([^)]*\)|`[^`]*`", "", content)
+        if len(line) > MAX_COLUMNS and can_break and not in_code and not content.startswith("|"):
+            numbers.append(number)
+    return numbers
 
 
 def test_generated_pages_are_current() -> None:
@@ -49,6 +72,41 @@ def test_links_and_named_files_exist(page: Path) -> None:
             missing.append(f"{link}#{anchor}")
     missing += [name for name in SOURCE.findall(text) if not (ROOT / name).exists()]
     assert not missing
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_page_begins_with_its_modes(page: Path) -> None:
+    title, first, *_ = re.sub(r"\A<!--.*-->\n", "", page.read_text()).split("\n\n")
+    assert title.startswith("# ")
+    assert first in set(list_applicability_lines())
+
+
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if page.name != "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
+)
+def test_prose_is_wrapped(page: Path) -> None:
+    assert find_long_prose_lines(page.read_text()) == []
+
+
+def test_only_breakable_prose_counts_as_too_long() -> None:
+    long = "word " * 30
+    lines = [
+        long,
+        f"| {long} |",
+        "  ```sh",
+        long,
+        "  ```",
+        f"- [{long}](page.md).",
+        f"- {long}",
+        "x" * 60 + " " + "x" * 59,
+    ]
+    assert find_long_prose_lines("\n".join(lines)) == [1, 7]
+
+
+def test_glossary_is_sorted_and_has_each_term_once() -> None:
+    table = (ROOT / "docs" / "reference" / "glossary.md").read_text().partition("## All terms")[2]
+    _header, *terms = re.findall(r"^\| (.*?) \| ", table, re.MULTILINE)
+    assert terms == sorted(set(terms), key=str.lower)
 
 
 def test_index_links_every_page() -> None:

@@ -1,6 +1,10 @@
 """Warnings about bucket configuration that endangers an archive: lifecycle rules, versioning and Object Lock.
 
 tierd never changes this configuration. It reports the warnings at startup and in `tierd status`.
+
+A lifecycle rule with an unknown, repeated or malformed element is reported as not checked (`not_checked.py`). Its known
+actions still get their warnings, unless that element is in its filter or status, where it could change which objects
+the rule selects. Such a rule never counts as expiring old versions.
 """
 
 import re

@@ -2,6 +2,9 @@
 
 Each run has its own cut, and a later one may follow the deletion of a topic that an earlier run has begun. So a run
 stores a *selection record* for each target, and later runs keep that topic for as long as its target exists.
+
+If a newer topic has the name at a later cut, that one is selected instead. It is refused while the target has the older
+one's records.
 """
 
 from collections.abc import Collection

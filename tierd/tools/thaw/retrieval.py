@@ -1,4 +1,8 @@
-"""Requests the retrieval of objects from an archive storage class, and reports their state. Blocking."""
+"""Requests the retrieval of objects from an archive storage class, and reports their state. Blocking.
+
+S3 keeps a retrieved copy only for the requested days. A copy that would expire too soon is requested again, which
+extends it. A longer-lived copy is left alone, because a new request would shorten it.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,4 +1,8 @@
-"""The progress bar of `tierd replay`, which covers all topics."""
+"""The progress bar of `tierd replay`, which covers all topics.
+
+It follows what has been read from the archive, not what has been sent, so under a low rate limit it underestimates the
+time left.
+"""
 
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -196,6 +196,15 @@ tests:
         eval_time: 2h30m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: A frozen segment is only a warning
+    interval: 1m
+    input_series:
+      - {series: 'tierd_problems{kind="frozen",instance="bad"}', values: 1x60}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{kind="frozen"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="TierdProblem"}', value: 1}]
+
   - name: TierdDiskLow
     interval: 1m
     input_series:

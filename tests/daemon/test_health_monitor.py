@@ -16,7 +16,7 @@ from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
 from tierd.archive.verify.last_failure import VerifyFailure, record_failure
 from tierd.base.clock import SystemClock
-from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.listeners import Endpoint, Tls
@@ -176,6 +176,38 @@ def test_corrupt_remote_data_is_reported_until_a_read_succeeds(
     assert counted["unreadable"] == 1
     assert client.fetch("t", 0).records
     assert reports(broker)[0] == []
+
+
+def fetch_frozen(client: Client, tier: FileTier, offset: int) -> None:
+    tier.error = Archived
+    assert client.fetch("t", offset).error_code == 56
+    tier.error = None
+
+
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_frozen_segment_is_no_damage_and_is_reported_while_a_consumer_needs_it(
+    broker: RunningBroker, client: Client, tier: FileTier, clock: FakeClock, gives_up: bool
+) -> None:
+    tiered_log(broker, client)
+    for _ in range(3):
+        fetch_frozen(client, tier, 0)
+        clock.advance(240_000)
+        (problem,), _, counted = reports(broker)
+        assert (problem["kind"], counted["frozen"], counted["unreadable"]) == ("frozen", 1, 0)
+        assert "--thaw" in problem["detail"]
+    if gives_up:
+        clock.advance(61_000)
+    else:
+        assert client.fetch("t", 0).records
+    assert reports(broker)[0] == []
+
+
+def test_frozen_segment_does_not_hide_a_corrupt_one(broker: RunningBroker, client: Client, tier: FileTier) -> None:
+    tiered_log(broker, client)
+    tier.error = lambda text: CorruptFile("an object", 7, text)  # type: ignore[assignment]
+    assert client.fetch("t", 0).error_code == 56
+    fetch_frozen(client, tier, 1)
+    assert [row["kind"] for row in reports(broker)[0]] == ["frozen", "unreadable"]
 
 
 def test_expired_certificate_is_reported(tmp_path: Path) -> None:

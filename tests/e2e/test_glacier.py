@@ -52,7 +52,7 @@ def test_glacier_data_and_risky_bucket_settings_are_reported(tmp_path: Path, mot
         daemon_ops.read_back(tierd, "warm", warm)
         status = tierd.status()
         (problem,) = [row for row in status["problems"] if row["where"] == "cold-0"]
-        assert problem["kind"] == "unreadable"
+        assert problem["kind"] == "frozen"
         suggested = problem["detail"].split("`")[1].split()[1:]
         notes = daemon_ops.until("the bucket check", lambda: (tierd.status()["bucket"] or {}).get("notes"))
         assert any("lifecycle rule 'old'" in note and "offsets will be lost" in note for note in notes)

@@ -19,6 +19,7 @@ class ProblemKind(StrEnum):
     FAILED = "failed"
     WAITING = "waiting"
     UNREADABLE = "unreadable"
+    FROZEN = "frozen"
     LOST = "lost"
     UNDECIDED = "undecided"
     LOST_IN_BUCKET = "lost in bucket"

@@ -42,8 +42,10 @@ _CLAIM_DOC = (
 )
 _PROBLEMS_DOC = (
     "Current problems; `tierd status` lists them. `offline`: the partition's data directory is offline. `failed`: the "
-    "log rejects writes until a restart. `waiting`: writes are rejected until the bucket responds. `unreadable`: local "
-    "data cannot be read. `lost`: offsets are permanently lost. `undecided`: offsets are missing locally, and reads "
+    "log rejects writes until a restart. `waiting`: writes are rejected until the bucket responds. "
+    "`unreadable`: a read has found a corrupt local file, or a corrupt or missing object in the bucket. "
+    "`frozen`: a consumer needs a segment in an archive storage class, which must be thawed. "
+    "`lost`: offsets are permanently lost. `undecided`: offsets are missing locally, and reads "
     "wait until the bucket is checked. `lost in bucket`: offsets are missing or corrupt in the bucket. `rotten head`: "
     "the partition's metadata object in the bucket is corrupt and will be rewritten. `refused`: remote reads are "
     "rejected because the bucket is unresponsive. `uncleanable`: compaction failed. `unidentified`: a partition "

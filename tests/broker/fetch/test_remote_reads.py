@@ -55,12 +55,8 @@ def test_repeated_failures_are_logged_at_powers_of_two(error: TierdError, caplog
 
     asyncio.run(run())
     assert counters.remote_reads_failed == 10
-    if isinstance(error, RemoteUnavailable):
-        assert partition.unreadable is None
-    else:
-        offset, why = partition.unreadable
-        assert offset == 5
-        assert why.endswith(str(error))
+    assert partition.unreadable == ((5, str(error)) if isinstance(error, CorruptFile) else None)
+    assert (partition.frozen_read is not None) == isinstance(error, Archived)
 
 
 class FakePartition:
@@ -68,7 +64,7 @@ class FakePartition:
 
     id = PART
     log = SimpleNamespace(local_start=700)
-    unanswered_reads = None
+    unanswered_reads = frozen_read = None
     unreadable: tuple[int, str] | None = None
 
 

@@ -19,6 +19,7 @@ from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.fetch.limits import DESCRIPTORS_PER_READ, DescriptorBudget
 from tierd.broker.fetch.response_buffer import ResponseBuffer, SharedSlice
+from tierd.broker.partitions.frozen_read import FrozenRead
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.unanswered_reads import UnansweredReads
 from tierd.storage.view import LogSlice
@@ -246,8 +247,8 @@ class RemoteReadManager:
         except Archived as error:  # Affects only this segment, which may be restored later.
             partition.unanswered_reads = None
             advised = Archived(f"run `{_format_thaw_command(want)}` with this daemon's -c or --state: {error}")
-            partition.unreadable = (want.offset, str(advised))
-            self._record_failure(want, logging.ERROR, "remote segment is in an archive storage class", advised)
+            partition.frozen_read = FrozenRead(want.offset, str(advised), self._clock.monotonic_ms())
+            self._record_failure(want, logging.WARNING, "remote segment is in an archive storage class", advised)
             raise
         except TierdError as error:  # For example, a disk error in the read cache.
             self._record_failure(want, logging.ERROR, "remote read failed", error)
@@ -255,6 +256,8 @@ class RemoteReadManager:
         partition.unanswered_reads = None
         if partition.unreadable is not None and partition.unreadable[0] == want.offset:
             partition.unreadable = None
+        if partition.frozen_read is not None and partition.frozen_read.offset == want.offset:
+            partition.frozen_read = None
         self._failure_log.well((partition.id, want.offset))
         return slice_
 

@@ -78,6 +78,9 @@ def _runtime_problems(partition: Partition, now_ms: int) -> Iterator[tuple[Probl
     local_log = partition.log
     if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
         yield ProblemKind.UNREADABLE, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}"
+    frozen = partition.frozen_read
+    if frozen is not None and frozen.offset >= local_log.log_start and frozen.is_recent(now_ms):
+        yield ProblemKind.FROZEN, f"offset {frozen.offset}: {frozen.detail}"
     if partition.is_remote_unavailable(now_ms):
         yield ProblemKind.REFUSED, "remote reads have gone unanswered for 30 s, so fetches fail"
     if (reason := local_log.compaction.problem) is not None:

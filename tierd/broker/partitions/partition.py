@@ -10,6 +10,7 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.partitions.frozen_read import FrozenRead
 from tierd.broker.partitions.unanswered_reads import UnansweredReads
 from tierd.remote.status.views import RemotePartition
 from tierd.storage.errors import RepairInProgress
@@ -43,6 +44,7 @@ class Partition:
         "changes",
         "deleted",
         "fetched_end",
+        "frozen_read",
         "id",
         "internal",
         "load_errors",
@@ -75,6 +77,8 @@ class Partition:
         """A log start offset set by DeleteRecords that is not yet in the head in the bucket."""
         self.unreadable: tuple[int, str] | None = None
         """The offset and reason of the last read, local or remote, that found unreadable data."""
+        self.frozen_read: FrozenRead | None = None
+        """The last remote read that reached an archive storage class, unless its offset has been read since."""
         self.load_errors: tuple[str, ...] = ()
         """For an internal topic: what the coordinator could not read during its last load."""
         self.deleted = False

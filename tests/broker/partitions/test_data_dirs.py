@@ -198,8 +198,12 @@ def test_partitions_of_an_unusable_directory_are_not_recreated(tmp_path: Path) -
             assert leaders(client, "t")[number] == ((5, -1) if number in in_a else (0, 1))
         client.create("new", 2)
         status = broker.run(broker.broker.status())
+        assert {problem["detail"].count("is offline") for problem in status["problems"]} == {1}
         row = next(r for r in status["partitions"] if r["topic"] == "t" and r["partition"] == in_a[0])
-        assert (row["log_end"], row["offline"]) == (None, f"{tmp_path / 'a'} is offline: no such disk")
+        assert (row["log_end"], row["offline"]) == (
+            None,
+            f"data directory {tmp_path / 'a'} is unavailable: no such disk",
+        )
         assert status["directories"][-1] == {
             "path": str(tmp_path / "a"),
             "id": None,

@@ -135,9 +135,10 @@ class OfflinePartition:
 
     @property
     def reason(self) -> str:
+        """The cause, for a message that has already said that the partition is offline."""
         if self.data_dir is None:
-            return "not found; a data directory is offline"
-        return f"{self.data_dir.path} is offline: {self.data_dir.reason}"
+            return "not found; a data directory is unavailable"
+        return f"data directory {self.data_dir.path} is unavailable: {self.data_dir.reason}"
 
 
 class NoDirectoryLeft(TierdError):

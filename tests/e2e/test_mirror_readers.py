@@ -94,7 +94,7 @@ def test_replay_passes_a_gap_once_it_is_accepted(tmp_path, start, source, mirror
         report = json.loads(passed.out)
         assert (passed.code, report["complete"], report["records"]) == (0, True, records)
         assert [(row["start"], row["stop"], row["is_accepted"]) for row in report["missing"]] == [(20, 70, True)]
-        assert "note: t-0: cannot read offsets 20 to 69: their loss has been accepted" in passed.err
+        assert "note: t-0: cannot read offsets 20 to 69: the loss has been accepted" in passed.err
         assert report["consistent"]["limits"] == ["offsets are missing in t-0"]
     received = target.read("t")[0]
     assert (len(received), target.committed("app", "t")) == (220, {0: received[50].offset})

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 MANUAL = Path(__file__).parents[2] / "docs/operate/retention.md"
 FAST = ("remote.head.interval.ms=100", "log.retention.check.interval.ms=100")
 NO_DELAY = "tierd.delete.delay.ms=0"
-HOLE = "expired before they were uploaded"
+HOLE = "expired before"
 
 
 class Archive:

@@ -229,6 +229,17 @@ def test_corrupt_head_is_reported_unless_the_segments_cover_the_selected_offsets
         assert read_all(archive, "t", from_offset=10, to_offset=20)[1] == []
 
 
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_message_for_one_missing_offset_has_no_plural(tmp_path, is_accepted):
+    built = DeletionBucket()
+    gaps = (Gap(start=1, stop=2, reason="lost"),) if is_accepted else ()
+    built.add(forty_records(), [(0, 1), (2, 40)], gaps=gaps)
+    with open_reader(built.bucket, tmp_path) as archive:
+        (message,) = map(str, archive.read("t", Selection()).gaps())
+    assert message.startswith("t-0: cannot read offset 1: ")
+    assert not {"they", "them", "their"} & set(message.replace(";", "").split())
+
+
 def test_corrupt_topic_file_is_named(tmp_path):
     built = DeletionBucket()
     log = built.delete_topic(built.add(forty_records()))

@@ -11,7 +11,7 @@ from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.reader import RecordReader
 
-_FILLED = "the gap has been filled since; only a new target can include them"
+_FILLED = "the gap has been filled since; only a new target can include its records"
 
 
 def reassess_skipped(

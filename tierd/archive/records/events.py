@@ -62,6 +62,7 @@ class MissingRecords:
     """None if the end of the partition is unknown."""
     cause: MissingCause
     detail: str
+    """It follows "offset 5" or "offsets 5 to 9", so it must not refer to them with a pronoun."""
     is_accepted: bool = False
     """Whether their loss has been accepted, so that no later read is expected to return them."""
 

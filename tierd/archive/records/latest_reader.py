@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 _PROBED_OFFSETS = 100
 _PROBED_BYTES = 64 * 1024
-_ENDS_EARLIER = "the archive had them in the first run, but now ends before them"
+_ENDS_EARLIER = "the archive had the data in the first run, but now ends before it"
 _MAY_BE_WRONG = "any key of this partition may be missing or outdated"
 _MOVED_KEYS = (
     "some keys are in several partitions, as after partitions were added, and the result has the last record of each "

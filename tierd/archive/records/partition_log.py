@@ -10,7 +10,7 @@ from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import covers
-from tierd.remote.metadata.heads import ALL_OFFSETS, EXPIRED_BEFORE_UPLOAD
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.loss_map import Loss, LossMap, LossState
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.views import ArchivedTopic
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from tierd.archive.records.offset_file import OffsetList
 
 _DETAILS = {
-    LossState.PURGED: "their application had consumed and purged them before they were completely archived",
-    LossState.EXPIRED: EXPIRED_BEFORE_UPLOAD,
-    LossState.ACCEPTED: "their loss has been accepted",
+    LossState.PURGED: "an application had consumed and purged the data before it was completely archived",
+    LossState.EXPIRED: "the data expired before it was uploaded",
+    LossState.ACCEPTED: "the loss has been accepted",
 }
 _CUT_BY_GAP = (
     "the transaction is open at the permanent gap at offset {}, so it may have been aborted; "

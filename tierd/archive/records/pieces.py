@@ -188,7 +188,7 @@ def split_read(
 
 
 def report_gap(log: PartitionLog, start: int, stop: int) -> Iterator[MissingRecords]:
-    detail = "the bucket has no intact segment for them; `tierd verify` has details"
+    detail = "the bucket has no intact segment there; `tierd verify` has details"
     return log.report_missing(start, stop, MissingCause.GAP, detail)
 
 

@@ -45,7 +45,7 @@ from tierd.storage.format.record_columns import RecordColumns
 if TYPE_CHECKING:
     from tierd.archive.records.where_filter import WhereFilter
 
-_DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
+_DELETED = "the data was deleted after an earlier run had stopped there; --include-deleted reads what still exists"
 _AT_THE_END = (
     NotCoveredKind.ARCHIVE_END,
     NotCoveredKind.ARCHIVING_STOPPED,

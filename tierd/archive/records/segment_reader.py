@@ -33,10 +33,10 @@ _PROGRESS_BYTES = 4 * MIB
 """An empty block follows this many bytes of skipped batches."""
 _MAX_RETRIES = 2
 """How often a segment is downloaded again from a corrupt batch on, in case only the response was corrupt."""
-LOST_BEFORE_UPLOAD = "the records were lost before they were archived; `tierd verify --deep` lists all losses"
+LOST_BEFORE_UPLOAD = "the data was lost before it was archived; `tierd verify --deep` lists all losses"
 _UNKNOWN = (
-    "the end marker of their transaction is missing or unreadable, so it may have been aborted; "
-    "--isolation read_uncommitted returns them"
+    "the end marker of the transaction is missing or unreadable, so it may have been aborted; "
+    "--isolation read_uncommitted returns its records"
 )
 
 

@@ -32,6 +32,7 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "internal": "no action needed: internal topics are never uploaded; committed offsets are backed up separately",
         "paused": "run `tierd resume`, or set remote.log.copy.disable=false for the topic",
         "unknown": "try again when tierd is running (`tierd serve`) and has reached the bucket",
+        "loading": "no action needed: uploads begin when tierd has loaded the partition's state",
         "lost": "see `tierd gaps list`: restore the object, or accept the loss with `tierd gaps accept`; data that is "
         "still on the local disk is uploaded again automatically",
         "dropped": "these records cannot be recovered (see `tierd gaps list`); add disk space to prevent further loss",

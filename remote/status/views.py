@@ -95,6 +95,7 @@ class WaitReason(StrEnum):
     INTERNAL = "internal"
     PAUSED = "paused"
     UNKNOWN = "unknown"
+    LOADING = "loading"
     LOST = "lost"
     READ_ONLY = "read-only"
     DUE = "due"

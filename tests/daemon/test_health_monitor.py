@@ -12,6 +12,7 @@ from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.builders.certificates import CertificateAuthority
+from kit.builders.status_documents import status_document
 from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
 from tierd.archive.verify.last_failure import VerifyFailure, record_failure
@@ -25,6 +26,7 @@ from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.status.outage import Outage
+from tierd.status.summary import summarize
 from tierd.storage.fs import ballast
 from tierd.storage.fs.disk_reserve import WriteRefusal
 from tierd.storage.fs.disk_space import DiskSpace
@@ -176,6 +178,17 @@ def test_corrupt_remote_data_is_reported_until_a_read_succeeds(
     assert counted["unreadable"] == 1
     assert client.fetch("t", 0).records
     assert reports(broker)[0] == []
+
+
+def test_written_partition_that_the_tierer_has_not_loaded_is_not_blocked(
+    broker: RunningBroker, client: Client, tier: FileTier
+) -> None:
+    client.create("t")
+    client.produce("t", batch(3))
+    tier.status = AsyncMock(return_value={})  # type: ignore[method-assign]
+    (row,) = broker.run(broker.broker.status())["partitions"]
+    assert (row["log_end"], row["waiting"]["reason"]) == (3, "loading")
+    assert summarize(status_document(partitions=[row])).topics["t"].state == "ok"
 
 
 def fetch_frozen(client: Client, tier: FileTier, offset: int) -> None:

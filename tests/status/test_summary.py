@@ -113,7 +113,8 @@ def test_archive_mode_does_not_call_a_partition_without_segments_archived():
     assert summarize(status_document(row, mode="archive")).totals.lag_ms is None
 
 
-@pytest.mark.parametrize(("log_end", "state"), [(0, "ok"), (1, "blocked")])
-def test_new_partition_that_the_tierer_does_not_know_yet_is_blocked_only_with_records(log_end, state):
-    row = partition_row(log_end=log_end, waiting={"reason": "unknown", "detail": "its remote state is not known yet"})
+@pytest.mark.parametrize("log_end", [0, 1])
+@pytest.mark.parametrize(("reason", "state"), [("loading", "ok"), ("unknown", "blocked")])
+def test_partition_that_the_tierer_is_loading_is_not_blocked(log_end, reason, state):
+    row = partition_row(log_end=log_end, waiting={"reason": reason, "detail": "text"})
     assert summarize(status_document(partitions=[row])).topics[row["topic"]].state == state

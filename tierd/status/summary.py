@@ -324,8 +324,6 @@ class Summary:
         topic = self.topics[row["topic"]]
         if waiting["reason"] == WaitReason.UNKNOWN and (self._is_tierer_unresponsive or not self.document["running"]):
             return  # the verdict says so
-        if waiting["reason"] == WaitReason.UNKNOWN and row["log_end"] == 0:
-            return  # it was just created
         self.states[name] = TopicState.BLOCKED
         if topic.state is not TopicState.PROBLEM:
             topic.state = TopicState.BLOCKED

@@ -192,7 +192,7 @@ def test_each_wait_reason_is_reported() -> None:
         "pinned": why_waiting(replace(log_view, last_stable=5, pinned_by="producer 7 since T"), HELD),
         "unflushed": why_waiting(replace(log_view, recovery_point=5), HELD),
         "claim": why_waiting(log_view, replace(HELD, claim=ClaimState.PENDING)),
-        "unknown": why_waiting(log_view, replace(HELD, loaded=False)),
+        "loading": why_waiting(log_view, replace(HELD, loaded=False)),
         "untiered": why_waiting(replace(log_view, settings=settings(remote_storage_enable=False)), HELD),
         "paused": why_waiting(replace(log_view, settings=settings(remote_log_copy_disable=True)), HELD),
     }

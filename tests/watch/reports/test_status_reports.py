@@ -79,6 +79,23 @@ def test_rows_show_age_and_reason_while_the_bucket_cannot_be_opened(tmp_path: Pa
     asyncio.run(run())
 
 
+@pytest.mark.parametrize(("is_reachable", "reason"), [(True, "loading"), (False, "unknown")])
+def test_partition_awaiting_its_takeover_is_blocked_only_by_an_error(
+    tmp_path: Path, is_reachable: bool, reason: str
+) -> None:
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            if not is_reachable:
+                watched.cluster.topics = Mock(side_effect=ClusterUnavailable("no response"))
+            await watched.tierer.pipeline.run_once()
+            await watched.pin()
+            await watched.tierer.join_archive()
+            (row,) = await watched.tierer.status()
+            assert row.waiting.reason == reason
+
+    asyncio.run(run())
+
+
 @pytest.mark.parametrize(("created_s", "since_s"), [(0, 5), (9, 9)])
 def test_active_segment_counts_before_the_partition_is_acquired(tmp_path: Path, created_s: int, since_s: int) -> None:
     async def run() -> None:

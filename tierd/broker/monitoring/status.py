@@ -33,6 +33,7 @@ NO_BUCKET = Waiting(WaitReason.UNTIERED, "tierd runs without a bucket")
 NOT_TIERED = Waiting(WaitReason.UNTIERED, "remote.storage.enable is false")
 INTERNAL = Waiting(WaitReason.INTERNAL, "Kafka's internal topics are not uploaded")
 UNKNOWN = Waiting(WaitReason.UNKNOWN, "the tierer is not responding")
+LOADING = Waiting(WaitReason.LOADING, "the tierer has not loaded the partition yet")
 
 
 async def build_status(
@@ -51,7 +52,9 @@ async def build_status(
         source.refresh()
     by_name, online = {}, Counter[object]()
     async for partition in iter_yielding((*partitions, *partitions.read_only), PARTITIONS_PER_TURN):
-        row = _row(partitions, partition, remote_statuses.get(partition.id), tier is not None, source, outage)
+        tierer = remote_statuses.get(partition.id)
+        waiting = _waiting(partition, tierer, has_tier=tier is not None, has_responded=reply is not None)
+        row = _row(partitions, partition, tierer, waiting, tier is not None, source, outage)
         by_name[row["topic"], row["partition"]] = row
         online[row["directory"]] += partitions.by_id(partition.id) is partition
     for row in _offline_rows(partitions, remote_statuses, has_tier=tier is not None):
@@ -134,13 +137,13 @@ def _row(
     partitions: PartitionManager,
     partition: Partition,
     tierer: RemoteStatus | None,
+    waiting: Waiting | None,
     has_tier: bool,
     source: SourceMonitor | None,
     outage: Outage | None,
 ) -> PartitionRow:
     local_log = partition.log
     remote = tierer.remote if tierer is not None else partition.remote
-    waiting = _waiting(partition, tierer, has_tier)
     if source is not None and yields_to_source(None if waiting is None else waiting.reason):
         waiting = source.explain_lag(partition) or waiting
     return PartitionRow(
@@ -177,7 +180,7 @@ def build_waiting_row(waiting: Waiting | None, outage: Outage | None = None) -> 
 
 def yields_to_source(reason: str | None) -> bool:
     """Return whether a mirror's lag behind its source matters more than this reason for not uploading."""
-    return reason in (None, WaitReason.ACTIVE, WaitReason.UNFLUSHED, WaitReason.COPYING)
+    return reason in (None, WaitReason.ACTIVE, WaitReason.UNFLUSHED, WaitReason.COPYING, WaitReason.LOADING)
 
 
 def find_archive_lag_ms(
@@ -237,10 +240,17 @@ def _remote_bytes(remote: RemotePartition | None, tiered: bool) -> int | None:
     return None if tiered else 0
 
 
-def _waiting(partition: Partition, tierer: RemoteStatus | None, has_tier: bool) -> Waiting | None:
+def _waiting(
+    partition: Partition, tierer: RemoteStatus | None, *, has_tier: bool, has_responded: bool
+) -> Waiting | None:
+    """A partition that is missing from the tierer's response is newer than that response."""
     if partition.archived:  # In watch mode, this process uploads some of them.
         return None if tierer is None else tierer.waiting
-    return local_waiting(partition, has_tier=has_tier) or (UNKNOWN if tierer is None else tierer.waiting)
+    if (waiting := local_waiting(partition, has_tier=has_tier)) is not None:
+        return waiting
+    if tierer is not None:
+        return tierer.waiting
+    return LOADING if has_responded else UNKNOWN
 
 
 def local_waiting(partition: Partition, *, has_tier: bool) -> Waiting | None:

@@ -158,7 +158,7 @@ def find_blocker(view: PartitionView, inputs: UploadInputs, *, include_pauses: b
     if inputs.claim is not ClaimState.HELD:
         return Waiting(WaitReason.CLAIM, f"the claim on the bucket is {inputs.claim.value}")
     if not inputs.loaded:
-        return Waiting(WaitReason.UNKNOWN, "the partition's remote state is not known yet")
+        return Waiting(WaitReason.LOADING, "the partition's remote state is not known yet")
     return None
 
 

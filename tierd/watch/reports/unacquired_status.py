@@ -138,5 +138,10 @@ class UnacquiredStatus:
             return Waiting(WaitReason.CLAIM, "the archive is not open yet, so uploads are suspended")
         if (blocker := self.pipeline.leadership.blockers.get(part)) is not None:
             return Waiting(WaitReason.UNKNOWN, blocker.reason, blocker.awaits_bucket)
-        detail = self.pipeline.poller.error or "this instance has not taken over the partition yet"
-        return Waiting(WaitReason.UNKNOWN, detail)
+        if self.pipeline.poller.error:
+            return Waiting(WaitReason.UNKNOWN, self.pipeline.poller.error)
+        replica = self.pipeline.broker.replicas.get(part)
+        placement = None if replica is None else self.pipeline.broker.get_placement(replica)
+        if placement is not None and placement.leader is None:
+            return Waiting(WaitReason.UNKNOWN, "the partition has no leader in Kafka")
+        return Waiting(WaitReason.LOADING, "this instance has not taken over the partition yet")

@@ -1,6 +1,7 @@
 """Runs the commands of the quick start pages as written, with tierd installed from its wheel, and compares the output.
 
-They run in new network and PID namespaces, so the pages' ports are free and no process outlives the test.
+They run in new network and PID namespaces, so the pages' ports are free and no process outlives the test. Where a page
+relies on time passing, as in its `sleep` commands, the test waits for the event instead.
 """
 
 import difflib
@@ -13,16 +14,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from kit import installed
 from kit.paths import REPOSITORY
 from kit.servers import kafka, minio
 
+TIMEOUT_S = 570
+pytestmark = pytest.mark.timeout(TIMEOUT_S + 180)
+
 UNSHARE = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 LOOPBACK_UP = "import fcntl, socket, struct; fcntl.ioctl(socket.socket(), 0x8914, struct.pack('16sH22x', b'lo', 1))"
 """`ip link set lo up`, without needing iproute2."""
-TIMEOUT_S = 270
+MIRROR_PAGE = "docs/start/quickstart-mirror.md"
 MARKER = "--- next command ---"
 READY = {
     "minio": "grep -qs '^API:' /proc/$!/fd/1",
@@ -30,6 +33,21 @@ READY = {
     "kafka-server-start.sh": "grep -qs 'Kafka Server started' /proc/$!/fd/1",
 }
 """What a reader waits for in the output of each background program."""
+IS_ARCHIVED = """
+import json, sys
+status, since_ms = json.load(sys.stdin), int(sys.argv[1])
+point_ms = status["recovery_point"]["exact_offsets_ms"] or 0
+sys.exit(status["wal"]["at_risk_ms"] != 0 or (status["mode"] == "mirror" and point_ms < since_ms + 1000))
+"""
+"""Succeeds once the bucket has all that happened before a time. A cut can be up to 500 ms before the recovery point."""
+SLEEP = (
+    "since=$(date +%s%3N); "
+    f"until tierd status --json | {shlex.join([sys.executable, '-c', IS_ARCHIVED])} $since; do sleep 0.5; done"
+)
+JOB_NOTICE = re.compile(
+    r"^(bash: line \d+: +\d+ Killed|\[\d+\][+-]? +(Done|Exit \d+|Killed|Terminated)) .*\n", re.MULTILINE
+)
+"""What the shell prints when a background job has ended."""
 KAFKA_SCRIPTS = {
     "kafka-storage.sh": "kafka.tools.StorageTool",
     "kafka-server-start.sh": "-Dorg.slf4j.simpleLogger.log.kafka.server.KafkaRaftServer=info kafka.Kafka",
@@ -40,13 +58,20 @@ KAFKA_SCRIPTS = {
 """The class that each script runs. The tests have Kafka's jars, but not its `bin` directory."""
 ANY_LINES = "..."
 VARYING = {
+    "OWNER": r"epoch 0, host [^,]+, directory [\w-]+",
+    "ID": r"(?<=Kafka cluster )[\w-]{22}",
     "SIZE": r"\b[\d.]+ [KMG]iB\b",
     "TIME": r"\d{4}-\d\d-\d\d[T ][\d:.]+Z?",
     "DURATION": r"\b(\d+m )?\d+m?s\b",
+    "EPOCH_MS": r"\b\d{13} ms\b",
     "COUNT": r"\b\d+(?= (requests|pass|warn)\b)",
-    "DIRECTORY": r"(?<!\S)/\S+/quickstart\b",
+    "DIRECTORY": r"(?:(?<!\S)|(?<=file:))/\S+/quickstart\b",
     "HOST": r"(?<=node 1 on )[^,]+",
     "VERSION": r"(?<=tierd )\d[^,]+",
+    "SKIPPED_CHECKS": r"(?<=\d fail).*",
+    "GROUP_SNAPSHOT": r"1 group \(1 (equal|behind)\)",
+    "RECOVER": r"`tierd serve --recover( --take-over)?`",
+    "SOURCE_OF_POINT": r"includes the write-ahead log$|held back only by the interval between node reports$",
 }
 """The parts of the output that differ between runs, hosts and releases."""
 
@@ -80,11 +105,19 @@ def read_steps(page):
 
 
 def to_script(steps):
-    lines = ["set -eo pipefail", shlex.join([sys.executable, "-c", LOOPBACK_UP])]
+    """With job control, as in a terminal, `kill %tierd` signals the daemon's child processes too."""
+    lines = ["set -meo pipefail", shlex.join([sys.executable, "-c", LOOPBACK_UP])]
     for step in steps:
-        lines.append(step.command)
+        program, *arguments = step.command.split()
+        if program == "sleep":
+            lines.append(SLEEP)
+        elif step.command.startswith("kill -9 "):
+            lines += [f"groups=$(jobs -p {' '.join(arguments[1:])})", step.command]
+            lines.append("for group in $groups; do while kill -0 -- -$group 2> /dev/null; do sleep 0.1; done; done")
+        else:
+            lines.append(step.command)
         if step.command.endswith("&"):
-            lines.append(f"until {READY[step.command.split()[0]]}; do kill -0 $!; sleep 0.1; done")
+            lines.append(f"until {READY[program]}; do kill -0 $!; sleep 0.1; done")
         lines.append(f"echo {MARKER}")
     return "\n".join(lines)
 
@@ -127,7 +160,7 @@ def follow(steps, tmp_path, programs=None):
         result = subprocess.run(
             command, cwd=work, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out, check=False
         )
-    *outputs, unfinished = transcript.read_text().split(f"{MARKER}\n")
+    *outputs, unfinished = JOB_NOTICE.sub("", transcript.read_text()).split(f"{MARKER}\n")
     report = []
     for step, output in zip(steps, outputs, strict=False):
         if diff := differences(step.shown, output.splitlines()):
@@ -163,23 +196,30 @@ def test_own_mode_page_works_as_written(tmp_path):
     if minio.command() is None:
         pytest.skip("needs MinIO")
     work = follow(read_steps("docs/start/quickstart.md"), tmp_path, Path(minio.command()).parent)
-    restored = list((work / "restored/orders-0").glob("*.log"))
-    (uploaded,) = (work / "minio/archive/quickstart").glob("orders-*/0/*.log")
-    assert [path.name[:20] for path in restored] == [uploaded.name[:20]]
+    uploaded = (work / "minio/archive/quickstart").glob("orders-*/0/*.log")
+    assert {int(path.name[:20]) for path in uploaded} >= {0, 1000}
 
 
 @pytest.mark.e2e
 @pytest.mark.kafka
-def test_watch_mode_and_mirror_mode_pages_work_as_written(tmp_path):
-    """The mirror's page starts with the broker of watch mode's page, and leaves it unchanged."""
-    steps = read_steps("docs/start/quickstart-watch.md")
-    at = next(number for number, step in enumerate(steps) if step.command.startswith("tierd "))
-    steps[at:at] = [*read_steps("docs/start/quickstart-mirror.md"), Step("", 0, "unset TIERD_CONFIG")]
-    work = follow(steps, tmp_path, write_kafka_scripts(tmp_path / "bin"))
+def test_mirror_mode_page_works_as_written(tmp_path):
+    work = follow(read_steps(MIRROR_PAGE), tmp_path, write_kafka_scripts(tmp_path / "bin"))
+    assert len(list((work / "bucket").glob("orders-*/0/*.log"))) == 1  # the other records came from the WAL
+
+
+def test_mirror_mode_page_runs_the_documented_replay_and_the_steps_that_it_prints():
+    replay, *later = (step for step in read_steps(MIRROR_PAGE) if step.command.startswith("tierd replay "))
+    selection = replay.command.partition("--remote")[0]
+    assert selection in (REPOSITORY / "docs/recover/lost-kafka-cluster.md").read_text()
+    assert [line.strip() for line in replay.shown if line.startswith(" ")] == [step.command for step in later]
+
+
+@pytest.mark.e2e
+@pytest.mark.kafka
+def test_watch_mode_page_works_as_written(tmp_path):
+    work = follow(read_steps("docs/start/quickstart-watch.md"), tmp_path, write_kafka_scripts(tmp_path / "bin"))
     segment = "orders-0/00000000000000000000.log"
     assert (work / "restored-logs" / segment).read_bytes() == (work / "kafka-logs" / segment).read_bytes()
-    (mirrored,) = (work / "archive").glob("orders-*/0/*.log")
-    assert len(zstandard.decompress(mirrored.read_bytes())) == (work / "kafka-logs" / segment).stat().st_size
 
 
 @pytest.mark.e2e

@@ -36,7 +36,7 @@ def main() -> None:
         servers.callback(mirror.kill)
         mirror.start()
         _fill_tiers(mirror)
-        chromium.load(daemon_ops.http_url(mirror, "/"), _TARGET, width=1100, height=716)
+        chromium.load(daemon_ops.http_url(mirror, "/"), _TARGET, width=1100, height=724)
 
 
 def _create_topics_and_group(address: str) -> None:

@@ -197,3 +197,25 @@ def test_starts_without_the_source_and_the_bucket(tmp_path, start, source, weed_
     start(mirror)
     daemon_ops.until("fetched during the outage", lambda: mirror.partition("t")["log_end"] == len(sent + later))
     daemon_ops.read_back(mirror, "t", later)
+
+
+def test_topics_show_the_cleanup_policy_of_the_source(tmp_path, start, capsys):
+    source = start(Daemon(tmp_path / "source"))
+    daemon_ops.create(source, "table", cleanup_policy="compact")
+    mirror = start(MirrorDaemon(tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", bootstrap=source.address))
+    daemon_ops.until("the topic is fetched", lambda: "table" in [row["topic"] for row in mirror.status()["partitions"]])
+    daemon_ops.copy(mirror, roll=True)
+
+    def run(*words):
+        return [line.split() for line in tierd(capsys, "topics", *words, *mirror.location_args).out.splitlines()]
+
+    def check():
+        described = run("describe", "table")
+        assert [words[1] for words in described if words[0] == "cleanup.policy"] == ["compact"], described
+        assert run("list")[1][:4] == ["table", "1", "compact", "unlimited"]
+
+    check()
+    mirror.stop()
+    check()
+    (tmp_path / "bucket").rename(tmp_path / "unmounted")
+    assert run("list")[1][:3] == ["table", "1", "unknown"]

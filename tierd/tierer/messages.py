@@ -703,9 +703,9 @@ class GetRecoveryStatus(Request[RecoveryStatus]):
 
 @dataclass(frozen=True)
 class GetKafkaTopic(Request[KafkaTopicFile | None]):
-    """A request for the newest snapshot of Kafka's topic settings, reduced to one topic."""
+    """A request for the newest snapshot of Kafka's topic settings, reduced to one topic unless that is None."""
 
-    topic_id: Uuid
+    topic_id: Uuid | None
 
 
 # --- watch mode: only the tierer scans Kafka's log directories and queries the cluster -------------------------------

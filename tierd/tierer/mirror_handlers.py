@@ -5,6 +5,7 @@ from functools import partial
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.ipc.rpc import Call
 from tierd.tierer import messages as m
+from tierd.tierer.kafka_topics import read_kafka_topics
 from tierd.tierer.process import TiererProcess
 from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.model.command_results import CommandResult
@@ -40,6 +41,7 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         m.GetRecoveryPoint.handled_by(lambda request, _: tierer.reporter.find_recovery_point(request.part)),
         m.GetDeleteRetention.handled_by(find_delete_retention),
         m.GetSourceTopicId.handled_by(find_source_id),
+        m.GetKafkaTopic.handled_by(lambda request, _: read_kafka_topics(tierer.context.bucket, request.topic_id)),
         m.GetUnverified.handled_by(lambda *_: tierer.notices.list_unverified()),
         m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
     )

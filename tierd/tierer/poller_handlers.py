@@ -2,10 +2,10 @@
 
 from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.ipc.rpc import Call
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafka_topic_settings
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tierer import messages as m
+from tierd.tierer.kafka_topics import read_kafka_topics
 from tierd.tierer.process import TiererProcess
 
 
@@ -21,15 +21,10 @@ def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> No
         nodes = await bucket.transfers.run(lambda: tuple(read_nodes(bucket.store, bucket.keys, unreadable.__setitem__)))
         return m.Fleet(nodes, poller.owners, unreadable)
 
-    async def get_kafka_topic(request: m.GetKafkaTopic, _: Call) -> KafkaTopicFile | None:
-        bucket = poller.bucket
-        file = await bucket.transfers.run(lambda: read_kafka_topic_settings(bucket.store, bucket.keys))
-        return file and KafkaTopicFile(file.taken_ms, tuple(t for t in file.topics if t.topic_id == request.topic_id))
-
     process.rpc.register(
         m.PollTopics.handled_by(poll_topics),
         m.GetFleet.handled_by(get_fleet),
-        m.GetKafkaTopic.handled_by(get_kafka_topic),
+        m.GetKafkaTopic.handled_by(lambda request, _: read_kafka_topics(poller.bucket, request.topic_id)),
     )
 
 

@@ -67,6 +67,27 @@ def test_preview_of_many_partitions_is_summarized(capsys: Capture, tmp_path: Pat
     )
 
 
+@pytest.mark.parametrize("policy", ["compact", "compact,delete", "", None])
+def test_watch_mode_shows_the_cleanup_policy_in_kafka(capsys: Capture, tmp_path: Path, policy: str | None) -> None:
+    archive = WatchArchive(tmp_path / "bucket")
+    archive.add_topic("t")
+    if policy is not None:
+        archive.put_settings(archive.settings_of("t", {"cleanup.policy": policy}))
+    (state := tmp_path / "state").mkdir()
+    with closing(Registry.open(state / REGISTRY)) as registry:
+        check_mode(registry, "watch", state)
+        record_url(registry, archive.url)
+    (tmp_path / "tierd.toml").write_text('state = "state"\n[topics."t"]\n"retention.ms" = "1d"\n')
+
+    def run(*words: str) -> str:
+        return tierd(capsys, "topics", *words, "-c", tmp_path / "tierd.toml").out
+
+    assert run("list").splitlines()[1].split()[2:4] == ["unknown" if policy is None else policy or "-", "1d"]
+    assert json.loads(run("list", "--json"))["topics"][0]["kafka_cleanup_policy"] == policy
+    assert json.loads(run("describe", "t", "--json"))["kafka_cleanup_policy"] == policy
+    assert run("describe", "t").count("cleanup.policy") == (policy is not None)
+
+
 @pytest.mark.parametrize(("mode", "remedy"), [("watch", "kafka-configs.sh"), ("archive", "only reads the bucket")])
 def test_stopped_read_only_modes_use_the_bucket(capsys: Capture, tmp_path: Path, mode: str, remedy: str) -> None:
     archive = WatchArchive(tmp_path / "bucket")

@@ -42,4 +42,4 @@ def _describe(settings: Settings, name: str) -> dict[str, Any]:
         stored = StoredTopics(settings)
         if all(row.name != name for row in stored.registered):
             raise
-        return stored.describe(name)
+        return stored.describe(name, needs_kafka=False)

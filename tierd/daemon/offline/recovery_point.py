@@ -37,16 +37,19 @@ def add_bucket_status(document: StatusDocument, settings: Settings, clock: Clock
     is_judged = describe_mode(document["mode"]).has_source and recovery.state is not RecoveryState.UNKNOWN
     if is_judged and (problem := find_recovery_problem(recovery, clock.now_ms())) is not None:
         document["problems"].append(problem.row())
+    add_wal_status(document, settings, clock)
+
+
+def add_wal_status(document: StatusDocument, settings: Settings, clock: Clock) -> None:
+    """Add what the write-ahead log has, if *settings* turn it on. Blocks for a few seconds at most."""
     interval_ms = settings.remote.wal_interval_ms
-    if interval_ms is not None and describe_mode(document["mode"]).owns_logs:
-        _add_wal_status(document, with_stored_remote(settings), interval_ms, clock)
-
-
-def _add_wal_status(document: StatusDocument, settings: Settings, interval_ms: int, clock: Clock) -> None:
+    if interval_ms is None or not describe_mode(document["mode"]).owns_logs:
+        return
+    settings = with_stored_remote(settings)
     if settings.remote.url is None:
         return
     try:
-        with _open_with_deadline(settings, settings.remote.url, clock) as inventory:
+        with open_with_deadline(settings, settings.remote.url, clock) as inventory:
             tail = read_current_tail(inventory.bucket)
     except TierdError as error:
         document["wal"] = create_wal_row(clock.now_ms(), interval_ms=interval_ms, error=str(error))
@@ -66,7 +69,7 @@ def read_offline_recovery(
     if settings.remote.url is None:
         return RecoveryStatus(state=RecoveryState.UNKNOWN, error="no bucket is given; use --config or --remote")
     try:
-        with _open_with_deadline(settings, settings.remote.url, clock) as inventory:
+        with open_with_deadline(settings, settings.remote.url, clock) as inventory:
             if not mode.mirrors_cluster:
                 inventory.scan(FOR_STATUS, depth=FOR_LISTING)
                 on_scan(inventory)
@@ -76,8 +79,10 @@ def read_offline_recovery(
 
 
 @contextmanager
-def _open_with_deadline(settings: Settings, url: str, clock: Clock) -> Iterator[BucketInventory]:
-    """Interrupt the block's requests after a few seconds. Raise TierdError if it fails."""
+def open_with_deadline(
+    settings: Settings, url: str, clock: Clock, too_slow: str = _TOO_SLOW
+) -> Iterator[BucketInventory]:
+    """Interrupt the block's requests after a few seconds, with the message *too_slow*. Raise TierdError if it fails."""
     deadline_ms = clock.monotonic_ms() + TIERER_WAIT_S * 1000
     try:
         with open_inventory(settings, url) as inventory:
@@ -89,4 +94,4 @@ def _open_with_deadline(settings: Settings, url: str, clock: Clock) -> Iterator[
                 interruption.cancel()
     except (TierdError, OSError) as error:
         is_late = clock.monotonic_ms() >= deadline_ms
-        raise TierdError(_TOO_SLOW if is_late else str(error)) from error
+        raise TierdError(too_slow if is_late else str(error)) from error

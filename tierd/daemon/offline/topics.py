@@ -9,22 +9,25 @@ from typing import Any
 
 from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.temporary_inventory import open_inventory
-from tierd.base.errors import UsageError
+from tierd.base.clock import SystemClock
+from tierd.base.errors import TierdError, UsageError
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.daemon.offline.recovery_point import open_with_deadline
 from tierd.daemon.offline.state_reader import ASSUMED_DEFAULTS, open_catalog
 from tierd.daemon.registry_state import stored_mode, stored_remote
 from tierd.daemon.remote_binding import with_stored_remote
 from tierd.daemon.topics.description import (
     Policies,
     UnknownTopic,
-    describe_kafka_topic,
     describe_topic,
     explain_exemptions,
+    explain_unread_settings,
+    index_kafka_topics,
     summarize_topic,
 )
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafka_topic_settings
@@ -49,26 +52,43 @@ class StoredTopics:
         self._defaults = replace(settings.topic_defaults, tiering=url is not None, mirrored=mirrored)
 
     def list_topics(self) -> dict[str, Any]:
-        archived, kafka = ([], None) if describe_mode(self.mode).owns_logs else self._read_bucket(None)
+        notes = [_STOPPED_NOTE]
+        owns_logs = describe_mode(self.mode).owns_logs
+        archived, kafka = ([], self._read_source_settings(notes)) if owns_logs else self._read_bucket(None)
         rows = sorted([*self.registered, *archived], key=lambda row: row.name)
-        policies = self._find_policies(kafka)
-        topics = [summarize_topic(row, self._defaults, self.mode, policies) for row in rows]
-        notes = [_STOPPED_NOTE, *explain_exemptions(rows, self._defaults, self.mode, policies)]
+        policies, in_kafka = self._find_policies(kafka), index_kafka_topics(kafka)
+        topics = [summarize_topic(row, self._defaults, self.mode, policies, in_kafka.get(row.id)) for row in rows]
+        notes += explain_exemptions(rows, self._defaults, self.mode, policies)
         return {"running": False, "mode": self.mode, "notes": notes, "topics": topics}
 
-    def describe(self, name: str) -> dict[str, Any]:
-        rows, kafka = self.registered, None
+    def describe(self, name: str, *, needs_kafka: bool = True) -> dict[str, Any]:
+        """Without *needs_kafka*, a registered topic is described without a request to the bucket."""
+        rows, kafka, notes = self.registered, None, [_STOPPED_NOTE]
         if not describe_mode(self.mode).owns_logs and all(row.name != name for row in rows):
             rows, kafka = self._read_bucket(name)
+        elif needs_kafka:
+            kafka = self._read_source_settings(notes)
         row = next((row for row in rows if row.name == name), None)
         if row is None:
             raise UnknownTopic(name)
         policies = self._find_policies(kafka)
-        document = describe_topic(row, self._defaults, self.mode, policies) | {
-            "kafka": describe_kafka_topic(row, kafka)
-        }
-        notes = [_STOPPED_NOTE, *explain_exemptions([row], self._defaults, self.mode, policies)]
+        document = describe_topic(row, self._defaults, self.mode, policies, kafka)
+        notes += explain_exemptions([row], self._defaults, self.mode, policies)
         return {"running": False, "mode": self.mode, "notes": notes, **document}
+
+    def _read_source_settings(self, notes: list[str]) -> KafkaTopicFile | None:
+        """Return the settings of a mirror's source. If the bucket cannot be read, add the cause to *notes*."""
+        if not describe_mode(self.mode).mirrors_cluster:
+            return None
+        settings = with_stored_remote(self._settings)
+        if settings.remote.url is None:
+            return None
+        try:
+            with open_with_deadline(settings, settings.remote.url, SystemClock(), "timed out") as inventory:
+                return read_kafka_topic_settings(inventory.bucket.store, inventory.bucket.keys)
+        except TierdError as error:
+            notes.append(explain_unread_settings(error))
+            return None
 
     def _find_policies(self, kafka: KafkaTopicFile | None) -> Policies:
         if not describe_mode(self.mode).mirrors_cluster:

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from typing import Any
 
 from tierd.base.errors import TierdError, UsageError
-from tierd.base.ids import NO_ID
+from tierd.base.ids import NO_ID, Uuid
 from tierd.broker.api.topics import delete_group_offsets
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
@@ -25,15 +25,17 @@ from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.daemon.topics.description import (
     UnknownTopic,
-    describe_kafka_topic,
     describe_topic,
     explain_exemptions,
+    explain_unread_settings,
+    index_kafka_topics,
     list_changes,
     summarize_topic,
 )
 from tierd.daemon.topics.impact import Impact, find_impact
 from tierd.daemon.topics.read_only_modes import require_own_mode
 from tierd.daemon.topics.source_policies import query_policies
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.web.control_socket import Handler, Progress, Request, Response
@@ -67,11 +69,13 @@ class TopicCommands:
     async def _list(self, request: Request, progress: Progress) -> Response:
         policies = await query_policies(self._tierer, self._mode)
         rows = sorted((topic.row for topic in self._partitions.topics()), key=lambda row: row.name)
+        notes = explain_exemptions(rows, self._defaults, self._mode, policies)
+        kafka = await self._read_kafka_topics(None, notes) if describe_mode(self._mode).has_source else None
+        in_kafka = index_kafka_topics(kafka)
         topics = [
-            summarize_topic(row, self._defaults, self._mode, policies)
+            summarize_topic(row, self._defaults, self._mode, policies, in_kafka.get(row.id))
             async for row in iter_yielding(rows, _TOPICS_PER_TURN)
         ]
-        notes = explain_exemptions(rows, self._defaults, self._mode, policies)
         return Response({"running": True, "mode": self._mode, "notes": notes, "topics": topics})
 
     async def _describe(self, request: Request, progress: Progress) -> Response:
@@ -80,21 +84,22 @@ class TopicCommands:
         if topic is None:
             raise UnknownTopic(request["name"])
         policies = await query_policies(self._tierer, self._mode)
-        document = describe_topic(topic.row, self._defaults, self._mode, policies)
         notes = explain_exemptions([topic.row], self._defaults, self._mode, policies)
-        if (
-            request["kafka"]
-            and not describe_mode(self._mode).accepts_writes
-            and self._tierer is not None
-            and not topic.internal
-        ):
-            try:
-                async with asyncio.timeout(_BUCKET_TIMEOUT_S):
-                    file = await self._tierer.call_while_responsive(m.GetKafkaTopic(topic.id))
-                document["kafka"] = describe_kafka_topic(topic.row, file)
-            except (TierdError, TimeoutError) as error:
-                notes.append(f"cannot read Kafka's settings from the bucket: {str(error) or 'timed out'}")
+        needs_kafka = request["kafka"] and not describe_mode(self._mode).accepts_writes and not topic.internal
+        kafka = await self._read_kafka_topics(topic.id, notes) if needs_kafka else None
+        document = describe_topic(topic.row, self._defaults, self._mode, policies, kafka)
         return Response({"running": True, "mode": self._mode, "notes": notes, **document})
+
+    async def _read_kafka_topics(self, topic_id: Uuid | None, notes: list[str]) -> KafkaTopicFile | None:
+        """Return Kafka's settings of one topic or of all. If the bucket cannot be read, add the cause to *notes*."""
+        if self._tierer is None:
+            return None
+        try:
+            async with asyncio.timeout(_BUCKET_TIMEOUT_S):
+                return await self._tierer.call_while_responsive(m.GetKafkaTopic(topic_id))
+        except (TierdError, TimeoutError) as error:
+            notes.append(explain_unread_settings(error))
+            return None
 
     def _change_handler(self, change: Callable[[Request], Awaitable[_Document]]) -> Handler:
         """Wrap *change*, so that it is completed and audited even if the command is interrupted."""

@@ -7,13 +7,14 @@ from typing import Any
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.broker.partitions.registry import TopicRow
+from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.mode_scope import WATCH_TOPIC_SETTINGS
 from tierd.config.modes import describe_mode
 from tierd.config.source_policy import SourcePolicy, describe_exemption
 from tierd.config.topic_definitions import BY_NAME, SAME_AS_TOTAL, json_value
 from tierd.config.topic_precedence import EffectiveSetting, Source, TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 
 Policies = Mapping[Uuid, SourcePolicy]
 """The cleanup policies in Kafka, by topic id."""
@@ -27,10 +28,17 @@ class UnknownTopic(UsageError):
         super().__init__(f"there is no topic {name!r}; `tierd topics list` shows the topics")
 
 
+def index_kafka_topics(file: KafkaTopicFile | None) -> dict[Uuid, KafkaTopicSettings]:
+    return {} if file is None else file.by_id()
+
+
 def summarize_topic(
-    row: TopicRow, defaults: TopicDefaults, mode: str, policies: Policies = _NO_POLICIES
+    row: TopicRow, defaults: TopicDefaults, mode: str, policies: Policies, in_kafka: KafkaTopicSettings | None
 ) -> dict[str, Any]:
-    """Return the topic's row in `tierd topics list`. As in Kafka, a limit of -1 means unlimited."""
+    """Return the topic's row in `tierd topics list`. As in Kafka, a limit of -1 means unlimited.
+
+    Like the limits, `cleanup_policy` is tierd's setting. Kafka's is None if it is unknown, or if there is no Kafka.
+    """
     policy = _find_policy(row, mode, policies)
     settings = defaults.apply_source_policy(_kafka_name(row), _resolve(row, defaults, mode), policy)
     limits = ("retention_ms", "retention_bytes", "local_retention_ms", "local_retention_bytes")
@@ -41,15 +49,20 @@ def summarize_topic(
         "internal": is_internal(row.name),
         "tiered": settings.remote_storage_enable,
         "cleanup_policy": BY_NAME["cleanup.policy"].kind.text(settings.cleanup_policy),
+        "kafka_cleanup_policy": None if in_kafka is None else CleanupPolicy.of(in_kafka.effective).value,
         **{name: -1 if (limit := getattr(settings, name)) is None else limit for name in limits},
         **(dict.fromkeys(limits[2:]) if _is_watched(row, mode) else {}),
     }
 
 
 def describe_topic(
-    row: TopicRow, defaults: TopicDefaults, mode: str, policies: Policies = _NO_POLICIES
+    row: TopicRow,
+    defaults: TopicDefaults,
+    mode: str,
+    policies: Policies = _NO_POLICIES,
+    kafka: KafkaTopicFile | None = None,
 ) -> dict[str, Any]:
-    """Return the summary, and each setting with the value in force and its source."""
+    """Return the summary, each setting with the value in force and its source, and the settings in *kafka*."""
     if _is_watched(row, mode):
         settings = {
             item.name: item for item in defaults.in_force_watched(_kafka_name(row)) if item.name in WATCH_TOPIC_SETTINGS
@@ -59,12 +72,16 @@ def describe_topic(
     for name in _list_exempt_limits(row, defaults, mode, policies):
         settings[name] = EffectiveSetting(name, "-1", Source.BUILT_IN)
     return {
-        **summarize_topic(row, defaults, mode, policies),
+        **summarize_topic(row, defaults, mode, policies, index_kafka_topics(kafka).get(row.id)),
         "adopted": row.adopted,
         "overrides": {} if _is_watched(row, mode) else dict(row.config),
         "settings": {name: _describe_setting(settings[name]) for name in sorted(settings)},
-        "kafka": None,
+        "kafka": describe_kafka_topic(row, kafka),
     }
+
+
+def explain_unread_settings(error: Exception) -> str:
+    return f"cannot read Kafka's settings from the bucket: {str(error) or 'timed out'}"
 
 
 def explain_exemptions(rows: Iterable[TopicRow], defaults: TopicDefaults, mode: str, policies: Policies) -> list[str]:

@@ -29,7 +29,7 @@ def format_list(document: _Document) -> Iterator[str]:
         [
             topic["name"],
             str(topic["partitions"]),
-            topic["cleanup_policy"] or "-",
+            _format_cleanup(topic, document["mode"]),
             _format_limits(topic, "retention") if CleanupPolicy.parse(topic["cleanup_policy"]).has_retention else "-",
             _format_limits(topic, "local_retention") if topic["tiered"] else "local only",
         ]
@@ -38,6 +38,16 @@ def format_list(document: _Document) -> Iterator[str]:
     columns = ["topic", "partitions", "cleanup", "retention", "local retention"]
     yield from plain_table(columns, rows, {1}) if rows else ["no topics"]
     yield from (f"note: {note}" for note in document["notes"])
+
+
+def _belongs_to_kafka(topic: _Document, mode: str) -> bool:
+    return describe_mode(mode).has_source and not topic["internal"]
+
+
+def _format_cleanup(topic: _Document, mode: str) -> str:
+    """Kafka's policy decides whether general limits apply. A daemon of an earlier release does not send it."""
+    policy = topic.get("kafka_cleanup_policy") if _belongs_to_kafka(topic, mode) else topic["cleanup_policy"]
+    return "unknown" if policy is None else policy or "-"
 
 
 def _format_limits(topic: _Document, key: str) -> str:
@@ -62,13 +72,20 @@ def explain_mode(topic: _Document) -> list[str]:
 
 def format_description(topic: _Document, *, show_all: bool) -> Iterator[str]:
     yield f"topic {topic['name']}: {counted(topic['partitions'], 'partition')}, id {topic['topic_id'] or 'unknown'}"
+    settings = dict(topic["settings"])
+    if (
+        not show_all
+        and _belongs_to_kafka(topic, topic["mode"])
+        and topic["cleanup_policy"] == CleanupPolicy.DELETE.value
+    ):
+        del settings["cleanup.policy"]  # tierd's own would be taken for Kafka's, which follows
     shown = {
         name: setting
-        for name, setting in topic["settings"].items()
+        for name, setting in settings.items()
         if show_all or name in _MAIN_SETTINGS or setting["source"] != Source.BUILT_IN
     }
     yield from _format_settings(shown)
-    if hidden := len(topic["settings"]) - len(shown):
+    if hidden := len(settings) - len(shown):
         yield f"{counted(hidden, 'more setting has its', 'more settings have their')} built-in value (--all)"
     if (kafka := topic["kafka"]) is not None:
         yield f"in Kafka at {format_timestamp(kafka['taken_ms'])}: replication factor {kafka['replication_factor']}"

@@ -129,3 +129,31 @@ def test_settings_of_a_topic_that_is_recreated_between_two_polls_are_archived(tm
     daemon_ops.delete(source, "new")
     daemon_ops.create(source, "new", max_message_bytes="54321")
     daemon_ops.until("the new settings", lambda: is_archived("54321"), timeout_s=40)
+
+
+@pytest.mark.parametrize("mode", ["mirror", "own"])
+def test_why_agrees_with_status_on_records_in_the_wal(request, tmp_path, start, capsys, monkeypatch, mode):
+    if mode == "mirror":
+        daemon = request.getfixturevalue("mirror")
+    else:
+        daemon = start(Daemon(tmp_path / "own", f"file:{tmp_path / 'bucket'}", extra=WAL))
+        daemon_ops.create(daemon, "t")
+        produce(daemon, "t", 0, 10)
+    daemon_ops.until("the WAL has them", lambda: 10 in [row["logged_to"] for row in daemon.status()["partitions"]])
+
+    def why(*words):
+        return tierd(capsys, "why", *words, *daemon.location_args).out
+
+    def check():
+        for subject in ("t", "t-0"):
+            text = why(subject)
+            assert "are in the write-ahead log, but in no uploaded segment yet" in text
+            assert "unarchived" not in text
+        assert json.loads(why("t-0", "--json"))["logged_to"] == 10
+        assert "nothing is in the bucket" not in why("t", "--remote")
+
+    daemon_ops.until("the tierer knows them", lambda: "offsets 0 to 9" in why("t"))
+    check()
+    daemon.stop()
+    monkeypatch.setenv("TIERD_REMOTE_WAL_INTERVAL_MS", "200")  # in place of the configuration file
+    check()

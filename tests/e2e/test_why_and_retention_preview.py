@@ -79,7 +79,7 @@ def test_why_reports_the_reason_and_its_details(
     assert "end the transaction" in pinned["next"]
     result = tierd(capsys, "why", "tx-0", "--local", *daemon.location_args)
     assert [line.split(":")[0] for line in result.out.splitlines()] == ["tx-0", "reason", "next"]
-    assert "reason: an open transaction blocks the upload: the segment is not in the bucket: " in result.out
+    assert "reason: an open transaction blocks the upload: the segment is not uploaded: " in result.out
     producer.abort_transaction(60)
     assert tierd(capsys, "why", "nothing-0", *daemon.location_args).code == 2
 

@@ -194,8 +194,8 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_remote_bytes", _GAUGE, "Size of the log in the bucket. Absent if unknown.", _PARTITION),
     *_duration(
         "tierd_oldest_uncopied",
-        "Age of the oldest data that is only on local disk; in watch mode, of closed segments only. Absent if there is "
-        "none or the topic is not archived.",
+        "Age of the oldest local data that is in no uploaded segment, even if the write-ahead log has it; in watch "
+        "mode, of closed segments only. Absent if there is none or the topic is not archived.",
         _PARTITION,
     ),
     MetricRule(

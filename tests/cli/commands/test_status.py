@@ -3,12 +3,15 @@
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from kit.builders.status_documents import partition_row
 from kit.golden import golden
 from kit.harnesses.cli import fake_daemon, tierd
+from tierd.cli.commands import why
 from tierd.cli.commands.status import _may_be_damaged
 from tierd.config.state_files import ARCHIVE_DATA
 
@@ -342,8 +345,24 @@ def test_why_shows_the_age_of_the_oldest_unarchived_record(
 ) -> None:
     with fake_daemon(tmp_path / "s", {"result": {"copy": copy, "oldest_unarchived_ms": 421_000}, "exit": 0}):
         out = tierd(capsys, "why", "orders-3", "--state", tmp_path / "s").out
-    assert out.endswith("oldest unarchived record: 7m 1s old\n")
+    assert out.endswith("oldest record that is in no uploaded segment: 7m 1s old\n")
     assert "everything is uploaded" not in out
+
+
+@pytest.mark.parametrize(
+    ("logged_to", "state"),
+    [
+        (None, "are in no uploaded segment"),
+        (10, "are in no uploaded segment"),
+        (15, "are in no uploaded segment; the write-ahead log has those up to 14"),
+        (20, "are in the write-ahead log, but in no uploaded segment yet"),
+    ],
+)
+def test_why_says_which_offsets_the_wal_has(capsys, monkeypatch, tmp_path, logged_to, state):
+    copy = {"reason": "active", "detail": "d", "start": 10, "stop": 20, "bytes": 5, "next": "wait"}
+    results = {"why": {"copy": copy}, "status": {"partitions": [partition_row(topic="t", logged_to=logged_to)]}}
+    monkeypatch.setattr(why, "send_request", lambda _, name, **fields: SimpleNamespace(result=results[name]))
+    assert tierd(capsys, "why", "t", "--state", tmp_path).out.startswith(f"t-0: offsets 10 to 19 (5 B) {state}\n")
 
 
 def test_notes_are_not_attributed_to_the_bucket(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ def test_explains_why_a_segment_is_not_evicted() -> None:
     assert local(due, blocker=jumped) == replace(kept, reason="clock", detail=jumped.detail)
     pinned = Waiting("pinned", "producer 7")
     assert local(due, [], waiting=pinned) == replace(
-        kept, reason="pinned", detail="the segment is not in the bucket: producer 7"
+        kept, reason="pinned", detail="the segment is not uploaded: producer 7"
     )
     alone = local(view())
     assert alone is not None

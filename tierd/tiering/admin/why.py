@@ -118,7 +118,7 @@ def explain_local_segment(
         assert retained is not None
         if not retained.copied:
             why = waiting or Waiting(WaitReason.UNKNOWN, "the reason is unknown")
-            return _for_wait(retained.segment, replace(why, detail=f"the segment is not in the bucket: {why.detail}"))
+            return _for_wait(retained.segment, replace(why, detail=f"the segment is not uploaded: {why.detail}"))
         return _for_segment(retained.segment, "kept", _describe_local_limits(view))
     first = expiring[0]
     if first.at_ms > now_ms:

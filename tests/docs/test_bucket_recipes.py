@@ -310,6 +310,25 @@ def test_erasure_in_a_later_partition_is_repeated(site):
 
 
 @FULL
+def test_erasure_of_a_partition_that_had_only_wal_records_is_repeated(site):
+    """It had no head at that time, and the lock keeps the WAL objects with the erased records."""
+    site.lock()
+    start_with_wal(site)
+    log_records(site)
+    assert not any(key.startswith("logs/tierd/partitions/cards-") for key in site.list_objects())
+    site.note_time()
+    send_request(site.daemon.control, "erase", topic="cards")
+    del site.sent["cards"]
+    site.daemon.kill()
+    site.delete(site.list_objects())
+    site.run(*PUT_BACK)
+    site.start_host("second", site.url, "--recover", "--take-over")
+    assert site.daemon.partition("cards", 0)["log_start"] == 10
+    assert not site.tierd("cat", "cards", "--include-deleted", "--remote", site.url)
+    site.check_records(site.url)
+
+
+@FULL
 def test_erasure_of_kept_segments_is_repeated(site):
     def read_head():
         (key,) = (key for key in site.list_objects() if key.startswith("logs/tierd/partitions/cards-"))

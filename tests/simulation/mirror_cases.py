@@ -83,6 +83,44 @@ def mirror_misses_an_unclean_election(rng, root):
     assert case.wait_for_mirror()["topic_id"] != first["topic_id"]
 
 
+def mirror_waits_at_a_compacted_end(rng, root):
+    """The leader has compacted a record in favor of one that an unclean election discards. A follower still has it."""
+    case = Case(rng, root, is_compacted=True, delete_retention_ms=_DAY_MS)
+    cluster, partition, first = case.cluster, case.partition, case.partition.state.leader
+    stale = min(partition.state.in_sync - {first})
+    case.produce("a")
+    case.wait_for_mirror()
+    case.mirror.crash()
+    crashed_ms = kernel.now_ms
+    kernel.sleep(5)
+    case.produce("x")
+    cluster.shrink_in_sync(partition, stale)
+    case.produce("xy")
+    cluster.clean(partition, first, segment_bytes=2**20)
+    cluster.elect(partition, stale)
+    cluster.fetch(partition, first)
+    case.replicate()
+    cluster.elect(partition, first)
+    case.replicate()
+    assert (partition.leader.end, list(partition.leader.read(1))) == (2, [])
+
+    def find_point():
+        case.copy(case.mirror)
+        kernel.sleep(120)
+        return case.mirror.observe()["recovery_point"]
+
+    case.start()
+    point = find_point()
+    assert (point["time_ms"] or 0) <= crashed_ms, point
+    assert (point["topic"], "compaction has removed the offsets from 1 on" in point["detail"]) == ("t", True), point
+    elected_ms = kernel.now_ms
+    cluster.elect(partition, stale)
+    case.replicate()
+    assert case.wait_for_mirror()["log_end"] == 2
+    assert find_point()["time_ms"] > elected_ms
+    case.converge()
+
+
 def mirror_has_an_open_transaction_before_a_gap(rng, root):
     case, first, second = Case(rng, root), Transaction(100, 0), Transaction(101, 0)
     case.produce("a", first)
@@ -535,6 +573,7 @@ CASES = {
     "mirror_does_not_know_a_new_partition": mirror_does_not_know_a_new_partition,
     "mirror_has_no_false_alarm_from_retention": partial(mirror_has_no_false_alarm, is_compacted=False),
     "mirror_has_no_false_alarm_from_compaction": partial(mirror_has_no_false_alarm, is_compacted=True),
+    "mirror_waits_at_a_compacted_end": mirror_waits_at_a_compacted_end,
     "mirror_misses_an_unclean_election": mirror_misses_an_unclean_election,
     "mirror_has_an_open_transaction_before_a_gap": mirror_has_an_open_transaction_before_a_gap,
     "mirror_misses_a_compacted_marker": mirror_misses_a_compacted_marker,

@@ -132,6 +132,7 @@ class PartitionTask:
             self._session.fetcher.update_completeness(self._session.assignment)
         partition = self.partition
         tail = partition.tail
+        log_end = partition.local.log.log_end
         reason = partition.reason
         if reason is None and partition.stalls >= _LASTING_STALLS:
             reason = describe_empty_response(max(partition.position, partition.start))
@@ -156,6 +157,7 @@ class PartitionTask:
             reason=reason,
             is_reconnecting=self._is_reconnecting(),
             unmarked_offset=self._find_unmarked_offset(),
+            compacted_from=log_end if log_end < partition.position else None,
         )
 
     def _find_unmarked_offset(self) -> int | None:

@@ -43,6 +43,8 @@ class PartitionProgress:
     """Why the partition is not fetching, and what to do. It may contain text from the source."""
     unmarked_offset: int | None = None
     """The first offset of a transaction whose marker the source has lost, if no offset is free for another one."""
+    compacted_from: int | None = None
+    """The local log end offset, if it is below `position` because the leader has no batch in between."""
     is_reconnecting: bool = False
     """Whether it waits for a reason that routine work on the source explains, within the grace period."""
 

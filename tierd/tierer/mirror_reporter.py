@@ -151,11 +151,21 @@ def _explain_wait(item: PartitionProgress) -> Waiting | None:
     if (item.source_high_watermark or 0) > item.position:
         detail = f"at the last report, it was open from offset {item.position} in the source"
         return Waiting(WaitReason.OPEN_TRANSACTION, detail)
+    if item.compacted_from is not None:
+        detail = (
+            f"compaction has removed the offsets from {item.compacted_from} on from the leader, but another replica "
+            "may have their records; make that the leader, or else give them up by producing to the partition"
+        )
+        return Waiting(WaitReason.SOURCE, detail)
     return None
 
 
 def _sample(item: PartitionProgress) -> tuple[int, int, int] | None:
-    """The high watermark counts, not the last stable offset: an open transaction hides the commits that follow it."""
+    """The high watermark counts, not the last stable offset: an open transaction hides the commits that follow it.
+
+    It also counts if the leader's log ends with compacted offsets, although the archive then cannot reach it. An
+    unclean election has discarded the records that superseded theirs, and another replica may still have them.
+    """
     offset, time_ms = item.source_high_watermark, item.complete_through_ms
     if offset is None or time_ms is None or offset < item.position or item.state is FetchState.STOPPED:
         return None

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pwd
 import re
 import shlex
 import shutil
@@ -11,10 +12,12 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import tierd
-from tierd.cli.commands.init import command, plan
+from kit.paths import REPOSITORY
+from tierd.cli.commands.init import command, plan, steps
 from tierd.cli.commands.init.program import find_program
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.serving import load_for_serving
+from tierd.doctor.systemd_unit import find_unit
 
 
 @pytest.fixture
@@ -219,3 +222,77 @@ def test_wal_is_set_only_where_it_applies_and_watch_mode_refuses_it(init, broker
     refused = tierd(capsys, "config", "check", "-c", "etc/tierd.toml", *setting)
     assert refused.code == 2
     assert "shorten tierd.archive.max.age.ms" in refused.err + refused.out
+
+
+@pytest.fixture
+def packaged_init(capsys, tmp_path, monkeypatch):
+    """`tierd init` of the Debian package, with `etc/` in place of /etc/tierd and `units/` of /etc/systemd/system."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(plan, "DEFAULT_CONFIG", tmp_path / "etc" / "tierd.toml")
+    monkeypatch.setattr(plan, "STATE_ROOT", tmp_path / "lib")
+    for module in (plan, steps):
+        monkeypatch.setattr(module, "UNIT_DIRECTORY", tmp_path / "units")
+    monkeypatch.setattr(command, "find_program", lambda: plan.Program(command=("/usr/bin/tierd",), is_packaged=True))
+    return lambda *words: tierd(capsys, "init", *words)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_gives_the_new_files_and_directories_to_the_service_user(packaged_init, tmp_path):
+    words = ("--user", "nobody", "--remote", "file:srv/bucket", "--json")
+    planned = packaged_init(*words, "--dry-run")
+    assert list(tmp_path.iterdir()) == []
+    result = packaged_init(*words)
+    assert json.loads(planned.out) == json.loads(result.out) | {"dry_run": True}
+    user = pwd.getpwnam("nobody")
+    for name in ("lib/tierd", "lib/tierd/data", "lib/tierd/data.tierd", "srv/bucket"):
+        status = (tmp_path / name).stat()
+        assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == (user.pw_uid, user.pw_gid, 0o700)
+    for name in ("tierd.toml", "tierd.env"):
+        status = (tmp_path / "etc" / name).stat()
+        assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == (0, user.pw_gid, 0o640)
+    assert not [line for line in commands_of(result) if re.search(r"\b(useradd|install|chown|chmod|cp) ", line)]
+
+
+@pytest.mark.parametrize("mode", ["own", "watch"])
+def test_drop_in_adapts_the_unit_of_the_package(packaged_init, tmp_path, broker, mode):
+    result = packaged_init("--user", "no-such-user", *(broker if mode == "watch" else ("--data", "/srv/logs")))
+    assert result.code == 0, result.err
+    (drop_in,) = (tmp_path / "units").glob("*.service.d/init.conf")
+    assert "SystemCallFilter" not in drop_in.read_text()
+    shutil.copytree(REPOSITORY / "systemd", tmp_path / "package")
+    config = tmp_path / "etc" / "tierd.toml"
+    unit = find_unit(config, config, [tmp_path / "units", tmp_path / "package"])
+    assert unit.path.name == ("tierd-watch.service" if mode == "watch" else "tierd.service")
+    assert unit.words("ExecStart") == ["/usr/bin/tierd", "serve", "-c", str(config)]
+    assert (unit.last("User"), unit.environment_files) == ("no-such-user", [config.with_suffix(".env")])
+    assert mode == "watch" or unit.find_missing_directive(Path("/srv/logs")) is None
+
+
+def test_unit_that_would_hide_that_of_the_package_is_reported(packaged_init, tmp_path):
+    (tmp_path / "units").mkdir()
+    (tmp_path / "units" / "tierd.service").touch()
+    result = packaged_init()
+    assert (result.code, "would hide the package's unit" in result.err) == (2, True)
+    assert not (tmp_path / "etc").exists()
+
+
+def test_unit_only_describes_the_existing_configuration_and_changes_nothing_else(init, tmp_path):
+    assert init("--data", "a", "--remote", "s3://archive/k/").code == 0
+    unit = tmp_path / "etc" / "tierd.service"
+    written = unit.read_text()
+    assert (init("--unit-only").code, init("--unit-only", "--data", "b").code) == (2, 2)
+    unit.unlink()
+    result = init("--unit-only")
+    assert (result.code, unit.read_text()) == (0, written)
+    assert "Create the bucket" not in result.out
+
+    unit.unlink()
+    (tmp_path / "etc" / "tierd.env").write_text("TIERD_AUDIT_FILE=/srv/audit/log.json\n")
+    assert init("--unit-only").code == 0
+    assert "ReadWritePaths=/srv/audit\n" in unit.read_text()
+    assert [path.name for path in tmp_path.iterdir()] == ["etc"]
+
+
+def test_unit_only_needs_a_configuration(init, tmp_path):
+    result = init("--unit-only")
+    assert (result.code, "tierd.toml" in result.err, list(tmp_path.iterdir())) == (2, True, [])

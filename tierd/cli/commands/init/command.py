@@ -1,8 +1,6 @@
 """`tierd init`: writes the files of an installation, all or none, and prints the remaining steps."""
 
 import os
-from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -12,7 +10,8 @@ import click
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import printable
-from tierd.cli.commands.init.plan import PlannedFile, make_plan
+from tierd.cli.commands.init.files import create_installation
+from tierd.cli.commands.init.plan import make_plan, make_unit_plan
 from tierd.cli.commands.init.program import find_program
 from tierd.cli.commands.init.steps import remaining_steps
 from tierd.cli.common.options import (
@@ -30,7 +29,6 @@ from tierd.config.environment import list_setting_variables
 from tierd.config.load import CommandLineOptions
 from tierd.config.location_types import absolute
 from tierd.config.model import MIRROR, OWN, WATCH
-from tierd.storage.fs.posix_disk import PosixDisk
 
 
 @click.command("init", epilog="Example: tierd init --remote s3://my-bucket/logs/")
@@ -62,30 +60,42 @@ from tierd.storage.fs.posix_disk import PosixDisk
 @click.option(
     "--dir", "directory", metavar="DIR", type=PATH, help="Write all files to DIR instead of /etc; needs no root."
 )
+@click.option("--unit-only", is_flag=True, help="Write only the unit, for the configuration that exists already.")
 @dry_run_option
 @json_option
-def init(user: str | None, directory: Path | None, dry_run: bool, as_json: bool, **values: Any) -> int:
+def init(user: str | None, directory: Path | None, unit_only: bool, dry_run: bool, as_json: bool, **values: Any) -> int:
     """Write a configuration, a credentials file and a systemd unit for this installation, and print the next steps.
 
     The files are /etc/tierd/tierd.toml, /etc/tierd/tierd.env, and tierd.service (in watch mode, tierd-watch.service) in
-    /etc/systemd/system. Nothing else is changed. --dry-run prints their contents. TIERD_* variables are ignored.
+    /etc/systemd/system. If tierd was installed from its Debian package, a drop-in for the package's unit takes the
+    unit's place. If root runs the command without --dir and the service's user exists, the missing directories are
+    created for that user. Nothing else is changed. --dry-run prints the files. TIERD_* variables are ignored.
 
     Exits with 2, and writes nothing, if one of the files exists.
     """
     directory = None if directory is None else absolute(directory, Path.cwd())
     if ignored := printable(", ".join(list_setting_variables(os.environ)), 1000):  # first, as it may explain an error
         click.echo(f"warning: init ignores {ignored} in the environment: use options or --set instead", err=True)
-    plan = make_plan(CommandLineOptions(**values), find_program(), directory, user)
+    options = CommandLineOptions(**values)
+    if not unit_only:
+        plan = make_plan(options, find_program(), directory, user)
+    elif options == CommandLineOptions():
+        plan = make_unit_plan(find_program(), directory, user)
+    else:
+        raise UsageError("--unit-only takes the settings from the configuration file: pass only --dir or --user")
     if existing := [str(file.path) for file in plan.files if os.path.lexists(file.path)]:
-        raise UsageError(f"nothing was written, because init never overwrites {', '.join(existing)}: pass --dir DIR")
+        remedy = "remove it first" if unit_only else "pass --dir DIR, or --unit-only to keep the configuration"
+        raise UsageError(f"nothing was written, because init never overwrites {', '.join(existing)}: {remedy}")
+    directories = [] if plan.owner is None else plan.list_missing_directories()
     if not dry_run:
-        _create_files(plan.files)
+        create_installation(plan.files, directories, plan.owner)
     document = {
         "dry_run": dry_run,
         "mode": plan.settings.mode,
-        "unit": plan.unit_file.path.name,
+        "unit": plan.unit.file_name,
         "user": plan.unit.user,
         "files": [{"path": str(file.path), "mode": f"{file.mode:04o}", "text": file.text} for file in plan.files],
+        "directories": [str(path) for path in directories],
         "warnings": list(plan.warnings),
         "steps": [asdict(step) for step in remaining_steps(plan)],
     }
@@ -93,33 +103,11 @@ def init(user: str | None, directory: Path | None, dry_run: bool, as_json: bool,
     return Exit.DONE
 
 
-def _create_files(files: Sequence[PlannedFile]) -> None:
-    """Create all files durably, or none. Modes do not depend on the umask, because another user reads the files."""
-    disk = PosixDisk()
-    with ExitStack() as undo:
-        try:
-            for file in files:
-                for directory in reversed([path for path in file.path.parents if not path.exists()]):
-                    directory.mkdir()
-                    undo.callback(directory.rmdir)
-                    directory.chmod(0o755)
-                    disk.fsync_dir(directory.parent)
-                fd = os.open(file.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, file.mode)
-                undo.callback(file.path.unlink)
-                with open(fd, "w", encoding="utf-8") as stream:
-                    os.fchmod(fd, file.mode)
-                    stream.write(file.text)
-                disk.fsync_file(file.path)
-                disk.fsync_dir(file.path.parent)
-        except PermissionError as error:
-            remedy = "run this command with sudo, or pass a writable --dir DIR"
-            raise PermissionError(f"cannot create {error.filename}: {error.strerror}; {remedy}") from error
-        undo.pop_all()
-
-
 def _print_report(document: dict[str, Any]) -> None:
     for file in document["files"]:
         click.echo(f"would write {file['path']}:\n{file['text']}" if document["dry_run"] else f"wrote {file['path']}")
+    for directory in document["directories"]:
+        click.echo(f"{'would create' if document['dry_run'] else 'created'} {directory} for user {document['user']}")
     for warning in document["warnings"]:
         click.echo(f"warning: {warning}", err=True)
     click.echo("\nRemaining steps:")

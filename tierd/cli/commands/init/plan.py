@@ -4,7 +4,7 @@ import os
 import pwd
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,12 +19,13 @@ from tierd.cli.commands.init.unit import (
     Unit,
     hidden_roots,
     is_within,
+    render_drop_in,
     render_unit,
     unit_name,
 )
-from tierd.cli.common.environment_file import environment_file_of
+from tierd.cli.common.environment_file import environment_file_of, find_environment_file, read_environment_file
 from tierd.cli.common.file_ownership import named_files, written_directories
-from tierd.config.default_location import DEFAULT_CONFIG
+from tierd.config.default_location import DEFAULT_CONFIG, with_environment
 from tierd.config.file_access import group_name, user_name
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.location_types import FilePath, FilePaths
@@ -34,6 +35,7 @@ from tierd.config.serving import load_for_serving
 from tierd.config.setting_names import find_field
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
+_DROP_IN_NAME = "init.conf"
 _HTTP_ADDRESS = "127.0.0.1:9644"
 _USER_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*")
 
@@ -43,35 +45,74 @@ class PlannedFile:
     path: Path
     mode: int
     text: str
+    gid: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     settings: Settings
     unit: Unit
-    config_file: PlannedFile
-    environment_file: PlannedFile
     unit_file: PlannedFile
+    """The unit, or a drop-in for the package's unit."""
+    config_files: tuple[PlannedFile, ...] = ()
+    """The configuration and the environment file, unless they exist already."""
     directories: tuple[Path, ...]
     """The directories that must exist and belong to the service user."""
+    owner: pwd.struct_passwd | None = None
+    """The service user, if `init` itself gives it the new files and directories."""
     warnings: tuple[str, ...]
 
     @property
     def files(self) -> tuple[PlannedFile, ...]:
-        return self.config_file, self.environment_file, self.unit_file
+        return *self.config_files, self.unit_file
+
+    def list_missing_directories(self) -> list[Path]:
+        return [path for path in self.directories if not os.path.lexists(path)]
 
 
 def make_plan(options: CommandLineOptions, program: Program, directory: Path | None, user: str | None) -> Plan:
-    """Plan the files, in *directory* or else in /etc. Raise UsageError for invalid options or settings."""
-    if directory is not None and (directory in (*HOME_ROOTS, *TMP_ROOTS) or directory.parent == Path("/home")):
-        raise UsageError(f"the service would need access to all of {directory}: pass --dir {directory / 'tierd'}")
+    """Plan a new installation, in *directory* or else in /etc. Raise UsageError for invalid options or settings."""
     report = load_for_serving(_with_default_directories(options))
-    given = report.require_settings()
-    if not mode_of(given).writes_bucket:
-        raise UsageError(f"init supports own, watch and mirror mode, not {given.mode} mode")
+    given = _require_supported_mode(report.require_settings())
     text = render_config(given.mode, _collect_values(options, given), given.topics)
-    settings = _load_text(text)
-    config = DEFAULT_CONFIG if directory is None else directory / DEFAULT_CONFIG.name
+    plan = _plan_unit(_load_text(text), report.warnings, program, directory, user)
+    owner = find_user(plan.unit.user) if directory is None and os.geteuid() == 0 else None
+    gid = None if owner is None else owner.pw_gid
+    config_files = (
+        PlannedFile(plan.unit.config, 0o640, text, gid),
+        PlannedFile(environment_file_of(plan.unit.config), 0o600 if gid is None else 0o640, ENVIRONMENT_TEXT, gid),
+    )
+    return replace(plan, config_files=config_files, owner=owner)
+
+
+def make_unit_plan(program: Program, directory: Path | None, user: str | None) -> Plan:
+    """Plan only the unit, for the configuration that exists in *directory* or else in /etc."""
+    config = _config_path(directory)
+    environment_file = find_environment_file(config)
+    variables = {} if environment_file is None else read_environment_file(environment_file)
+    report = load_for_serving(with_environment(CommandLineOptions(config=config), variables))
+    settings = _require_supported_mode(report.require_settings())
+    return _plan_unit(settings, report.warnings, program, directory, user)
+
+
+def _require_supported_mode(settings: Settings) -> Settings:
+    if not mode_of(settings).writes_bucket:
+        raise UsageError(f"init supports own, watch and mirror mode, not {settings.mode} mode")
+    return settings
+
+
+def _config_path(directory: Path | None) -> Path:
+    if directory is None:
+        return DEFAULT_CONFIG
+    if directory in (*HOME_ROOTS, *TMP_ROOTS) or directory.parent == Path("/home"):
+        raise UsageError(f"the service would need access to all of {directory}: pass --dir {directory / 'tierd'}")
+    return directory / DEFAULT_CONFIG.name
+
+
+def _plan_unit(
+    settings: Settings, warnings: Sequence[str], program: Program, directory: Path | None, user: str | None
+) -> Plan:
+    config = _config_path(directory)
     user, group = _choose_user(settings, user)
     home = STATE_ROOT / unit_name(is_watch=settings.is_watch)
     audit = [path.parent for path in named_files(settings, is_written=True)]
@@ -92,12 +133,22 @@ def make_plan(options: CommandLineOptions, program: Program, directory: Path | N
     return Plan(
         settings=settings,
         unit=unit,
-        config_file=PlannedFile(config, 0o640, text),
-        environment_file=PlannedFile(environment_file_of(config), 0o600, ENVIRONMENT_TEXT),
-        unit_file=PlannedFile((directory or UNIT_DIRECTORY) / f"{unit.name}.service", 0o644, render_unit(unit)),
+        unit_file=_plan_unit_file(unit, program, directory),
         directories=tuple(sorted(set(directories))),
-        warnings=tuple(dict.fromkeys([*report.warnings, *_find_warnings(settings, unit, program)])),
+        warnings=tuple(dict.fromkeys([*warnings, *_find_warnings(settings, unit, program)])),
     )
+
+
+def _plan_unit_file(unit: Unit, program: Program, directory: Path | None) -> PlannedFile:
+    path = (directory or UNIT_DIRECTORY) / unit.file_name
+    if directory is not None or not program.is_packaged:
+        return PlannedFile(path, 0o644, render_unit(unit))
+    if os.path.lexists(path):
+        raise UsageError(
+            f"nothing was written, because {path} would hide the package's unit: remove it first; "
+            "to keep an existing configuration, see docs/operate/upgrading.md"
+        )
+    return PlannedFile(Path(f"{path}.d", _DROP_IN_NAME), 0o644, render_drop_in(unit))
 
 
 def _with_default_directories(options: CommandLineOptions) -> CommandLineOptions:

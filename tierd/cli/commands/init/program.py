@@ -7,6 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import tierd
+from tierd.cli.commands.init.unit import PACKAGED_SCRIPT
+
+_PACKAGED_UNIT = Path("/lib/systemd/system/tierd.service")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,11 +19,15 @@ class Program:
     """The directories that this process imports from, but that another user's interpreter would not search."""
     directories: tuple[Path, ...] = ()
     """Where the interpreter, tierd and its dependencies are stored."""
+    is_packaged: bool = False
+    """Whether a system package has installed tierd together with its units."""
 
 
 def find_program() -> Program:
     """Return the `tierd` script with its links resolved, as pipx needs, or else this interpreter with `-m tierd`."""
     script, python = Path(os.path.realpath(sys.argv[0])), Path(sys.executable)
+    if script == PACKAGED_SCRIPT and _PACKAGED_UNIT.exists():
+        return Program(command=(str(script),), is_packaged=True)
     is_script = script.name == "tierd" and script.is_file()
     sources = Path(tierd.__file__).parent.parent
     searched = [Path(entry).absolute() for entry in sys.path]

@@ -8,6 +8,7 @@ from pathlib import Path
 from tierd.base.errors import UsageError
 from tierd.cli.common.environment_file import environment_file_of
 
+PACKAGED_SCRIPT = Path("/usr/bin/tierd")
 STATE_ROOT = Path("/var/lib")
 """The parent of StateDirectory=, which is always writable."""
 HOME_ROOTS = (Path("/home"), Path("/root"), Path("/run/user"))
@@ -91,6 +92,9 @@ _WATCH_FILE_SYSTEM = """\
 # Kafka's log directories and tierd's hard links must be on the same mount, so never list them separately in
 # ReadOnlyPaths=, ReadWritePaths= or BindPaths=. Kafka's files are safe because tierd opens them read-only.
 ProtectSystem=full"""
+_DROP_IN_HEADER = "# Written by `tierd init`: how this installation differs from the package's unit."
+_REPLACED_LISTS = ("ExecStart", "ExecReload", "EnvironmentFile")
+"""A drop-in adds to these directives, unless it first assigns an empty value."""
 _WATCH_USER = "# Run as Kafka's user, because only the owner of a file may hard-link it (fs.protected_hardlinks)."
 
 
@@ -115,14 +119,18 @@ class Unit:
     def name(self) -> str:
         return unit_name(is_watch=self.is_watch)
 
+    @property
+    def file_name(self) -> str:
+        return f"{self.name}.service"
+
 
 def unit_name(*, is_watch: bool) -> str:
     return "tierd-watch" if is_watch else "tierd"
 
 
 def packaged_units() -> list[Unit]:
-    """Return the units for a system package, which installs /usr/bin/tierd."""
-    command, directory = ["/usr/bin/tierd"], Path("/etc/tierd")
+    """Return the units of a system package."""
+    command, directory = [str(PACKAGED_SCRIPT)], Path("/etc/tierd")
     data = [STATE_ROOT / "tierd" / "data"]
     return [
         Unit(
@@ -153,6 +161,20 @@ def render_unit(unit: Unit) -> str:
         name=unit.name,
         file_system="\n".join(_file_system_settings(unit, writable)),
     )
+
+
+def render_drop_in(unit: Unit) -> str:
+    """Return a drop-in that turns the package's unit into *unit*. An upgrade can then still change all other lines."""
+    (packaged,) = (other for other in packaged_units() if other.name == unit.name)
+    packaged_lines = render_unit(packaged).splitlines()
+    lines = [_DROP_IN_HEADER]
+    for line in render_unit(unit).splitlines():
+        if line in ("[Unit]", "[Service]"):
+            lines += ["", line]
+        elif line not in packaged_lines:
+            directive = line.partition("=")[0]
+            lines += [f"{directive}=", line] if directive in _REPLACED_LISTS else [line]
+    return "\n".join([*lines, ""])
 
 
 def hidden_roots(unit: Unit) -> tuple[Path, ...]:

@@ -22,8 +22,8 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST := PYTHONMALLOC=default $(RUN) -X dev -m pytest -q --tx "$(WORKERS)*popen//python=$(RUN) -X dev" \
 	--dist loadfile --no-loadscope-reorder $(if $(BASETEMP),--basetemp $(BASETEMP))
 
-.PHONY: demo test test-python test-integration check full chaos simulate bench peers fuzz fuzz-native docs package lowest \
-	constraints clean
+.PHONY: demo test test-python test-integration check full chaos simulate bench peers fuzz fuzz-native docs deb package \
+	lowest constraints clean
 
 demo: $(RUNTIME)
 	$(RUN) -m tierd demo --mib 256
@@ -81,6 +81,9 @@ peers: $(DEV)
 docs: $(RUNTIME)
 	$(RUN) docs/generate.py
 
+deb:
+	debian/build
+
 package: $(DEV)
 	$(RUN) .ci/package.py
 
@@ -103,4 +106,4 @@ $(RUNTIME) $(TEST) $(DEV): pyproject.toml constraints.txt setup.py $(C_SOURCES)
 	touch $(sort $(RUNTIME) $(INCLUDED) $@)
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info tierd/native/*.so
+	rm -rf $(VENV) build dist *.egg-info *.deb tierd/native/*.so

@@ -18,8 +18,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 LINKED = ("storage", "remote", "config")
 """Top-level directories that are installed inside `tierd`."""
-NOT_IN_SDIST = (".", "bench/", "tests/", "Makefile", "Dockerfile", "kubernetes/")
-DATA_FILES = ("share/tierd/alerts.yml", "lib/systemd/system/tierd.service", "lib/systemd/system/tierd-watch.service")
+NOT_IN_SDIST = (".", "bench/", "tests/", "Makefile", "Dockerfile", "debian/", "kubernetes/")
+DATA_FILES = ("share/tierd/alerts.yml", *(f"lib/systemd/system/{unit.name}" for unit in (ROOT / "systemd").iterdir()))
 BUCKET = ("--remote", "file:demo/bucket")
 NEED_AN_EXTRA = {
     "azure": ("ls", "--remote", "az://archive/", "--set", "remote.azure.account.url=https://127.0.0.1:1/account"),

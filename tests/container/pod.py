@@ -17,11 +17,12 @@ from pathlib import Path
 
 import yaml
 
-from container.image import DOCKERFILE, IMAGE, output_of
+from container.image import DOCKERFILE, IMAGE
 from kit.harnesses.daemon_ops import until
 from kit.paths import REPOSITORY
 from kit.ports import free_ports
 from kit.servers.daemon import LEAN, StartupFailed, run_tierd
+from kit.servers.debian import output_of
 
 ACCOUNT, SERVICE, STATEFUL_SET = yaml.safe_load_all((REPOSITORY / "kubernetes" / "mirror.yaml").read_text())
 POD = STATEFUL_SET["spec"]["template"]["spec"]

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from container.image import build_image, output_of
+from container.image import build_image
 from container.pod import ImagePod, list_children
 from kit.fault_injection import mounts
 from kit.harnesses import daemon_ops, kafka_metadata
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka
+from kit.servers.debian import output_of
 
 pytestmark = [pytest.mark.full, pytest.mark.kafka, pytest.mark.s3]
 

@@ -22,7 +22,9 @@ def verify(unit: Path) -> None:
         if os.environ.get("CI") == "true":
             pytest.fail("needs systemd-analyze")
         pytest.skip("needs systemd-analyze")
-    done = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["systemd-analyze", "verify", "--man=no", str(unit)], capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
@@ -30,7 +32,7 @@ def settings_of(text: str, *names: str) -> list[str]:
     return [line for line in text.splitlines() if line.startswith(names)]
 
 
-@pytest.mark.parametrize("name", ["tierd.service", "tierd-watch.service"])
+@pytest.mark.parametrize("name", ["tierd.service", "tierd-watch.service", "tierd-verify.service"])
 def test_systemd_analyze_accepts_the_unit(tmp_path: Path, name: str) -> None:
     unit = tmp_path / name
     # the program must exist where it is checked

@@ -48,13 +48,13 @@ class Systemd:
     def root(self) -> Path:
         return Path(f"/proc/{self.pid}/root")
 
-    def call(self, *command: str, expect: int | None = 0) -> str:
+    def call(self, *command: str, expect: int | None = 0, timeout_s: float = 180) -> str:
         """Run a command in its namespaces and return the output."""
         done = subprocess.run(
             ["nsenter", "--target", str(self.pid), "--mount", "--pid", "--cgroup", "--uts", "--ipc", *command],
             capture_output=True,
             text=True,
-            timeout=180,
+            timeout=timeout_s,
             check=False,
         )
         assert expect is None or done.returncode == expect, (command, done.returncode, done.stdout, done.stderr)

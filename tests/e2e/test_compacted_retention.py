@@ -135,6 +135,9 @@ def test_live_keys_of_a_compacted_topic_stay(archive):
     until("all topics are listed", lambda: len(archive.list_limits()) == len(policies))
     month_ms = 30 * DAY_MS
     assert archive.list_limits() == {"table": -1, "denied": -1, "own": 2 * month_ms, "log": month_ms, "both": month_ms}
+    rows = (row for row in archive.ask("topics", "list")["topics"] if not row["internal"])
+    in_kafka = {row["name"].removeprefix(archive.prefix): row["kafka_cleanup_policy"] for row in rows}
+    assert in_kafka == policies | {"denied": None}
     running_preview = archive.preview()
     archive.daemon.stop()
     for expiring, omitted in (running_preview, archive.preview()):

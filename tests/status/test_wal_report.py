@@ -30,7 +30,9 @@ LAST = WalPosition(0, 7)
         ({"behind": [PART]}, {}, "up to 10m ago", True),
         ({}, {"offline": "I/O error"}, "up to 10m ago", True),
         ({"behind": [PART]}, {"oldest_unarchived_ms": None}, "per partition", True),
-        ({"pending_ms": 0}, {"remote_gaps": [[1, 2]]}, "per partition", False),
+        ({"pending_ms": 0}, {"remote_gaps": [[40, 60]]}, "per partition", False),
+        ({"pending_ms": 0}, {"remote_gaps": [[1, 2]]}, "now", False),
+        ({"pending_ms": 0}, {"remote_gaps": [[55, 60]], "gaps": [[55, 60]]}, "now", False),
     ],
 )
 def test_recovery_point_relies_on_the_wal_only_for_what_it_has(status, row, figure, is_behind):

@@ -62,6 +62,14 @@ def find_offset_ranges(row: PartitionRow, mode: str | None) -> list[OffsetRange]
     return ranges
 
 
+def is_gap_on_disk(row: PartitionRow, mode: str | None) -> bool:
+    """Return whether the disk has the only copy of offsets that the bucket has lost. The archive lag ignores those."""
+    if not row["remote_gaps"]:
+        return False
+    local_only = (found for found in find_offset_ranges(row, mode) if found.location is Location.LOCAL)
+    return any(found.start < (row["copied_to"] or 0) for found in local_only)
+
+
 def _find_covered(offsets: Sequence[int], gaps: Sequence[Sequence[int]]) -> set[int]:
     """Return those of the ascending *offsets* that are in one of the [start, stop) *gaps*, which may overlap."""
     pending, covered, covered_to = sorted(map(tuple, gaps), reverse=True), set(), 0

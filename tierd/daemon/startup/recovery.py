@@ -60,7 +60,7 @@ from tierd.daemon.startup.lost_directory_files import LostDirectoryFiles
 from tierd.daemon.startup.offline_ends import OfflineEnds
 from tierd.daemon.startup.promotion import Promotion
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
-from tierd.daemon.startup.repair_reports import report_missing_cut, report_notes, report_repairs
+from tierd.daemon.startup.repair_reports import report_lost_host, report_missing_cut, report_notes, report_repairs
 from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
 from tierd.daemon.startup.runtime_ends import RuntimeEnds
 from tierd.daemon.startup.unconfirmed_commits import find_unconfirmed_commits
@@ -292,6 +292,8 @@ class Recovery:
             await self.promotion.restore_groups(self.broker, tierer)
         if self.lost_host is not None:
             await self.lost_host.restore_groups(self.broker, tierer)
+            if not self.lost_host.is_mirror:  # a mirror fetches the later records again
+                report_lost_host(self.partitions, self._report)
             self.lost_host.complete(self.partitions)
 
     # --- transactions -------------------------------------------------------------------------------------------------

@@ -3,11 +3,13 @@
 import logging
 from collections.abc import Iterable, Sequence
 
+from tierd.base.clock import format_utc
 from tierd.base.shell_command import format_topic_command
 from tierd.base.text import counted, list_some
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, RepairLog, RepairNote, ReportedLoss
+from tierd.tiering.model.options import OpenReport
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
 log = logging.getLogger(__name__)
@@ -82,6 +84,47 @@ def report_missing_cut(partitions: PartitionManager, recovered: Iterable[Partiti
             "partitions: the last transactions may be incomplete, and their groups may skip or repeat input"
         )
         report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
+
+
+def report_lost_host(partitions: PartitionManager, report: OpenReport) -> None:
+    """Report to which time `--recover` has returned the logs of own mode, and which topics may have had more.
+
+    The bucket cannot show whether there were later records. Even a host that had shut down with everything uploaded may
+    have started again without the bucket, and accepted writes.
+    """
+    logs = [one for one in partitions if not one.internal]
+    if not logs:
+        return
+    archived = [one for one in logs if one.tiered]
+    note = "recovered from the bucket"
+    if report.wal_end_ms is not None:
+        note += f": the logs returned to {format_utc(report.wal_end_ms)}, the time of the last WAL object"
+        archived = [one for one in archived if not one.log.settings.waits_for_bucket]
+    elif archived:
+        note += f": each log returned to the end of its last uploaded segment{_describe_ends(archived, report)}"
+    if archived:
+        note += (
+            f". Later records of {_list_topics(archived)}, if there were any, are lost unless they were uploaded, and "
+            "their offsets are assigned again"
+        )
+    if local := [one for one in logs if not one.tiered]:
+        note += f". Any records of {_list_topics(local)} that were written without remote storage are lost"
+    report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
+
+
+def _describe_ends(logs: Sequence[Partition], report: OpenReport) -> str:
+    times_ms = [report.last_appends_ms[one.id] for one in logs if one.id in report.last_appends_ms]
+    text = ""
+    if times_ms:
+        first, last = format_utc(min(times_ms)), format_utc(max(times_ms))
+        text = f", at {first}" if first == last else f", between {first} and {last}"
+    if without_segment := len(logs) - len(times_ms):
+        text += f" ({counted(without_segment, 'partition')} had none)"
+    return text
+
+
+def _list_topics(logs: Iterable[Partition]) -> str:
+    return list_some(sorted({one.name.topic for one in logs}), _MAX_NAMES)
 
 
 def _list_names(repairs: Sequence[Repair]) -> str:

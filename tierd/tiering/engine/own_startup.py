@@ -7,7 +7,7 @@ later. Event loop only.
 import asyncio
 import logging
 import shutil
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -352,7 +352,9 @@ class OwnStartup:
         rows = context.catalog.partitions()
         topics: list[TopicState] = []
         claims: tuple[OwnerClaim, ...] = ()
+        tail = WalTail()
         if result.reconciliation is not None:
+            tail = result.reconciliation.wal.tail
             topics = recover_topics(context.catalog, result.reconciliation.partition_counts)
             claims = result.reconciliation.claims
         earlier_claims = [claim for claim in claims if claim.incarnation != request.identity.incarnation]
@@ -360,9 +362,10 @@ class OwnStartup:
         last_cut, had_offline_logs = None, False
         backlogged: tuple[PartitionId, ...] = ()
         if result.reconciliation is not None and result.repairs and last_run is not None:
-            last_cut = _describe_last_cut(result.reconciliation.wal.tail, last_run)
-            backlogged = _list_backlogged(result.reconciliation.wal.tail)
+            last_cut = _describe_last_cut(tail, last_run)
+            backlogged = _list_backlogged(tail)
             had_offline_logs = _had_offline_logs(result.reconciliation, last_run)
+        last_segments = [context.catalog.last(row.part) for row in rows] if request.lost_host else []
         archive_id = context.catalog.get(ARCHIVE_ID)
         return OpenReport(
             claim=result.claim,
@@ -376,6 +379,8 @@ class OwnStartup:
             had_offline_logs=had_offline_logs,
             backlogged=backlogged,
             last_cut=last_cut,
+            wal_end_ms=_find_wal_end_ms(tail, earlier_claims),
+            last_appends_ms={row.remote.part: row.remote.append_ms for row in last_segments if row is not None},
             was_mirrored=any(claim.mirror for claim in claims),
         )
 
@@ -384,6 +389,11 @@ def _describe_last_cut(tail: WalTail, last_run: OwnerClaim) -> LastCut | None:
     if tail.cut_ms is None or tail.has_unknown_end or tail.state_position.epoch != last_run.epoch:
         return None
     return LastCut(tail.cut_ms, {part: state.logged_end for part, state in tail.state.items()})
+
+
+def _find_wal_end_ms(tail: WalTail, claims: Sequence[OwnerClaim]) -> int | None:
+    later_runs = (claim for claim in claims if claim.epoch > tail.state_position.epoch and not claim.is_fence)
+    return tail.cut_ms if all(run.writes_wal for run in later_runs) else None
 
 
 def _list_backlogged(tail: WalTail) -> tuple[PartitionId, ...]:

@@ -218,6 +218,10 @@ class OpenReport:
     """The partitions whose backlog the last cut has left out."""
     last_cut: LastCut | None = None
     """Set only if there are repairs, the last run wrote that cut, and no later one is missing."""
+    wal_end_ms: int | None = None
+    """The time of the last readable WAL object. None if there is none, or if a later run wrote no WAL."""
+    last_appends_ms: Mapping[PartitionId, int] = field(default_factory=dict)
+    """The time of the last append in each partition's segments. Set only in a recovery from the bucket alone."""
 
     @property
     def diverged(self) -> set[PartitionId]:

@@ -1,8 +1,10 @@
 """The owner and mode of the files that commands create, especially when root runs them."""
 
 import os
+import shlex
 import shutil
 import sqlite3
+import subprocess
 from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -168,6 +170,76 @@ def test_serve_stays_root_if_the_owner_cannot_write(serve, add_user, home, has_r
     assert serve(*words) == USER
     os.chown(home / path, uid, uid)
     assert serve(*words) == 0
+
+
+def mount_new_disk(path):
+    (path / "lost+found").mkdir(0o700, parents=True)
+    return path
+
+
+def recovery_options(flag, data, *others):
+    return "--data", data, "--remote", "s3://bucket/logs/", *others, flag, *([data] if flag == "--lost" else [])
+
+
+@pytest.fixture
+def _without_daemon(monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
+    monkeypatch.setattr("tierd.cli.commands.serve.EarlyStart", lambda _: ExitStack())
+    monkeypatch.setattr("tierd.daemon.run.run", lambda *_, **__: 0)
+
+
+@pytest.mark.usefixtures("_without_daemon")
+@pytest.mark.parametrize("flag", ["--lost", "--recover"])
+def test_new_disk_in_the_service_users_directory_is_given_to_that_user(serve, add_user, home, flag):
+    if flag == "--lost":
+        assert add_user("--data", home / "data").code == 0
+    data = mount_new_disk(home / "data")
+    assert serve(*recovery_options(flag, data)) == USER
+    assert (data.stat().st_uid, (data / "lost+found").stat().st_uid, data.stat().st_mode & 0o777) == (USER, 0, 0o700)
+
+
+@pytest.mark.usefixtures("_without_daemon")
+def test_new_disk_for_all_directories_is_given_to_the_user_of_the_unit(serve, tmp_path, monkeypatch):
+    disk, config = mount_new_disk(tmp_path / "disk"), tmp_path / "tierd.toml"
+    config.write_text(f'data = "{disk}/data"\nremote.url = "s3://bucket/logs/"')
+    (tmp_path / "tierd.service").write_text(f"ExecStart=/bin/tierd serve -c {config}\nUser={USER}\n")
+    monkeypatch.setattr("tierd.doctor.systemd_unit.UNIT_DIRECTORIES", (tmp_path,))
+    assert serve("-c", config, "--recover") == USER
+    assert owners(disk / "data") == owners(disk / "data.tierd") == {(USER, USER)}
+
+
+@pytest.mark.usefixtures("_without_daemon")
+@pytest.mark.parametrize("obstacle", ["link", "file"])
+def test_recovery_is_refused_with_commands_that_work(capsys, serve, add_user, home, tmp_path, obstacle):
+    assert add_user("--data", home / "data").code == 0
+    disk = mount_new_disk(tmp_path / "new disk" if obstacle == "link" else home / "data")
+    if obstacle == "link":
+        (home / "data").symlink_to(disk)
+    else:
+        (disk / "README").touch()
+    words = recovery_options("--lost", home / "data", "--state", home / "data.tierd")
+    result = tierd(capsys, "serve", *words)
+    assert (result.code, owners(disk)) == (4, {(0, 0)})
+    assert f"install -d -m 0700 -o {USER} -g {USER} {shlex.quote(str(disk))}" in result.err
+    subprocess.run(result.err.split("`")[1], shell=True, check=True)
+    assert serve(*words) == USER
+
+
+@pytest.mark.usefixtures("_without_daemon")
+def test_new_disk_that_is_replaced_with_a_link_meanwhile_gains_the_user_nothing(capsys, home, tmp_path, monkeypatch):
+    (tmp_path / "protected").mkdir()
+    (home / "data").mkdir()
+    give_directory = file_ownership._give_directory
+
+    def replace_first(path, *others, **named):
+        path.rmdir()
+        path.symlink_to(tmp_path / "protected")
+        give_directory(path, *others, **named)
+
+    monkeypatch.setattr(file_ownership, "_give_directory", replace_first)
+    assert tierd(capsys, "serve", *recovery_options("--recover", home / "data")).code == 4
+    assert owners(tmp_path / "protected") == {(0, 0)}
 
 
 @pytest.mark.parametrize("uid", [USER, USER + 1, 0])

@@ -81,7 +81,7 @@ def find_service(settings: Settings, unit: Unit | None, user: User | None) -> Se
     if user is not None:
         found = user, "--user"
     elif found is None:
-        found = _guess_user(settings) if unit is None else (_unit_user(unit), str(unit.path))
+        found = _guess_user(settings) if unit is None else (find_unit_user(unit), str(unit.path))
     return Service(*found, limit, limit_source)
 
 
@@ -123,7 +123,8 @@ def _read_process_user(pid: int, uid: int, gid: int) -> User:
     return User(uid, gid, tuple(map(int, fields["Groups"].split())), int(fields["CapEff"], 16))
 
 
-def _unit_user(unit: Unit) -> User:
+def find_unit_user(unit: Unit) -> User:
+    """Raise UsageError if the unit names a user or group that does not exist."""
     group = unit.last("Group")
     try:
         name = unit.last("User") or "0"

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from tierd.base.errors import UsageError
 from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
-from tierd.cli.common.file_ownership import act_as_owner, find_owner
+from tierd.cli.common.file_ownership import Owner, act_as_owner, find_owner
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_json, print_result, progress_bar, size
 from tierd.cli.common.parameter_types import LocalPathType
@@ -85,7 +85,7 @@ def add(file: Path, as_json: bool) -> int:
     return 0
 
 
-def _find_service_user(file: Path) -> os.stat_result | None:
+def _find_service_user(file: Path) -> Owner | None:
     """If root creates *file* below the directory of the default configuration, return its state directory's owner."""
     options = with_environment(CommandLineOptions(), os.environ)
     if os.geteuid() != 0 or options.config is None or not file.is_relative_to(options.config.absolute().parent):
@@ -96,7 +96,7 @@ def _find_service_user(file: Path) -> os.stat_result | None:
         return None
 
 
-def _create_file(path: Path, pem: bytes, mode: int, owner: os.stat_result | None) -> None:
+def _create_file(path: Path, pem: bytes, mode: int, owner: Owner | None) -> None:
     """Create the file durably. Raise UsageError if it exists."""
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
@@ -105,7 +105,7 @@ def _create_file(path: Path, pem: bytes, mode: int, owner: os.stat_result | None
     with closing(PosixFile(fd, path)) as created:
         created.pwrite(pem, 0)
         if owner is not None:
-            os.fchown(fd, owner.st_uid, owner.st_gid)
+            os.fchown(fd, owner.uid, owner.gid)
         created.fsync()
     PosixDisk().fsync_dir(path.parent)
 

@@ -208,6 +208,14 @@ def test_installation_written_by_init_passes(capsys, home):
     assert "tierd.service" not in doctor(capsys, "-c", config).text("open files")
 
 
+def test_unit_that_is_not_installed_and_has_no_user_yet_is_ignored(capsys, home):
+    assert tierd(capsys, "init", "--dir", home / "etc", "--user", "no-such-user", *own_mode(home)).code == 0
+    found = doctor(capsys, "-c", home / "etc" / "tierd.toml")
+    assert set(found.problems.values()) <= {"warn"}
+    assert "tierd.service is not installed" in found.text("service user")
+    assert "tierd.service" not in found.text("open files")
+
+
 def test_default_configuration_matches_a_unit_without_a_location(home):
     (home / "tierd.toml").touch()
     (home / "tierd.service").write_text("ExecStart=/bin/tierd serve\n")

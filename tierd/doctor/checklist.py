@@ -43,7 +43,7 @@ from tierd.doctor.results import (
 )
 from tierd.doctor.runner import REQUEST_TIMEOUT_S, Runner
 from tierd.doctor.server_checklist import ServerChecklist
-from tierd.doctor.service import Service, User, acting_as, find_daemon, find_service, judge_service
+from tierd.doctor.service import Service, User, acting_as, explain_unused_unit, find_daemon, find_service, judge_service
 from tierd.doctor.stored_state import StoredState, read_stored_state
 from tierd.doctor.systemd_unit import UNIT_DIRECTORIES, Unit, find_unit
 from tierd.doctor.wal import judge_wal
@@ -82,6 +82,10 @@ def run_checks(request: DoctorRequest, runner: Runner, disk: Disk, clock: Clock)
     """Report the result of every check that applies to the installation to *runner*."""
     config = request.options.config
     unit = None if config is None else find_unit(config, DEFAULT_CONFIG, (*UNIT_DIRECTORIES, config.parent))
+    unused_unit = None
+    if unit is not None and unit.path.parent not in UNIT_DIRECTORIES and request.user is None:
+        unused_unit = explain_unused_unit(unit)
+        unit = None if unused_unit else unit
     variables, files = ({}, []) if unit is None else (unit.variables, unit.environment_files)
     denied_files = [path for path in files if os.path.exists(path) and not os.access(path, os.R_OK)]
     for path in files:
@@ -100,7 +104,7 @@ def run_checks(request: DoctorRequest, runner: Runner, disk: Disk, clock: Clock)
             runner.report("other checks", blocked_by("configuration"))
             return
         try:
-            _Checklist(request, runner, settings, unit, variables, disk, clock).run()
+            _Checklist(request, runner, settings, unit, variables, disk, clock).run(unused_unit)
         except _StillSwitched as error:
             runner.report("other checks", blocked_by(str(error)))
 
@@ -205,12 +209,14 @@ class _Checklist:
         self._logs: limits.LogContents | None = None
         self._cluster_id = ""
 
-    def run(self) -> None:
+    def run(self, unused_unit: str | None) -> None:
+        """*unused_unit* says why the unit next to the configuration file is ignored, if it is."""
         self._runner.run("state", self._read_state, _DISK_REMEDY)
         if self._state is not None and self._state.mode not in (None, self._settings.mode):
             self._runner.report("other checks", blocked_by("state"))
             return
-        self._runner.run("service user", self._find_service, "create it with `useradd --system`, or correct the unit")
+        check_user = partial(self._find_service, unused_unit)
+        self._runner.run("service user", check_user, "create it with `useradd --system`, or correct the unit")
         self._check_daemon()
         self._check_directories()
         self._check_disks()
@@ -247,9 +253,9 @@ class _Checklist:
                 )
         return passed(f"{state_dir} has the registry of a daemon in {state.mode} mode")
 
-    def _find_service(self) -> Result:
+    def _find_service(self, unused_unit: str | None) -> Result:
         self._service = find_service(self._settings, self._unit, self._request.user)
-        return judge_service(self._service)
+        return judge_service(self._service, unused_unit)
 
     def _check_daemon(self) -> None:
         """Check the health of the running daemon or, if there is none, its ports."""

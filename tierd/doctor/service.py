@@ -85,13 +85,29 @@ def find_service(settings: Settings, unit: Unit | None, user: User | None) -> Se
     return Service(*found, limit, limit_source)
 
 
-def judge_service(service: Service) -> Result:
+def explain_unused_unit(unit: Unit) -> str | None:
+    """Return why a *unit* that is not installed does not describe the daemon, or None if it does.
+
+    The steps of `tierd init` create the unit's user before they run the checks. Without that user, tierd is therefore
+    meant to run in a shell.
+    """
+    try:
+        look_up_user(unit.last("User") or "0")
+    except UsageError as error:
+        return f"{unit.path} is not installed and its {error}, so it is not checked"
+    return None
+
+
+def judge_service(service: Service, unused_unit: str | None = None) -> Result:
+    detail = f"tierd runs as user {service.user.name} ({service.source or 'the current user'})"
+    if unused_unit is not None:
+        return passed(f"{detail}; {unused_unit}")
     if service.source is None and service.user.uid == 0:
         return warned(
             "assuming that tierd runs as root, because no daemon, unit or directory names another user",
             "pass --user with the user that will run it",
         )
-    return passed(f"tierd runs as user {service.user.name} ({service.source or 'the current user'})")
+    return passed(detail)
 
 
 def find_daemon(path: Path) -> tuple[int, int, int] | None:

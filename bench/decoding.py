@@ -1,10 +1,9 @@
-"""`python -m bench.decoding [ROW...]`: the CPU time of decoding and searching, as ratios to a release.
+"""`python -m bench.decoding [ROW...]`: the CPU time of decoding and searching, beside that of a plain `cat --json`.
 
-Both versions read the same directory bucket, in turns, and must print the same bytes. A figure is the lowest time of
-each, less that of a run that reads no record.
+The commands of one topic read a directory bucket in turns. A figure is the lowest time of a command, less that of a run
+that reads no record.
 """
 
-import hashlib
 import json
 import os
 import resource
@@ -13,18 +12,18 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import fastavro
 
 from bench.archive.results import Figure, TablePrinter
-from bench.measure import BackgroundLoad, describe_machine
+from bench.measure import BackgroundLoad, alternate, describe_machine
 from bench.reading.topic import END_MS, make_headers, make_value
-from bench.release import CURRENT, RELEASE, RELEASE_0_3_0, check_out
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.builders.schema_records import Registry, frame, record, upload_topic
 from kit.harnesses.record_outputs import upload
@@ -33,7 +32,7 @@ from tierd.storage.format.records import Record
 from tierd.tools.schemas.protobuf_compiler import compile_files
 from tierd.tools.schemas.protobuf_types import MessageTypes
 
-_TARGET_RATIO = 1.1
+_PLAIN = "plain"
 _BATCH_RECORDS = 100
 _DISTINCT_VALUES = 2000
 _PARTITIONS = 4
@@ -73,61 +72,69 @@ ROWS: Mapping[str, tuple[str, ...]] = {
 """The arguments of `tierd cat --json`."""
 
 
+class _Run(NamedTuple):
+    cpu_s: float
+    launch_cpu_s: float
+    printed_records: int
+
+
 @click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(ROWS)}.")
 @click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(ROWS)))
 @click.option("--records", default=80_000, type=click.IntRange(_PARTITIONS * _BATCH_RECORDS))
 @click.option("--runs", default=5, type=click.IntRange(1))
-@click.option("--release", default=RELEASE_0_3_0, metavar="COMMIT")
-def main(rows: Sequence[str], records: int, runs: int, release: str) -> None:
-    """Run the given rows, or all of them. Bold results miss their target."""
+def main(rows: Sequence[str], records: int, runs: int) -> None:
+    """Run the given rows, or all of them."""
     click.echo(describe_machine())
     background, printer = BackgroundLoad(), TablePrinter()
-    with tempfile.TemporaryDirectory(prefix="tierd-bench-") as name, check_out(release) as sources:
-        counts = _write_archive(Path(name), records, {ROWS[row][0] for row in rows or ROWS})
-        for row in rows or ROWS:
-            cpu_s = _measure(ROWS[row], Path(name), sources, runs)
-            count = counts[ROWS[row][0]]
-            details = " against ".join(f"{1e6 * cpu_s[source] / count:.1f} µs" for source in (CURRENT, RELEASE))
-            ratio = cpu_s[CURRENT] / cpu_s[RELEASE]
-            case, measure = f"{count:,} records", f"CPU ratio to {release}"
-            figure = Figure(row=row, case=case, measure=measure, value=ratio, target=_TARGET_RATIO, details=details)
-            click.echo(printer.format(figure))
+    selected = {row: ROWS[row] for row in rows or ROWS}
+    with tempfile.TemporaryDirectory(prefix="tierd-bench-") as name:
+        for topic, count in _write_archive(Path(name), records, [words[0] for words in selected.values()]).items():
+            commands = {row: words for row, words in selected.items() if words[0] == topic}
+            for figure in _measure_topic(Path(name), topic, count, commands, runs):
+                click.echo(printer.format(figure))
     click.echo(f"\nOther processes used {background.percent():.0f}% of the CPU.")
 
 
-def _measure(words: Sequence[str], directory: Path, sources: Mapping[str, Path], runs: int) -> dict[str, float]:
-    full_s: dict[str, list[float]] = {name: [] for name in sources}
-    launch_s: dict[str, list[float]] = {name: [] for name in sources}
-    digests = set()
-    for _ in range(runs):
-        for name, source in sources.items():
-            launch_s[name].append(_run_cat([*words, "--limit", "0"], directory, source)[0])
-            cpu_s, digest = _run_cat(words, directory, source)
-            full_s[name].append(cpu_s)
-            digests.add(digest)
-    if len(digests) != 1:
-        raise click.ClickException(f"the outputs of `tierd cat {' '.join(words)}` differ")
-    return {name: min(full_s[name]) - min(launch_s[name]) for name in sources}
+def _measure_topic(
+    directory: Path, topic: str, records: int, commands: Mapping[str, Sequence[str]], runs: int
+) -> Iterator[Figure]:
+    def run(words: Sequence[str]) -> _Run:
+        launch_cpu_s, _ = _run_cat([*words, "--limit", "0"], directory)
+        cpu_s, printed_records = _run_cat(words, directory)
+        return _Run(cpu_s, launch_cpu_s, printed_records)
+
+    measured = alternate({row: partial(run, words) for row, words in {_PLAIN: [topic], **commands}.items()}, runs)
+    record_us = {
+        row: 1e6 * (min(run.cpu_s for run in found) - min(run.launch_cpu_s for run in found)) / records
+        for row, found in measured.items()
+    }
+    for row in commands:
+        details = (
+            f"{record_us[row] / record_us[_PLAIN]:.2f} times the {record_us[_PLAIN]:.1f} µs of a plain `cat --json`; "
+            f"prints {measured[row][-1].printed_records:,} records"
+        )
+        case = f"{records:,} records"
+        yield Figure(row=row, case=case, measure="CPU µs per record", value=record_us[row], details=details)
 
 
-def _run_cat(words: Sequence[str], directory: Path, source: Path) -> tuple[float, bytes]:
-    """Return the CPU time, and a digest of the output."""
+def _run_cat(words: Sequence[str], directory: Path) -> tuple[float, int]:
+    """Return the CPU time, and the number of printed records."""
     command = [sys.executable, "-m", "tierd", "cat", "--json", f"--remote=file:{directory / 'bucket'}", *words]
-    environment = os.environ | {"PYTHONPATH": str(source), "PYTHONDONTWRITEBYTECODE": ""}
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     # A file for the output would add the page cache's work to the measurement.
     with subprocess.Popen(
         command, cwd=directory, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as cat:
-        digest = hashlib.file_digest(cat.stdout, "sha256").digest()
+        lines = sum(1 for _ in cat.stdout)
         errors = cat.stderr.read().decode()
     if cat.returncode:
         raise click.ClickException(f"`tierd cat {' '.join(words)}` failed: {errors}")
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, digest
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, lines
 
 
-def _write_archive(directory: Path, records: int, topics: set[str]) -> dict[str, int]:
+def _write_archive(directory: Path, records: int, topics: Sequence[str]) -> dict[str, int]:
     """Write the bucket and the schema files, and return the number of records in each topic."""
     (directory / "order.avsc").write_text(json.dumps(_AVRO))
     (directory / "order.proto").write_text(_PROTO)

@@ -10,11 +10,21 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TypeVar
+
+import click
 
 MIB = 1 << 20
 GIB = 1 << 30
 _CPU_CLOCK = 2
 """Combined with a pid, this gives the id of that process's CPU clock (clock_getcpuclockid(3))."""
+
+_Run = TypeVar("_Run")
+
+
+def sleep_until(time_s: float) -> None:
+    """Pace a load by the monotonic clock. A late caller does not wait, so that it catches up."""
+    time.sleep(max(0, time_s - time.monotonic()))
 
 
 def cpu_seconds(pid: int) -> float:
@@ -136,6 +146,16 @@ def interleaved(
             if number:
                 samples[name].append(sample)
     return samples
+
+
+def alternate(steps: Mapping[str, Callable[[], _Run]], runs: int) -> dict[str, list[_Run]]:
+    """Call the *steps* in turns, *runs* times each, and return their results by name. There is no warm-up."""
+    results: dict[str, list[_Run]] = {name: [] for name in steps}
+    for _ in range(runs):
+        for name, step in steps.items():
+            results[name].append(step())
+            click.echo(f"{name}: {results[name][-1]}", err=True)
+    return results
 
 
 def describe_machine() -> str:

@@ -12,12 +12,19 @@ from bench import servers
 from kit.servers import minio
 
 SECTIONS = {
+    "mirror": ("Catching up", ["bench.mirror catch-up"]),
+    "traffic": (
+        "Small batches, distance and launch",
+        ["bench.traffic small large follow", "bench.traffic distance --runs 1", "bench.traffic launch --runs 7"],
+    ),
     "local": ("Produce and local fetch", ["bench produce-64k produce-1m fetch-1m fetch-8m --rounds 5"]),
     "connections": ("Small requests and many connections", ["bench crowd-produce crowd-fetch crowd-produce-tls"]),
     "startup": (
         "Startup, recovery and compaction",
         ["bench start --rounds 1", "bench recovery compaction-100 compaction-1k", "bench.restart"],
     ),
+    "live": ("Live clients", ["bench.live wal transfers session java", "bench.live busy saturated core --runs 1"]),
+    "sizing": ("Sizing", ["bench.mirror idle", "bench.archive idle watch-idle", "bench.catalog_scale"]),
     "transfers": (
         "Transfers at cloud latency",
         [
@@ -28,21 +35,14 @@ SECTIONS = {
         ],
     ),
     "slow": ("Remote reads at a low rate", ["bench.remote_reads"]),
-    "replay": ("Replay", ["bench.replay batches"]),
-    "mirror": ("Mirror mode", ["bench.mirror catch-up"]),
-    "traffic": (
-        "Small batches, distance and launch",
-        ["bench.traffic launch --runs 7", "bench.traffic small large follow", "bench.traffic distance --runs 1"],
-    ),
     "wal": ("Write-ahead log", ["bench.wal"]),
-    "live": ("Live clients", ["bench.live wal transfers session java", "bench.live busy saturated core --runs 1"]),
+    "timestamps": ("Timestamp scan", ["bench.timestamp_scan"]),
+    "status": ("Status page", ["bench.status_page"]),
+    "replay": ("Replay", ["bench.replay batches"]),
     "source": ("Comparing with the source", ["bench.mirror verify verify-deep"]),
     "reading": ("Reading without a broker", ["bench.reading select key cpu kcat", "bench.reading cpu --codec lz4"]),
     "search": ("Searching", ["bench.reading where latest", "bench.decoding"]),
     "versions": ("Reading old versions", ["bench.archive as-of"]),
-    "timestamps": ("Timestamp scan", ["bench.timestamp_scan"]),
-    "status": ("Status page", ["bench.status_page"]),
-    "sizing": ("Sizing", ["bench.archive idle watch-idle", "bench.mirror idle", "bench.catalog_scale"]),
 }
 """Each section's heading, and its commands as arguments of `python -m`."""
 

@@ -1,11 +1,11 @@
-"""The options and the main loop that `bench.archive` and `bench.reading` share."""
+"""The options and the main loop that the benchmark packages share."""
 
 import json
 import signal
 import sys
 import traceback
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from dataclasses import asdict
 from functools import wraps
@@ -19,6 +19,33 @@ from bench.archive.results import Result, TablePrinter
 from bench.archive.testbed import RunOptions
 from bench.archive.workload import Shape
 from bench.measure import BackgroundLoad, describe_machine
+
+_HELP = """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
+
+Exits with 1 if a row failed. The other rows still run.
+"""
+
+profile_option = click.option(
+    "--profile",
+    metavar="COMMAND",
+    help="Run this during each measurement, and end it with SIGINT. {pid} is the broker or the command, {row} the row.",
+)
+json_option = click.option(
+    "--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), help="Write the results here."
+)
+settings_option = click.option(
+    "--set", "settings", metavar="KEY=VALUE", multiple=True, help="A tierd setting; may be repeated."
+)
+keep_option = click.option(
+    "--keep", type=click.Path(file_okay=False, path_type=Path), help="Keep the generated archives here, and reuse them."
+)
+
+
+def rows_command(names: Collection[str]) -> Callable[[Callable[..., None]], click.Command]:
+    """Make a function a command whose arguments, *rows*, are any of *names*."""
+    command = click.command(help=_HELP, context_settings={"show_default": True}, epilog=f"Rows: {', '.join(names)}.")
+    argument = click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(names)))
+    return lambda function: command(argument(function))
 
 
 def run_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -36,15 +63,8 @@ def run_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option("--rate", default=float(CLOUD.mb_per_s), help="MB/s per connection; 0: unlimited.")
     @click.option("--rounds", default=1, type=click.IntRange(1), help="Repeat each row and print its median round.")
     @click.option("--python", metavar="FILE", help="Measure the tierd that is installed for this interpreter.")
-    @click.option(
-        "--profile",
-        metavar="COMMAND",
-        help="Run this during each measurement, and end it with SIGINT. {pid} is the broker or the command, {row} the "
-        "row.",
-    )
-    @click.option(
-        "--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), help="Write the results here."
-    )
+    @profile_option
+    @json_option
     @click.option("--place", type=click.Path(file_okay=False, path_type=Path), help="Data directory. Default: /tmp.")
     @wraps(command)
     def wrapper(

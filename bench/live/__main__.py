@@ -1,4 +1,4 @@
-"""`python -m bench.live [ROW...]`: compares what live clients see with release 0.3.0 and with Kafka."""
+"""`python -m bench.live [ROW...]`: compares what live clients see with Kafka, an idle daemon or one without the WAL."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -9,13 +9,12 @@ import click
 
 from bench.archive.proxy import CLOUD
 from bench.archive.results import Figure
-from bench.archive.run import run_jobs
+from bench.archive.run import json_option, profile_option, rows_command, run_jobs
 from bench.archive.scenario import Scenario
 from bench.archive.testbed import RunOptions, open_testbed
 from bench.archive.workload import Shape
 from bench.live import core_job_row, partition_rows, saturated_row, session_rows, transfer_row
 from bench.live.brokers import Brokers
-from bench.release import CURRENT, RELEASE_0_3_0, check_out
 
 _ROWS: dict[str, Callable[[Brokers, float], Iterator[Figure]]] = {
     "wal": partition_rows.measure_wal,
@@ -28,37 +27,28 @@ _ROWS: dict[str, Callable[[Brokers, float], Iterator[Figure]]] = {
 }
 
 
-@click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(_ROWS)}.")
-@click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(_ROWS)))
-@click.option("--scale", default=1.0, type=click.FloatRange(0.02), help="Share of the durations.")
+@rows_command(_ROWS)
+@click.option("--scale", default=1.0, type=click.FloatRange(0.02), help="Share of the durations and sizes.")
 @click.option("--runs", default=3, type=click.IntRange(1), help="Runs of each broker.")
-@click.option("--release", default=RELEASE_0_3_0, help="The commit to compare with.")
-@click.option("--current-only", is_flag=True, help="Leave out the release and Kafka, for example to profile.")
-@click.option("--profile", metavar="COMMAND", help="As in bench.archive.")
-@click.option("--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), help="Write the results here.")
+@click.option("--kafka/--no-kafka", "with_kafka", default=True, help="Also measure Kafka.")
+@profile_option
+@json_option
 def main(
     *,
     rows: Sequence[str],
     scale: float,
     runs: int,
-    release: str,
-    current_only: bool,
+    with_kafka: bool,
     profile: str | None,
     json_file: Path | None,
 ) -> None:
-    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
-
-    Exits with 1 if a row failed. The other rows still run.
-    """
     scenario = Scenario(shape=Shape.parse("1x1MiB"), network=CLOUD)
 
     def run(row: str) -> Iterator[Figure]:
         with open_testbed(scenario, RunOptions(profiler=profile)) as testbed, ExitStack() as stack:
-            yield from _ROWS[row](Brokers(testbed, sources, runs, stack), scale)
+            yield from _ROWS[row](Brokers(testbed, with_kafka, runs, stack), scale)
 
-    with check_out(release) as checkouts:
-        sources = {CURRENT: checkouts[CURRENT]} if current_only else checkouts
-        run_jobs([(f"{row} failed", partial(run, row)) for row in rows or _ROWS], CLOUD, 1, json_file)
+    run_jobs([(f"{row} failed", partial(run, row)) for row in rows or _ROWS], CLOUD, 1, json_file)
 
 
 if __name__ == "__main__":

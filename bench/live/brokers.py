@@ -1,27 +1,24 @@
-"""Starts the brokers that are compared: the current source, the release and Kafka."""
+"""Starts the brokers that are compared: tierd and Kafka."""
 
 import shutil
 import signal
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from os import kill
-from pathlib import Path
 from statistics import median
 from typing import NamedTuple, TypeVar
-
-import click
 
 from bench import servers
 from bench.archive.results import Figure, Measurement
 from bench.archive.testbed import Testbed
-from bench.release import RELEASE, select_source
+from bench.measure import alternate
 from kit.servers.daemon import Daemon
 from kit.servers.kafka import Kafka
 
-KAFKA = "Kafka"
+TIERD, KAFKA = "tierd", "Kafka"
 WITHOUT_WAL = "remote.wal.interval.ms=0"
 
 _Run = TypeVar("_Run")
@@ -37,29 +34,19 @@ class Brokers:
     """Only one broker runs at a time. Kafka is suspended between its turns, so that it stays warm."""
 
     testbed: Testbed
-    sources: Mapping[str, Path]
+    with_kafka: bool
     runs: int
     stack: ExitStack
 
-    @property
-    def with_kafka(self) -> list[str]:
-        """The names of all brokers."""
-        return [*self.sources, KAFKA] if RELEASE in self.sources else [*self.sources]
-
-    def alternate(self, names: Sequence[str], step: Callable[[str], _Run]) -> dict[str, list[_Run]]:
-        """Call *step* with each name in turn, and return the results by name."""
-        measured: dict[str, list[_Run]] = {name: [] for name in names}
-        for _ in range(self.runs):
-            for name in names:
-                measured[name].append(step(name))
-                click.echo(f"{name}: {measured[name][-1]}", err=True)
-        return measured
+    def take_turns(self, step: Callable[[str], _Run]) -> dict[str, list[_Run]]:
+        """Call *step* with the name of each broker in turn, and return the results by name."""
+        names = [TIERD, KAFKA] if self.with_kafka else [TIERD]
+        return alternate({name: partial(step, name) for name in names}, self.runs)
 
     @contextmanager
-    def serve(self, version: str, *settings: str) -> Iterator[Daemon]:
-        """Run a new daemon with the configuration that its `tierd init` writes, and with *settings*."""
+    def serve(self, *settings: str) -> Iterator[Daemon]:
+        """Run a new daemon with the configuration that `tierd init` writes, and with *settings*."""
         testbed, name = self.testbed, uuid.uuid4().hex[:8]
-        select_source(testbed, self.sources[version])
         files = testbed.directory / f"{name}.etc"
         locations = f"--dir={files}", f"--data={testbed.directory / name}", f"--remote={testbed.store.url(name)}"
         testbed.run_command(Measurement(), "init", *locations)
@@ -71,9 +58,9 @@ class Brokers:
 
     @contextmanager
     def open(self, name: str, *settings: str) -> Iterator[Broker]:
-        """Like `serve`, but *name* may also be KAFKA."""
+        """Run a new TIERD with *settings*, or resume KAFKA."""
         if name != KAFKA:
-            with self.serve(name, *settings) as daemon:
+            with self.serve(*settings) as daemon:
                 yield Broker(daemon.address, daemon.pid)
             return
         kafka = self._kafka
@@ -85,6 +72,10 @@ class Brokers:
     def _kafka(self) -> Kafka:
         """Its long session timeout lets it survive the suspensions."""
         return servers.prepare_kafka(self.stack, {"broker.session.timeout.ms": "3600000"}).start()
+
+    def report_median(self, row: str, measure: str, values: Sequence[float]) -> Figure:
+        """The details have every run."""
+        return self.testbed.figure(row, measure, median(values), None, list_values(values))
 
     def report_ratio(
         self,

@@ -13,7 +13,6 @@ from bench.live.brokers import Brokers
 from bench.live.raw_clients import Delay
 from bench.live.transfer_row import PROBE_TOPIC
 from bench.measure import GIB, percentile
-from bench.release import CURRENT
 from bench.wal import clients
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import Daemon
@@ -27,7 +26,7 @@ def measure_core_job(brokers: Brokers, scale: float) -> Iterator[Figure]:
     """A second probe uses an idle daemon on the same cores and disk. A stall that both probes see is the machine's."""
     testbed, duration_s = brokers.testbed, _DURATION_S * scale
     testbed.case = f"{events.STEADY_MB_PER_S} MB/s for {duration_s:g} s, segments of {scale:g} GiB"
-    with brokers.serve(CURRENT) as daemon, brokers.serve(CURRENT) as idle:
+    with brokers.serve() as daemon, brokers.serve() as idle:
         clients.create_topic(daemon.address, events.PARTITIONS, name=events.TOPIC)
         daemon_ops.alter(daemon, events.TOPIC, segment_bytes=str(round(GIB * scale)), local_retention_bytes="1")
         for broker in (daemon, idle):

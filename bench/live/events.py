@@ -11,6 +11,7 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
 from bench.live.background import IsStopped
+from bench.measure import sleep_until
 from bench.reading.topic import make_value
 
 TOPIC = "events"
@@ -62,7 +63,7 @@ def _produce(is_stopped: IsStopped, address: str, starts: Sequence[int], mb_per_
         while len(producer) > 4_000:
             producer.poll(0.005)
         producer.poll(0)
-        time.sleep(max(0, start_s + sent_mb / mb_per_s - time.monotonic()))
+        sleep_until(start_s + sent_mb / mb_per_s)
         for number in range(_RECORDS_PER_CHECK):
             partition = number % PARTITIONS
             key, value = _make_record(partition, ends[partition])

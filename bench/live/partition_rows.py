@@ -2,14 +2,14 @@
 
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
 
 from bench.archive.results import Figure
 from bench.live import raw_clients
-from bench.live.brokers import KAFKA, WITHOUT_WAL, Brokers, list_values
-from bench.measure import percentile
+from bench.live.brokers import KAFKA, TIERD, WITHOUT_WAL, Brokers, list_values
+from bench.measure import alternate, percentile
 from bench.mirror import source
-from bench.release import CURRENT, RELEASE
 from bench.wal import clients
 from bench.wal.write_rows import INTERVAL_S
 
@@ -43,37 +43,34 @@ class _Runs(NamedTuple):
 
 
 def measure_wal(brokers: Brokers, scale: float) -> Iterator[Figure]:
-    load = _Load(3_000, 5, 1_000)
-    for version, runs in _compare(brokers, "wal", load, scale).items():
-        p99_target, cpu_target = (2, 1.5) if version == CURRENT else (None, None)
-        yield brokers.report_ratio("wal", f"{version}: p99 / without", *runs.select("p99_ms"), p99_target)
-        yield brokers.report_ratio("wal", f"{version}: cores / without", *runs.select("cores"), cpu_target)
-    if RELEASE in brokers.sources:
+    load = _Load(round(3_000 * scale), 5, 1_000)
+    runs = _compare(brokers, "wal", load, scale)
+    yield brokers.report_ratio("wal", "p99 ms / without", *runs.select("p99_ms"), 2)
+    yield brokers.report_ratio("wal", "cores / without", *runs.select("cores"), 1.5)
+    if brokers.with_kafka:
         run = _run(brokers, "wal", KAFKA, load, scale)
         yield brokers.testbed.figure("wal", "Kafka: p99, ms", run.p99_ms, None, f"{run.cores:.2f} cores")
 
 
 def measure_busy(brokers: Brokers, scale: float) -> Iterator[Figure]:
     """The load is that of `bench.wal requests`: every partition gets a batch twice per interval."""
-    load = _Load(10_000, 12, 2 * 10_000 // INTERVAL_S)
-    for version, runs in _compare(brokers, "busy", load, scale).items():
-        target = 0.9 if version == CURRENT else None
-        rates = runs.select("batches_per_s")
-        yield brokers.report_ratio("busy", f"{version}: rate / without", *rates, target, is_minimum=True)
-        yield brokers.report_ratio("busy", f"{version}: p99 / without", *runs.select("p99_ms"))
-        yield brokers.report_ratio("busy", f"{version}: cores / without", *runs.select("cores"))
-        peaks_mib, objects = runs.select("peak_mib")[0], runs.select("wal_objects")[0]
-        details = f"{list_values(objects)} WAL objects in {_DURATION_S * scale:g} s"
-        yield brokers.testbed.figure("busy", f"{version}: peak MiB", max(peaks_mib), None, details)
+    partitions = round(10_000 * scale)
+    runs = _compare(brokers, "busy", _Load(partitions, 12, 2 * partitions // INTERVAL_S), scale)
+    yield brokers.report_ratio("busy", "rate / without", *runs.select("batches_per_s"), 0.9, is_minimum=True)
+    yield brokers.report_ratio("busy", "p99 ms / without", *runs.select("p99_ms"))
+    yield brokers.report_ratio("busy", "cores / without", *runs.select("cores"))
+    peaks_mib, objects = runs.select("peak_mib")[0], runs.select("wal_objects")[0]
+    details = f"{list_values(objects)} WAL objects in {_DURATION_S * scale:g} s"
+    yield brokers.testbed.figure("busy", "peak MiB", max(peaks_mib), None, details)
 
 
-def _compare(brokers: Brokers, row: str, load: _Load, scale: float) -> dict[str, _Runs]:
-    def step(version: str) -> tuple[_Run, _Run]:
-        return _run(brokers, row, version, load, scale), _run(brokers, "no-wal", version, load, scale, WITHOUT_WAL)
-
+def _compare(brokers: Brokers, row: str, load: _Load, scale: float) -> _Runs:
     brokers.testbed.case = str(load)
-    measured = brokers.alternate(list(brokers.sources), step)
-    return {version: _Runs(*map(list, zip(*pairs, strict=True))) for version, pairs in measured.items()}
+    steps = {
+        "with_wal": partial(_run, brokers, row, TIERD, load, scale),
+        "without_wal": partial(_run, brokers, "no-wal", TIERD, load, scale, WITHOUT_WAL),
+    }
+    return _Runs(**alternate(steps, brokers.runs))
 
 
 def _run(brokers: Brokers, row: str, name: str, load: _Load, scale: float, *settings: str) -> _Run:
@@ -82,7 +79,7 @@ def _run(brokers: Brokers, row: str, name: str, load: _Load, scale: float, *sett
         testbed.run_client(clients.create_topic, broker.address, load.partitions)
         source.wait_served(broker.address, clients.TOPIC, load.partitions)
         raw_clients.fill_each_partition(broker.address, clients.TOPIC, load.partitions)
-        time.sleep(1.5 * INTERVAL_S)  # the first cut of a partition also makes its new files durable
+        time.sleep(1.5 * INTERVAL_S)  # the first WAL object of a partition also makes its new files durable
         with testbed.measure(row, broker.pid) as used:
             latencies_ms = testbed.run_client(
                 raw_clients.produce_in_turns, broker.address, clients.TOPIC, *load, duration_s

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from bench import raw_client
 from bench.archive.topics import check_equal
 from bench.live.background import IsStopped
-from bench.measure import cpu_seconds
+from bench.measure import cpu_seconds, sleep_until
 from bench.raw_client import compact, uvarint
 from bench.reading.topic import make_value
 from bench.replay.baseline import encode_frame
@@ -50,7 +50,7 @@ def probe(is_stopped: IsStopped, address: str, topic: str) -> list[Delay]:
             fetcher.read(offset, 1)
             delays.append(Delay(start_s, 1000 * (time.monotonic() - start_s)))
             raw_client.check_produced(topic, raw_client.receive_frame(producer))
-            time.sleep(max(0, start_s + PROBE_INTERVAL_S - time.monotonic()))
+            sleep_until(start_s + PROBE_INTERVAL_S)
     return delays
 
 
@@ -79,7 +79,7 @@ def produce_in_turns(
 
 def _send_when_due(sock: socket.socket, frames: Sequence[bytes], due_s: Sequence[float]) -> None:
     for frame, time_s in zip(frames, due_s, strict=True):
-        time.sleep(max(0, time_s - time.monotonic()))
+        sleep_until(time_s)
         sock.sendall(frame)
 
 

@@ -8,9 +8,8 @@ from typing import NamedTuple
 
 from bench.archive.results import Figure
 from bench.live import raw_clients
-from bench.live.brokers import KAFKA, WITHOUT_WAL, Brokers
+from bench.live.brokers import KAFKA, TIERD, WITHOUT_WAL, Brokers
 from bench.mirror import source
-from bench.release import CURRENT, RELEASE
 from kit.servers import kafka
 
 _CYCLES = 1_500
@@ -42,31 +41,29 @@ def measure_session(brokers: Brokers, scale: float) -> Iterator[Figure]:
                         results_us.append(testbed.run_client(raw_clients.cycle_session, *arguments))
         return results_us
 
-    for _ in range(_KAFKA_WARM_UP_RUNS if KAFKA in brokers.with_kafka else 0):
+    for _ in range(_KAFKA_WARM_UP_RUNS if brokers.with_kafka else 0):
         run_cycles(KAFKA)
-    measured = brokers.alternate(brokers.with_kafka, run_cycles)
-    by_shape = {name: list(zip(*runs, strict=True)) for name, runs in measured.items()}
-    for at, target in enumerate((0.55, 0.25, None)):
-        testbed.case = f"{shapes[at][1]} of {shapes[at][0]:,} partitions change"
-        for name in brokers.with_kafka[1:]:
-            values_us = by_shape[CURRENT][at], by_shape[name][at]
-            yield brokers.report_ratio("session", f"CPU µs / {name}", *values_us, target if name == RELEASE else None)
+    by_shape = {name: list(zip(*runs, strict=True)) for name, runs in brokers.take_turns(run_cycles).items()}
+    for at, (partitions, changed) in enumerate(shapes):
+        testbed.case = f"{changed} of {partitions:,} partitions change"
+        yield brokers.report_median("session", "CPU µs", by_shape[TIERD][at])
+        if brokers.with_kafka:
+            yield brokers.report_ratio("session", "CPU µs / Kafka", by_shape[TIERD][at], by_shape[KAFKA][at])
     for name, results_us in by_shape.items():
-        target = 1.5 if name == CURRENT else None
+        target = 1.5 if name == TIERD else None
         yield brokers.report_ratio("session", f"{name}: CPU µs / 2 of 100", results_us[2], results_us[1], target)
 
 
 def measure_java(brokers: Brokers, scale: float) -> Iterator[Figure]:
     brokers.testbed.case = f"{_JAVA_RECORDS_PER_S:,} records/s, {_JAVA_PARTITIONS} partitions"
-    if KAFKA in brokers.with_kafka:
+    if brokers.with_kafka:
         _run_java(brokers, _KAFKA_WARM_UP_S * scale, KAFKA)
-    measured = brokers.alternate(brokers.with_kafka, partial(_run_java, brokers, _JAVA_DURATION_S * scale))
-    baseline = measured.pop(KAFKA, [])
-    for version, runs in measured.items() if baseline else ():
-        target = 1 if version == CURRENT else None
-        for measure, field in (("p99", "p99_ms"), ("cores", "cores")):
-            values, kafka_values = ([getattr(run, field) for run in of_name] for of_name in (runs, baseline))
-            yield brokers.report_ratio("java", f"{version}: {measure} / Kafka", values, kafka_values, target)
+    measured = brokers.take_turns(partial(_run_java, brokers, _JAVA_DURATION_S * scale))
+    for measure, field in (("p99 ms", "p99_ms"), ("cores", "cores")):
+        values = {name: [getattr(run, field) for run in runs] for name, runs in measured.items()}
+        yield brokers.report_median("java", measure, values[TIERD])
+        if brokers.with_kafka:
+            yield brokers.report_ratio("java", f"{measure} / Kafka", values[TIERD], values[KAFKA], 1)
 
 
 def _run_java(brokers: Brokers, duration_s: float, name: str) -> _JavaRun:

@@ -11,7 +11,7 @@ import click
 from bench import servers
 from bench.archive.proxy import Network
 from bench.archive.results import Result
-from bench.archive.run import run_jobs, run_options
+from bench.archive.run import rows_command, run_jobs, run_options, settings_option
 from bench.archive.scenario import Scenario
 from bench.archive.testbed import RunOptions, Testbed, open_testbed
 from bench.archive.workload import Shape
@@ -33,13 +33,12 @@ _ROWS: dict[str, tuple[_Measure, str, tuple[str, ...]]] = {
 """Each row with its default shape and codecs."""
 
 
-@click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(_ROWS)}.")
-@click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(_ROWS)))
+@rows_command(_ROWS)
 @click.option("--codec", "codecs", multiple=True, type=click.Choice(["zstd", "lz4"]), help="May be repeated.")
 @click.option("--samples", default=20_000, type=click.IntRange(1), help="Records of the delay row.")
 @click.option("--idle-seconds", default=60.0, help="Duration of the idle row.")
 @click.option("--bootstrap", metavar="HOST:PORT", help="Create the topics on this single broker. Default: a new Kafka.")
-@click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A tierd setting; may be repeated.")
+@settings_option
 @run_options
 def main(
     *,
@@ -55,10 +54,6 @@ def main(
     rounds: int,
     json_file: Path | None,
 ) -> None:
-    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
-
-    Exits with 1 if a row failed. The other rows still run.
-    """
     options = replace(options, samples=samples, idle_s=idle_seconds)
     with ExitStack() as stack:
         address, jobs = bootstrap or _start_kafka(stack, options.place), []

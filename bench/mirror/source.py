@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench import raw_client
 from bench.archive.testbed import STEP_TIMEOUT_S
-from bench.measure import MIB
+from bench.measure import MIB, sleep_until
 from bench.reading.topic import Topic
 from kit.harnesses import daemon_ops
 
@@ -97,7 +97,7 @@ def measure_delays(source: str, mirror: str, name: str, partitions: int, count: 
         started_s = time.monotonic()
         for number in range(records):
             producer.poll(0)
-            time.sleep(max(0, started_s + number / per_s - time.monotonic()))
+            sleep_until(started_s + number / per_s)
             producer.produce(name, bytes(300), partition=number % partitions, on_delivery=on_delivery)
         producer.flush(_MAX_DELAY_S)
 

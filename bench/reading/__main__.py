@@ -5,11 +5,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-import click
-
 from bench.archive.proxy import Network
 from bench.archive.results import Figure
-from bench.archive.run import run_jobs, run_options
+from bench.archive.run import keep_option, rows_command, run_jobs, run_options
 from bench.archive.testbed import RunOptions
 from bench.archive.workload import Shape
 from bench.reading import decoding_rows, request_rows, search_rows
@@ -30,12 +28,9 @@ ROWS: Mapping[str, tuple[Callable[[ServedArchive], Iterator[Figure]], tuple[str,
 """Each row's function, and the shapes that it runs with unless others are given."""
 
 
-@click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(ROWS)}.")
-@click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(ROWS)))
+@rows_command(ROWS)
 @record_options
-@click.option(
-    "--keep", type=click.Path(file_okay=False, path_type=Path), help="Keep the generated archives here, and reuse them."
-)
+@keep_option
 @run_options
 def main(
     *,
@@ -50,10 +45,6 @@ def main(
     rounds: int,
     json_file: Path | None,
 ) -> None:
-    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
-
-    Exits with 1 if a row failed. The other rows still run.
-    """
     with tempfile.TemporaryDirectory(prefix="tierd-bench-", dir=options.place) as name:
         setup = Setup(options, network, keep or Path(name))
         jobs = [

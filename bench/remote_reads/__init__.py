@@ -1,1 +1,1 @@
-"""Remote reads at a low rate, and unthrottled ones compared with a release."""
+"""Remote reads at a low rate, and their effect on the delay of local records."""

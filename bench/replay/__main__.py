@@ -12,7 +12,7 @@ import click
 from bench import servers
 from bench.archive.proxy import Network
 from bench.archive.results import Figure
-from bench.archive.run import run_jobs, run_options
+from bench.archive.run import keep_option, rows_command, run_jobs, run_options
 from bench.archive.testbed import RunOptions
 from bench.archive.workload import Shape
 from bench.reading.served_archive import ServedArchive, Setup, serve_archive
@@ -42,13 +42,10 @@ _ROWS = {
 }
 
 
-@click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(_ROWS)}.")
-@click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(_ROWS)))
+@rows_command(_ROWS)
 @click.option("--scale", default=1.0, type=click.FloatRange(0, min_open=True), help="Multiplies the records of a row.")
 @click.option("--runs", default=3, type=click.IntRange(1), help="Runs behind each median, after the warm-up.")
-@click.option(
-    "--keep", type=click.Path(file_okay=False, path_type=Path), help="Keep the generated archives here, and reuse them."
-)
+@keep_option
 @run_options
 def main(
     *,
@@ -62,10 +59,6 @@ def main(
     rounds: int,
     json_file: Path | None,
 ) -> None:
-    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
-
-    Exits with 1 if a row failed. The other rows still run.
-    """
     if not servers.has_kafka():
         raise click.ClickException("a real Kafka needs Java 17 and Maven")
     with ExitStack() as stack:

@@ -1,1 +1,1 @@
-"""Compares mirror mode and replay with release 0.2.0, for small batches and high network latency."""
+"""Benchmarks of mirror mode and replay with small batches and high network latency, and of launch times."""

@@ -1,6 +1,5 @@
-"""`python -m bench.traffic [ROW...]`: compares throughput, CPU time and startup time with those of a release."""
+"""`python -m bench.traffic [ROW...]`: measures a mirror and a replay on the traffic of a real Kafka."""
 
-import compileall
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -11,16 +10,15 @@ import click
 from bench import servers
 from bench.archive.proxy import Network
 from bench.archive.results import Figure
-from bench.archive.run import run_jobs
+from bench.archive.run import json_option, profile_option, rows_command, run_jobs
 from bench.archive.scenario import Scenario
 from bench.archive.testbed import RunOptions, open_testbed
 from bench.archive.workload import Shape
-from bench.release import RELEASE_0_2_0, check_out
 from bench.traffic import backlog_rows
 from bench.traffic.distance_row import measure_distance
 from bench.traffic.follow_row import measure_follow
 from bench.traffic.link import FAR_HOST, open_link
-from bench.traffic.versions import Versions
+from bench.traffic.runner import TrafficRunner
 from kit.servers.kafka import jars
 
 _LOOPBACK_ROWS = {
@@ -39,40 +37,33 @@ _FAR_LISTENERS = {
 """The ports are free, because the namespace is new."""
 
 
-@click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(_ROWS)}.")
-@click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(_ROWS))
+@rows_command(_ROWS)
 @click.option("--scale", default=1.0, type=click.FloatRange(0.01), help="Share of the records.")
-@click.option("--runs", default=3, type=click.IntRange(1), help="Runs of each version.")
-@click.option("--release", default=RELEASE_0_2_0, help="The commit to compare with.")
+@click.option("--runs", default=3, type=click.IntRange(1), help="Runs behind each median.")
 @click.option("--round-trip-ms", default=20.0, help="To the broker, in `distance`.")
 @click.option("--latency-ms", default=0.0, help="Delay of each request to the bucket.")
 @click.option("--bootstrap", metavar="HOST:PORT", help="Use this single broker, except in `distance`.")
-@click.option("--profile", metavar="COMMAND", help="As in bench.archive.")
-@click.option("--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), help="Write the results here.")
+@profile_option
+@json_option
 def main(
     *,
     rows: Sequence[str],
     scale: float,
     runs: int,
-    release: str,
     round_trip_ms: float,
     latency_ms: float,
     bootstrap: str | None,
     profile: str | None,
     json_file: Path | None,
 ) -> None:
-    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
-
-    Exits with 1 if a row failed. The other rows still run.
-    """
     scenario = Scenario(shape=Shape.parse("1x1MiB"), network=Network(latency_ms=latency_ms))
     options = RunOptions(profiler=profile)
 
-    def run_on_loopback(measure: Callable[[Versions, float], Iterator[Figure]]) -> Iterator[Figure]:
+    def run_on_loopback(measure: Callable[[TrafficRunner, float], Iterator[Figure]]) -> Iterator[Figure]:
         with ExitStack() as stack:
             address = bootstrap or servers.prepare_kafka(stack, {}).start().address
             testbed = stack.enter_context(open_testbed(scenario, options))
-            yield from measure(Versions(testbed, address, sources, runs), scale)
+            yield from measure(TrafficRunner(testbed, address, runs), scale)
 
     def run_at_distance() -> Iterator[Figure]:
         jars()  # a namespace cannot download them
@@ -81,17 +72,13 @@ def main(
             kafka.port, kafka.controller_port = 9092, 9093
             far.run(kafka.start)
             testbed = near.run(stack.enter_context, open_testbed(scenario, options))
-            figures = measure_distance(Versions(testbed, _FAR_ADDRESS, sources, runs), scale, far, kafka.address)
+            figures = measure_distance(TrafficRunner(testbed, _FAR_ADDRESS, runs), scale, far, kafka.address)
             while figure := near.run(next, figures, None):
                 yield figure
 
     jobs = {row: partial(run_on_loopback, measure) for row, measure in _LOOPBACK_ROWS.items()}
     jobs["distance"] = run_at_distance
-    with check_out(release) as sources:
-        for directory in sources.values():
-            for package in ("tierd", "storage", "remote", "config"):
-                compileall.compile_dir(directory / package, quiet=1)
-        run_jobs([(f"{row} failed", jobs[row]) for row in rows or _ROWS], scenario.network, 1, json_file)
+    run_jobs([(f"{row} failed", jobs[row]) for row in rows or _ROWS], scenario.network, 1, json_file)
 
 
 if __name__ == "__main__":

@@ -5,95 +5,103 @@ import time
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from bench.archive.results import Figure, Measurement
 from bench.archive.usage import ProcessTreeMonitor
+from bench.measure import alternate
 from bench.mirror import source
-from bench.release import CURRENT, RELEASE
 from bench.traffic.orders import LARGE_BATCHES, SMALL_BATCHES, Orders
-from bench.traffic.versions import Runs, Versions
+from bench.traffic.runner import TrafficRunner, median_seconds
 from tierd.storage.format.compression import Codec
 
 _STORED_SHARE = 110 / 418
+_CONSUMER, _PRODUCE_LOOP = "consumer", "Produce loop"
 
 
 class Backlog:
-    """A filled topic, and the latest archive that each version has made of it."""
+    """A filled topic, and the latest archive that a mirror with *settings* has made of it."""
 
-    def __init__(self, versions: Versions, topic: str, orders: Orders) -> None:
-        self._versions, self._topic, self._orders = versions, topic, orders
-        self.prefixes: dict[str, str] = {}
-        versions.testbed.case = str(orders)
+    def __init__(self, runner: TrafficRunner, topic: str, orders: Orders, settings: Sequence[str] = ()) -> None:
+        self._runner, self._topic, self._orders, self._settings = runner, topic, orders, settings
+        self._prefix = ""
+        runner.testbed.case = str(orders)
 
-    def catch_up(self, *, as_initialized: bool = False) -> Runs:
-        """With *as_initialized*, each version has the compression that its `init` writes."""
+    def catch_up(self) -> Measurement:
+        used, self._prefix = self._runner.catch_up(self._topic, self._orders, *self._settings)
+        return used
 
-        def step(version: str) -> Measurement:
-            settings = self._read_init_compression() if as_initialized else ()
-            used, self.prefixes[version] = self._versions.catch_up(self._topic, self._orders, *settings)
-            return used
+    def replay(self) -> Measurement:
+        return self._runner.replay(self._prefix, self._topic, self._orders)
 
-        return self._versions.alternate(step)
+    def list_archive(self) -> Measurement:
+        return self._runner.read_archive(self._prefix, "ls")[0]
 
-    def replay(self) -> Runs:
-        return self._versions.alternate(
-            lambda version: self._versions.replay(self.prefixes[version], self._topic, self._orders)
-        )
-
-    def stored_mb(self, version: str) -> float:
-        return sum(self._versions.testbed.store.list_sizes(self.prefixes[version]).values()) / 1e6
-
-    def _read_init_compression(self) -> Sequence[str]:
-        testbed = self._versions.testbed
-        options = "--mode", "mirror", "--bootstrap", self._versions.address, "--remote", testbed.store.url("init")
-        with tempfile.TemporaryDirectory() as directory:
-            testbed.run_command(Measurement(), "init", *options, *testbed.set_arguments, "--dir", directory)
-            written = tomllib.loads(Path(directory, "tierd.toml").read_text())
-        codec = written.get("remote.compression") or written.get("remote", {}).get("compression")
-        return [f"remote.compression={codec}"] if codec else []
+    def stored_mb(self) -> float:
+        return sum(self._runner.testbed.store.list_sizes(self._prefix).values()) / 1e6
 
 
-def measure_small(versions: Versions, scale: float) -> Iterator[Figure]:
+def measure_small(runner: TrafficRunner, scale: float) -> Iterator[Figure]:
     orders = Orders(max(1, round(300 * scale)), 3334, SMALL_BATCHES)
-    yield from _measure_transfers(versions, "small", orders, (0.4, 0.6), round(orders.size_mb * _STORED_SHARE))
+    yield from _measure_transfers(runner, "small", orders, round(orders.size_mb * _STORED_SHARE))
 
 
-def measure_large(versions: Versions, scale: float) -> Iterator[Figure]:
+def measure_large(runner: TrafficRunner, scale: float) -> Iterator[Figure]:
     for codec in (Codec.NONE, Codec.LZ4, Codec.ZSTD):
-        orders = Orders(8, round(125_000 * scale), LARGE_BATCHES, codec)
-        yield from _measure_transfers(versions, "large", orders, (1, 1), None)
+        yield from _measure_transfers(runner, "large", Orders(8, round(125_000 * scale), LARGE_BATCHES, codec), None)
 
 
-def measure_launch(versions: Versions, scale: float) -> Iterator[Figure]:
-    def start_mirror(_version: str) -> Measurement:
-        with versions.testbed.measure("launch", None) as used:
+def measure_launch(runner: TrafficRunner, scale: float) -> Iterator[Figure]:
+    def start_mirror() -> Measurement:
+        with runner.testbed.measure("launch", None) as used:
             started_s = time.perf_counter()
-            with versions.serve(topic) as daemon, closing(ProcessTreeMonitor(daemon.pid)) as monitor:
+            with runner.serve(topic) as daemon, closing(ProcessTreeMonitor(daemon.pid)) as monitor:
                 used.seconds, used.cpu_s = time.perf_counter() - started_s, monitor.lifetime_cpu_s
         return used
 
     orders = Orders(1, round(2000 * scale), SMALL_BATCHES)
-    with source.create_topics(versions.address, [orders.partitions]) as (topic,):
-        orders.fill(versions.address, topic)
-        backlog = Backlog(versions, topic, orders)
-        yield versions.compare_times("launch", "Catch-up", backlog.catch_up(), None)
-        yield versions.compare_times("launch", "A mirror is ready", versions.alternate(start_mirror), 0.7)
-        listings = versions.alternate(lambda version: versions.read_archive(backlog.prefixes[version], "ls")[0])
-        yield versions.compare_times("launch", "`ls`", listings, 0.7)
+    with source.create_topics(runner.address, [orders.partitions]) as (topic,):
+        orders.fill(runner.address, topic)
+        backlog = Backlog(runner, topic, orders)
+        backlog.catch_up()
+        measured = alternate({"A mirror is ready": start_mirror, "`ls`": backlog.list_archive}, runner.runs)
+    for step, runs in measured.items():
+        yield runner.report_seconds("launch", step, runs)
 
 
-def _measure_transfers(
-    versions: Versions, row: str, orders: Orders, targets: tuple[float, float], target_mb: float | None
-) -> Iterator[Figure]:
-    """*targets* are those of the catch-up and of the replay."""
-    with source.create_topics(versions.address, [orders.partitions]) as (topic,):
-        orders.fill(versions.address, topic)
-        backlog = Backlog(versions, topic, orders)
-        for settings, as_initialized in (("defaults", False), ("`init`", True)):
-            steps = {"Catch-up": backlog.catch_up(as_initialized=as_initialized), "Replay": backlog.replay()}
-            for (step, runs), target in zip(steps.items(), targets, strict=True):
-                yield versions.compare_times(row, f"{step} with {settings}", runs, target)
-                yield versions.report_memory(row, f"{step} with {settings}", runs)
-    details = f"release {backlog.stored_mb(RELEASE):.0f} MB, source {orders.size_mb:.0f} MB"
-    yield versions.testbed.figure(row, "MB in the bucket with `init`", backlog.stored_mb(CURRENT), target_mb, details)
+def _measure_transfers(runner: TrafficRunner, row: str, orders: Orders, target_mb: float | None) -> Iterator[Figure]:
+    """Compare a catch-up with a consumer, and a replay with a Produce loop."""
+    with source.create_topics(runner.address, [orders.partitions]) as (topic,):
+        orders.fill(runner.address, topic)
+        default = Backlog(runner, topic, orders)
+        initialized = Backlog(runner, topic, orders, _read_init_compression(runner))
+        steps = {
+            _CONSUMER: partial(runner.consume, topic, orders),
+            "Catch-up with defaults": default.catch_up,
+            "Catch-up with `init`": initialized.catch_up,
+            _PRODUCE_LOOP: partial(runner.produce, orders),
+            "Replay with defaults": default.replay,
+            "Replay with `init`": initialized.replay,
+        }
+        measured = alternate(steps, runner.runs)
+    for kind, baseline in (("Catch-up", _CONSUMER), ("Replay", _PRODUCE_LOOP)):
+        baseline_s = median_seconds(measured[baseline])
+        for step in (f"{kind} with defaults", f"{kind} with `init`"):
+            ratio, details = median_seconds(measured[step]) / baseline_s, f"{baseline} {baseline_s:.2f} s"
+            yield runner.report_seconds(row, step, measured[step])
+            yield runner.testbed.figure(row, f"{step}, time / {baseline}", ratio, None, details)
+            yield runner.report_memory(row, step, measured[step])
+    details = f"with defaults {default.stored_mb():.0f} MB, source {orders.size_mb:.0f} MB"
+    yield runner.testbed.figure(row, "MB in the bucket with `init`", initialized.stored_mb(), target_mb, details)
+
+
+def _read_init_compression(runner: TrafficRunner) -> Sequence[str]:
+    """Return the compression setting that `tierd init` writes, if any."""
+    testbed = runner.testbed
+    options = "--mode", "mirror", "--bootstrap", runner.address, "--remote", testbed.store.url("init")
+    with tempfile.TemporaryDirectory() as directory:
+        testbed.run_command(Measurement(), "init", *options, *testbed.set_arguments, "--dir", directory)
+        written = tomllib.loads(Path(directory, "tierd.toml").read_text())
+    codec = written.get("remote.compression") or written.get("remote", {}).get("compression")
+    return [f"remote.compression={codec}"] if codec else []

@@ -12,12 +12,11 @@ from confluent_kafka import Consumer, TopicPartition
 from bench import raw_client
 from bench.archive.results import Figure, Measurement
 from bench.archive.topics import check_equal
-from bench.measure import percentile
+from bench.measure import alternate, percentile, sleep_until
 from bench.mirror import source
-from bench.release import CURRENT, RELEASE
 from bench.replay.baseline import encode_frame
 from bench.traffic.orders import SMALL_BATCHES, Orders
-from bench.traffic.versions import Versions
+from bench.traffic.runner import TrafficRunner
 from kit.harnesses import daemon_ops
 
 _BATCHES_PER_S = 5000
@@ -28,32 +27,31 @@ _Times = dict[tuple[int | None, int | None], float]
 """By partition and offset."""
 
 
-def measure_follow(versions: Versions, scale: float) -> Iterator[Figure]:
-    testbed, orders = versions.testbed, Orders(300, round(500 * scale), SMALL_BATCHES)
+def measure_follow(runner: TrafficRunner, scale: float) -> Iterator[Figure]:
+    testbed, orders = runner.testbed, Orders(300, round(500 * scale), SMALL_BATCHES)
     testbed.case = f"{_BATCHES_PER_S:,} batches/s, {orders}"
-    delays_ms: dict[str, list[float]] = {CURRENT: [], RELEASE: []}
+    delays_ms: list[float] = []
 
-    def follow(version: str, *, has_consumer: bool) -> Measurement:
-        with source.create_topics(versions.address, [orders.partitions]) as (topic,), versions.serve(topic) as daemon:
+    def follow(*, has_consumer: bool) -> Measurement:
+        with source.create_topics(runner.address, [orders.partitions]) as (topic,), runner.serve(topic) as daemon:
             daemon_ops.copy(daemon, roll=True)
             with testbed.measure("follow", daemon.pid) as used:
                 if has_consumer:
-                    arguments = versions.address, daemon.address, topic, orders
-                    delays_ms[version] += testbed.run_client(measure_delays_ms, *arguments)
+                    arguments = runner.address, daemon.address, topic, orders
+                    delays_ms.extend(testbed.run_client(measure_delays_ms, *arguments))
                 else:
-                    testbed.run_client(produce, versions.address, topic, orders)
+                    testbed.run_client(produce, runner.address, topic, orders)
             daemon_ops.copy(daemon, roll=True)
             uploaded = sum(row["copied_to"] for row in daemon.status()["partitions"])
         check_equal("uploaded records", uploaded, orders.records)
         return used
 
-    for measure, has_consumer in (("CPU / release", False), ("CPU / release, with a consumer", True)):
-        runs = versions.alternate(partial(follow, has_consumer=has_consumer))
-        current, release = (median(run.cpu_s / run.seconds for run in runs[name]) for name in (CURRENT, RELEASE))
-        details = f"{current:.0%} of a core against {release:.0%}"
-        yield testbed.figure("follow", measure, current / release, 0.33, details)
-    details = f"median {median(delays_ms[CURRENT]):.0f} ms; release p99 {percentile(delays_ms[RELEASE], 0.99):.0f} ms"
-    yield testbed.figure("follow", "p99 delay, ms", percentile(delays_ms[CURRENT], 0.99), 1000, details)
+    steps = {"without": partial(follow, has_consumer=False), "with": partial(follow, has_consumer=True)}
+    for name, runs in alternate(steps, runner.runs).items():
+        percent = median(100 * run.cpu_s / run.seconds for run in runs)
+        yield testbed.figure("follow", f"% of a core, {name} a consumer", percent, None)
+    details = f"median {median(delays_ms):.0f} ms"
+    yield testbed.figure("follow", "p99 delay, ms", percentile(delays_ms, 0.99), 1000, details)
 
 
 def produce(address: str, topic: str, orders: Orders) -> _Times:
@@ -65,7 +63,7 @@ def produce(address: str, topic: str, orders: Orders) -> _Times:
         started_s = time.monotonic()
         for offset, batch in batches.items():
             for first in range(0, orders.partitions, _REQUEST_BATCHES):
-                time.sleep(max(0, started_s + len(sent_s) / _BATCHES_PER_S - time.monotonic()))
+                sleep_until(started_s + len(sent_s) / _BATCHES_PER_S)
                 partitions = range(first, first + _REQUEST_BATCHES)
                 sent_s.update({(partition, offset): time.monotonic() for partition in partitions})
                 yield encode_frame(topic, dict.fromkeys(partitions, batch))

@@ -8,7 +8,7 @@ import click
 
 from bench.archive.proxy import CLOUD
 from bench.archive.results import Result
-from bench.archive.run import run_jobs
+from bench.archive.run import json_option, profile_option, rows_command, run_jobs
 from bench.archive.scenario import Scenario
 from bench.archive.testbed import RunOptions, Testbed, open_testbed
 from bench.archive.workload import Shape
@@ -24,16 +24,11 @@ _ROWS: dict[str, Callable[[Testbed, float], Iterator[Result]]] = {
 }
 
 
-@click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(_ROWS)}.")
-@click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(_ROWS)))
+@rows_command(_ROWS)
 @click.option("--scale", default=1.0, type=click.FloatRange(0.02), help="Share of the records and durations.")
-@click.option("--profile", metavar="COMMAND", help="As in bench.archive.")
-@click.option("--json", "json_file", type=click.Path(dir_okay=False, path_type=Path), help="Write the results here.")
+@profile_option
+@json_option
 def main(*, rows: Sequence[str], scale: float, profile: str | None, json_file: Path | None) -> None:
-    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
-
-    Exits with 1 if a row failed. The other rows still run.
-    """
     scenario = Scenario(shape=Shape.parse("1x1MiB"), network=CLOUD)
 
     def run(row: str) -> Iterator[Result]:

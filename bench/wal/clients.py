@@ -14,6 +14,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from bench import raw_client
 from bench.archive.baseline import BucketAddress
 from bench.archive.testbed import STEP_TIMEOUT_S
+from bench.measure import sleep_until
 from bench.replay.baseline import encode_frame
 from bench.traffic.orders import Orders
 
@@ -42,7 +43,7 @@ def produce(address: str, topic: str, orders: Orders, duration_s: float) -> floa
 
     def pace_frames() -> Iterator[bytes]:
         for number, (batch, partitions) in enumerate(requests, 1):
-            _sleep_until(started_s + duration_s * number / len(requests))
+            sleep_until(started_s + duration_s * number / len(requests))
             yield encode_frame(topic, dict.fromkeys(partitions, batch))
 
     raw_client.send_produce_frames(address, topic, pace_frames())
@@ -83,7 +84,7 @@ def time_records(
     started_s = time.monotonic()
     end_s = started_s + duration_s
     for number in range(round(duration_s * _RECORDS_PER_S)):
-        _sleep_until(started_s + number / _RECORDS_PER_S)
+        sleep_until(started_s + number / _RECORDS_PER_S)
         callback = partial(on_delivery, time.monotonic())
         producer.produce(TOPIC, _VALUE, partition=number % partitions, on_delivery=callback)
         producer.poll(0)
@@ -105,7 +106,3 @@ def time_put_s(bucket: BucketAddress) -> float:
             client.put_object(Bucket=bucket.name, Key=f"baseline/{number}", Body=_VALUE * (_RECORDS_PER_S // 4))
             times_s.append(time.perf_counter() - started_s)
     return median(times_s)
-
-
-def _sleep_until(time_s: float) -> None:
-    time.sleep(max(0, time_s - time.monotonic()))

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from bench import __main__ as bench_command
-from bench import connections, sections
+from bench import connections, decoding, restart, sections
 from bench.measure import GIB, MIB, Sample, interleaved, timed, tree_cpu_seconds
 from bench.produce_fetch import RunOptions, ThroughputResult, batch_of
 from bench.report import as_json, markdown, summarize_startup, summarize_throughput
@@ -73,10 +73,27 @@ def test_startup_and_compaction_benchmarks_run(tmp_path: Path) -> None:
     assert many["read_mib"] - single["read_mib"] < 1
 
 
+@pytest.mark.e2e
+@pytest.mark.full
+def test_restart_benchmark_runs() -> None:
+    done = CliRunner().invoke(restart.main, ["--rounds", "1"], catch_exceptions=False)
+    assert re.findall(r"^restart after a (\w+): \d", done.output, re.MULTILINE) == ["shutdown", "kill"]
+
+
+@pytest.mark.e2e
+@pytest.mark.full
+@pytest.mark.timeout(300)
+def test_decoding_benchmark_runs() -> None:
+    done = CliRunner().invoke(decoding.main, ["--records", "400", "--runs", "1"], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    rows = re.findall(r"^\| (\S+) .* prints [1-9][\d,]* records", done.output, re.MULTILINE)
+    assert sorted(rows) == sorted(decoding.ROWS)
+
+
 def test_sections_are_those_of_the_manual_and_have_valid_commands():
     page = (ROOT / "docs/reference/performance.md").read_text()
-    headings, names = re.findall(r"^## (.*)", page, re.MULTILINE), re.findall(r"`SECTIONS=(\w+)`", page)
-    assert headings == [*(heading for heading, _ in sections.SECTIONS.values()), "Method"]
+    headings, names = re.findall(r"^### (.*)", page, re.MULTILINE), re.findall(r"`SECTIONS=(\w+)`", page)
+    assert headings == [heading for heading, _ in sections.SECTIONS.values()]
     assert names == list(sections.SECTIONS)
     for _, commands in sections.SECTIONS.values():
         for name, *arguments in map(str.split, commands):

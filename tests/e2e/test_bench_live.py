@@ -12,13 +12,14 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.s3
+@pytest.mark.kafka
 @pytest.mark.full
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
-def test_rows_run(tmp_path):
-    figures, rows = tmp_path / "figures.json", ["wal", "session", "saturated", "core"]
-    options = ["--scale", "0.05", "--runs", "1", "--current-only", "--json", figures]
-    command = [sys.executable, "-m", "bench.live", *rows, *options]
+def test_all_rows_run(tmp_path):
+    figures = tmp_path / "figures.json"
+    command = [sys.executable, "-m", "bench.live", "--scale", "0.05", "--runs", "1", "--json", figures]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert {result["row"] for result in json.loads(figures.read_text())["results"]} == set(rows)
+    rows = {result["row"] for result in json.loads(figures.read_text())["results"]}
+    assert rows == {"wal", "busy", "transfers", "session", "java", "saturated", "core"}

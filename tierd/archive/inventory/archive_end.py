@@ -18,7 +18,7 @@ def find_end_ms(inventory: BucketInventory, topic: ArchivedTopic, number: int) -
     another broker's segment may be that of a later fetch, copy or upload.
     """
     part = PartitionId(topic.topic_id, number)
-    point_ms = inventory.coverage.recovery_points.get(part, 0)
+    point_ms = _find_point_ms(inventory, part, topic.partitions[number].log_end)
     if topic.topic_id not in inventory.created_topics:
         return point_ms
     last = inventory.catalog.last(part)
@@ -37,6 +37,14 @@ def find_stop(inventory: BucketInventory, topic: ArchivedTopic, numbers: Collect
         return None
     times_ms = (_find_activity_ms(inventory, topic, number) for number in numbers or range(len(topic.partitions)))
     return stopped if stopped.seen_ms >= min(times_ms, default=0) else None
+
+
+def _find_point_ms(inventory: BucketInventory, part: PartitionId, log_end: int) -> int:
+    """A point of a mirror's write-ahead log counts if the segments, which end at *log_end*, have all of its records."""
+    logged = {} if inventory.wal_ends is None else inventory.wal_ends.points
+    wal_points = filter(None, (inventory.coverage.wal_points.get(part), logged.get(part)))
+    reached_ms = (point.time_ms for point in wal_points if point.end <= log_end)
+    return max([inventory.coverage.recovery_points.get(part, 0), *reached_ms])
 
 
 def _find_activity_ms(inventory: BucketInventory, topic: ArchivedTopic, number: int) -> int:

@@ -28,7 +28,7 @@ from tierd.archive.listing.reported_coverage import ReportedCoverage, count_part
 from tierd.archive.listing.vanished_partitions import VanishedPartition, find_vanished
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.archive.wal.logged_ends import read_logged_ends
+from tierd.archive.wal.logged_ends import LoggedEnds, read_logged_ends
 from tierd.archive.wal.presence import has_wal
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
@@ -125,7 +125,7 @@ class BucketInventory:
     catalog: Catalog
     segment_cache: SegmentCache = NO_CACHE
     """Receives what a scan reads of segments."""
-    wal_ends: Mapping[PartitionId, int] | None = None
+    wal_ends: LoggedEnds | None = None
     """Where the write-ahead log ends the partitions. None if the bucket has none."""
     coverage: ReportedCoverage = field(default_factory=ReportedCoverage)
     vanished: Mapping[PartitionId, VanishedPartition] = field(default_factory=dict)

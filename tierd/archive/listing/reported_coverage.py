@@ -21,6 +21,7 @@ from tierd.remote.metadata.node_reports import (
     find_latest_times,
 )
 from tierd.remote.metadata.stored_time import StoredDocument, read_stored_document
+from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, drop_future_wal_points, find_wal_points
 from tierd.remote.object_keys import NodeKey
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
@@ -44,6 +45,8 @@ class ReportedCoverage:
     """The recovery points from releases that did not report `archived_ends`."""
     kafka_topics: Mapping[Uuid, KafkaTopicSettings] = field(default_factory=dict)
     """The topics as watch mode or a mirror has last described them."""
+    wal_points: Mapping[PartitionId, WalPoint] = field(default_factory=dict)
+    """A mirror's recovery points that count its write-ahead log."""
 
     @classmethod
     def load(cls, bucket: Bucket, group: TaskGroup) -> Self:
@@ -80,6 +83,7 @@ class ReportedCoverage:
             archived_ends=ungroup_archived_ends(item for report in reports for item in report.archived_ends or ()),
             points_without_ends=[point for item in without_ends for point in list_credible_points(item)],
             kafka_topics={} if settings is None else settings.by_id(),
+            wal_points=find_wal_points(map(_find_credible_wal_coverage, stored)),
         )
 
     def select_topics(self, names: Container[str]) -> Self:
@@ -111,6 +115,11 @@ def read_coverage_report(bucket: Bucket) -> StoredDocument[CoverageReport]:
 def list_credible_points(report: StoredReport) -> tuple[RecoveryPoint, ...]:
     """Return the report's recovery points, without those of a fast clock."""
     return drop_future_points(report.content.recovery_points or (), report.stored_ms)
+
+
+def _find_credible_wal_coverage(report: StoredReport) -> WalCoverage | None:
+    wal = report.content.wal if isinstance(report.content, NodeReport) else None
+    return None if wal is None else drop_future_wal_points(wal, report.stored_ms)
 
 
 @contextmanager

@@ -139,8 +139,9 @@ def describe_wal_records(
 ) -> NotCovered | None:
     """Name the offsets of these partitions that only the write-ahead log has. Scan with `reads_wal`."""
     newer = {}
+    logged_ends = {} if inventory.wal_ends is None else inventory.wal_ends.offsets
     for number in numbers:
-        logged_end = (inventory.wal_ends or {}).get(PartitionId(topic.topic_id, number), 0)
+        logged_end = logged_ends.get(PartitionId(topic.topic_id, number), 0)
         if logged_end > topic.partitions[number].log_end:
             newer[number] = logged_end
     if not newer:
@@ -320,14 +321,16 @@ def _describe_end(
     if not ends_ms:
         return None
     time_ms, kind = min(ends_ms.values()), NotCoveredKind.ARCHIVE_END
-    when = _describe_times(ends_ms.values())
+    is_in_wal = describe_wal_records(contents.inventory, topic, ends_ms) is not None
+    when = _describe_times(ends_ms.values(), is_in_wal=is_in_wal)
     subject = f"topic {topic.name}"
     if len(ends_ms) == 1:
         subject = f"{topic.name}-{min(ends_ms)}"
         when += f", before offset {topic.partitions[min(ends_ms)].log_end}"
     message = f"the archive of {subject} ends {when}; any later records have not been uploaded"
-    if describe_wal_records(contents.inventory, topic, ends_ms) is not None:
-        message = f"the segments of {subject} end {when}"
+    if is_in_wal:
+        has_segments = any(topic.partitions[number].log_end for number in ends_ms)
+        message = f"the segments of {subject} end {when}" if has_segments else f"{subject} has no segments yet"
     elif not any(partition.log_end for partition in topic.partitions):
         message = f"topic {topic.name} has no archived records: {message}"
     if (stopped := find_stop(contents.inventory, topic, ends_ms.keys())) is not None:
@@ -363,9 +366,11 @@ def _describe_unknown_partitions(
     return NotCovered(kind=NotCoveredKind.UNKNOWN_PARTITIONS, topic=topic.name, partitions=(), message=message)
 
 
-def _describe_times(ends_ms: Collection[int]) -> str:
+def _describe_times(ends_ms: Collection[int], *, is_in_wal: bool) -> str:
+    """If the write-ahead log has newer records, there may be a recovery point that the segments do not reach."""
     if not (known := list(filter(None, ends_ms))):
-        return "at an unknown time (it has no recovery point)"
+        return "at an unknown time" if is_in_wal else "at an unknown time (it has no recovery point)"
     first, last = format_timestamp(min(known)), format_timestamp(max(known))
     when = f"at {first}" if first == last else f"between {first} and {last}, depending on the partition"
-    return when if len(known) == len(ends_ms) else f"{when}, and at an unknown time in those without a recovery point"
+    others = "some partitions" if is_in_wal else "those without a recovery point"
+    return when if len(known) == len(ends_ms) else f"{when}, and at an unknown time in {others}"

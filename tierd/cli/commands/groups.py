@@ -10,6 +10,7 @@ import click
 
 from tierd.api import Archive
 from tierd.archive.listing.folders import has_objects, list_topics
+from tierd.archive.wal.view.opening import add_logged_offsets
 from tierd.base.clock import SystemClock, format_timestamp
 from tierd.base.errors import (
     ArchiveIncomplete,
@@ -52,9 +53,10 @@ class GroupNotArchived(ArchiveIncomplete, UsageError):
 def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None) -> int:
     """List the archived offsets of all groups, or of GROUP, and the age of their snapshot.
 
-    These are the offsets with which `tierd restore` and `tierd replay` start. OFFSET is the next offset that the group
-    reads. SINCE is the time of the commit or, because Kafka does not report that, when tierd first saw the offset.
-    A snapshot is written only when offsets change, and that of an import has the time of its latest commit.
+    These are the offsets with which `tierd restore` and `tierd replay` start, including those in the write-ahead log.
+    OFFSET is the next offset that the group reads. SINCE is the time of the commit or, because Kafka does not report
+    that, when tierd first saw the offset. A snapshot is written only when offsets change, and that of an import has the
+    time of its latest commit.
 
     For a share group, OFFSET is the start offset, below which every record is finished. Warnings name the groups that
     could not be archived.
@@ -64,18 +66,20 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
     bucket = archive.reader.inventory.bucket
 
     def rehearse(_: object) -> None:
-        _read_offsets(bucket, include_deleted=archive.reader.include_deleted)
+        view, _ = add_logged_offsets(bucket)
+        _read_offsets(view, include_deleted=archive.reader.include_deleted)
         list(_corrupt(bucket))
-        read_archived_groups(bucket, None)
+        read_archived_groups(view, None)
 
     if thaw is not None:
         return thaw.run(bucket, rehearse)
-    file = _read_offsets(bucket, include_deleted=archive.reader.include_deleted)
+    view, wal_warnings = add_logged_offsets(bucket)
+    file = _read_offsets(view, include_deleted=archive.reader.include_deleted)
     problems = [f"{key} is corrupt, so offsets may be old or missing; run `tierd verify`" for key in _corrupt(bucket)]
     offsets: dict[str, list[GroupOffset]] = defaultdict(list)
     for part in file.groups if file else ():
         offsets[part.group] += part.offsets
-    inventory = read_archived_groups(bucket, None).inventory
+    inventory = read_archived_groups(view, None).inventory
     types = dict.fromkeys(inventory.streams_groups, "streams")
     rows = [_group_row(name, types.get(name, "consumer"), offsets[name]) for name in sorted(offsets)]
     share_rows = [_group_row(share.group, "share", share.offsets) for share in inventory.share_groups]
@@ -83,10 +87,11 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
     if group is not None and group not in names and not problems:
         close = get_close_matches(group, names, n=1)
         hint = f"did you mean {_escape(close[0])}?" if close else "`tierd groups` lists its groups"
+        hint = "; ".join([*wal_warnings, hint])
         if group in inventory.unarchived:
             hint = inventory.unarchived[group].explanation
         raise GroupNotArchived(f"{bucket.url} has no offsets of group '{_escape(group)}'; {hint}")
-    warnings = list(inventory.describe_unarchived())
+    warnings = [*wal_warnings, *inventory.describe_unarchived()]
     document = {
         "url": bucket.url,
         "taken_ms": None if file is None else file.taken_ms,

@@ -10,7 +10,7 @@ from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
 from tierd.archive.wal.plan import retry_if_changed
-from tierd.archive.wal.view.documents import WalDocuments, build_documents
+from tierd.archive.wal.view.documents import WalDocuments, build_documents, find_logged_ms
 from tierd.archive.wal.view.partition_objects import build_head_object, list_segment_objects
 from tierd.archive.wal.view.report import WalPartition, WalReport
 from tierd.archive.wal.view.snapshot import BucketSnapshot, TopicFilter, confirm_absence, is_current, take_snapshot
@@ -88,7 +88,7 @@ def _build_overlay(
         if has_current_cut or part in snapshot.partitions or _is_changed(item)  # any other may have been deleted since
     }
     fixed |= {part: ConvertedPartition(plan=item) for part, item in snapshot.outside_state.items()}
-    stored_ms = min(plan.cut_ms or 0, plan.tail.stored_ms or 0)  # a fast clock has dated the cut later
+    stored_ms = find_logged_ms(plan)
     now_ms = bucket.store.now_ms() or stored_ms
     objects = [LocalObject.of_bytes(key, raw, stored_ms) for key, raw in documents.logged.items()]
     objects += [LocalObject.of_bytes(key, raw, now_ms) for key, raw in documents.reports.items()]

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from tierd.archive.listing.reported_coverage import list_credible_points, read_coverage_report
 from tierd.archive.wal.group_offsets import read_wal_groups
 from tierd.archive.wal.mirror_section_reader import build_node_reports, build_source_files, find_coverage, find_sections
-from tierd.archive.wal.plan import WalPlan
+from tierd.archive.wal.plan import WalPlan, read_plan
 from tierd.archive.wal.view.snapshot import TopicFilter, is_mirrored
 from tierd.base.errors import CorruptFile
 from tierd.remote.metadata.coverage_report import COVERAGE, group_recovery_points
@@ -13,6 +13,7 @@ from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.stored_time import is_future_time
 from tierd.remote.object_keys import SEQUENCE_DIGITS, Series
 from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.overlay import LocalObject, OverlayStore
 
 _LAST_SEQUENCE = 10**SEQUENCE_DIGITS - 1
 
@@ -47,6 +48,19 @@ def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter) -> WalDoc
     if plan.cut_ms is not None and not is_mirrored(plan) and not is_future_time(plan.cut_ms, plan.tail.stored_ms):
         found.reports[bucket.keys.coverage] = _encode_coverage(bucket, plan, plan.cut_ms)
     return found
+
+
+def find_logged_ms(plan: WalPlan) -> int:
+    """Return the time at which the `logged` files count as stored. A fast clock has dated the cut later."""
+    return min(plan.cut_ms or 0, plan.tail.stored_ms or 0)
+
+
+def overlay_logged_files(bucket: Bucket) -> tuple[Bucket, list[str]]:
+    """Return a view of *bucket* with the `logged` files, and the failures. Raise its errors or NewerFormat."""
+    plan = read_plan(bucket, wants=lambda topic, part: False)
+    documents = build_documents(bucket, plan, lambda topic, topic_id: False)
+    objects = [LocalObject.of_bytes(key, raw, find_logged_ms(plan)) for key, raw in documents.logged.items()]
+    return replace(bucket, store=OverlayStore(bucket.store, objects)), documents.failures
 
 
 def _encode_coverage(bucket: Bucket, plan: WalPlan, cut_ms: int) -> bytes:

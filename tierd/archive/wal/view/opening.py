@@ -1,4 +1,4 @@
-"""The entry point of `restore`, `replay` and `verify --source`. Without a WAL, it costs three requests."""
+"""The entry points of `restore`, `replay`, `verify --source` and `groups`. Without a WAL, they cost three requests."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -7,8 +7,10 @@ from pathlib import Path
 
 from tierd.archive.wal.presence import has_wal
 from tierd.archive.wal.view.report import WalReport
+from tierd.base.errors import Archived
 from tierd.base.ids import Uuid
 from tierd.config.topic_names import matches_any
+from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.store_factory import Bucket
 
 
@@ -45,3 +47,18 @@ def open_wal_view(
 
     with open_converted_view(bucket, wants, parent, on_progress) as (view, report):
         yield WalView(view, report)
+
+
+def add_logged_offsets(bucket: Bucket) -> tuple[Bucket, list[str]]:
+    """Return a view of *bucket* with only the group offsets of the WAL added, and why these may be out of date.
+
+    Blocking; downloads no batches. Raise RemoteUnavailable or NewerFormat.
+    """
+    if not has_wal(bucket):
+        return bucket, []
+    from tierd.archive.wal.view.documents import overlay_logged_files  # slow to import
+
+    try:
+        return overlay_logged_files(bucket)
+    except (Archived, AccessRefused, RequestRefused) as error:
+        return bucket, [f"cannot read the write-ahead log, which may have newer offsets: {error}"]

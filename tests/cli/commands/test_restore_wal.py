@@ -407,3 +407,19 @@ def test_as_of_warns_if_the_last_wal_object_of_that_time_may_be_erased(capsys, t
     done = tierd(capsys, "restore", "--remote", bucket.url, "--to", to, "--as-of", str(as_of_ms), "--json", *flags)
     assert done.code == 0, done
     assert len(json.loads(done.out)["wal"]["warnings"]) == is_erased
+
+
+def test_erasure_of_a_partition_that_had_only_wal_records_has_head_fields(capsys, versioned):
+    """The bucket had no head at that time, so a copy of it has no file in which to set them."""
+    bucket, clock = versioned
+    wal = WalArchive(bucket)
+    wal.fill()
+    as_of_ms = clock.now_ms() + 10_000
+    clock.advance(600_000)
+    for log in (wal.logs[0], *wal.create_topic("later")):
+        log.update_head(copied_to=1, erased_to=1, log_start=1)
+    listing = json.loads(tierd(capsys, "ls", "--remote", bucket.url, "--as-of", str(as_of_ms), "--json").out)
+    erasures = {row["topic"]: row for row in listing["erasures"]}
+    assert (erasures["t"]["head_fields"]["erased_to"], erasures["later"]["head_fields"]) == (1, None)
+    whole = {row["key"]: row["fields"] for row in listing["later_changes"]}[erasures["t"]["head_key"]]
+    assert (whole["erased_to"], "version" in whole) == (1, True)

@@ -29,13 +29,17 @@ class RecordedErasure:
     partition: int
     head_key: str
     head_fields: Mapping[str, object] | None
-    """The values with which the stored head records the erasure. None if there was no head yet."""
+    """The values with which a head records the erasure. None if the partition did not exist at that time.
+
+    A partition that existed has them even if the bucket had no object `head_key` then, as when all its records were in
+    the write-ahead log. An as-of read builds a head for it.
+    """
     key_ranges: tuple[tuple[str, str], ...]
     """The keys [start, stop) of the erased segments and their key index. They omit a segment with later records."""
 
 
 def list_erasures(inventory: BucketInventory) -> list[RecordedErasure]:
-    """Return the erasures in an as-of scan of all topics, and those of the partitions that had no head at that time.
+    """Return the erasures in an as-of scan of all topics, and those of the partitions that did not exist at that time.
 
     Raises CorruptFile for a page, and RemoteUnavailable.
     """

@@ -1,8 +1,10 @@
 """Reads what the comparison needs of the bucket. Blocking. Everything here raises RemoteUnavailable."""
 
+import logging
+import sys
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 
@@ -10,11 +12,14 @@ from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.archive.inventory.scan_options import ScanOptions
+from tierd.archive.listing.commit_history import StoredHistory
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans
+from tierd.remote.errors import AccessRefused, ObjectArchived
+from tierd.remote.metadata.commit_coverage import CommitCoverage, count_partitions
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
@@ -22,7 +27,11 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_
 from tierd.remote.metadata.node_reports import STALE_AFTER_MS, NodeReport, find_latest_times, read_nodes
 from tierd.remote.metadata.topic_ids import TopicHistory, list_topic_ids, read_topic_ids
 from tierd.remote.object_keys import KafkaSeries
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.commit_history.entries import compact, iter_newest_first
 from tierd.tools.source_check.inputs import ArchivedLog, ArchiveSummary, Origin
+
+log = logging.getLogger(__name__)
 
 _FOLLOWER_LAG_MS = 100
 """A mirror with `client.rack` takes its recovery points from a follower, and its snapshots from the leader."""
@@ -35,6 +44,30 @@ def _find_end_offset(file: KafkaGroupFile, part: PartitionId) -> int | None:
         return None
     ends = file.end_offsets.get(part.topic_id, ())
     return ends[part.partition] if part.partition < len(ends) else 0
+
+
+def read_later_commits(
+    bucket: Bucket, coverages: Iterable[CommitCoverage], after_ms: int
+) -> dict[str, dict[TopicPartition, int]]:
+    """Return the offsets in effect at the end of the commit history, by group, where that end is after *after_ms*."""
+    coverages = list(coverages)
+    if not (partition_count := count_partitions(coverages)):
+        return {}
+    try:
+        history = StoredHistory(bucket, (point for coverage in coverages for point in coverage.points))
+        history.load(after_ms or sys.maxsize, sys.maxsize, 0)
+    except (AccessRefused, ObjectArchived) as error:
+        log.warning("cannot read the commit history, so groups are compared only with the snapshot: %s", error)
+        return {}
+    groups: dict[str, dict[TopicPartition, int]] = defaultdict(dict)
+    for points in map(history.list_points, range(partition_count)):
+        if not points or points[-1].time_ms <= after_ms:
+            continue
+        commits = iter_newest_first(compact(history.assemble(points[-1]).entries))
+        for value in (value for commit in commits if not commit.is_open for value in commit.batch.offsets):
+            if value.offset is not None:
+                groups[value.group][TopicPartition(value.topic, value.partition)] = value.offset
+    return dict(groups)
 
 
 class ArchiveSnapshot:
@@ -96,6 +129,12 @@ class ArchiveSnapshot:
             expected_from=expected_from,
             has_vanished=part in self._inventory.vanished,
         )
+
+    def read_later_commits(self) -> dict[str, dict[TopicPartition, int]]:
+        """Return the groups' offsets in the commit history, where that is newer than `groups`."""
+        coverages = filter(None, (report.commit_history for report in self.reports))
+        snapshot_ms = 0 if self.groups is None else self.groups.offsets.taken_ms
+        return read_later_commits(self._inventory.bucket, coverages, snapshot_ms)
 
     def _find_expected_start(self, part: PartitionId) -> int | None:
         """Only a head records that archiving began after offset 0, and a recovery point that no head was needed."""

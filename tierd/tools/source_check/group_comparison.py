@@ -1,11 +1,13 @@
 """Compares the committed offsets of the source's groups with the archived ones. No I/O.
 
-Kafka does not tell when an offset was committed. So a group of a kind that is archived is at worst behind.
+Kafka does not tell when an offset was committed. So a group of a kind that is archived is at worst behind. An
+offset is archived if the newest snapshot or the commit history has it.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import cache
 
 from tierd.archive.verify.findings import Verdict
 from tierd.base.ids import TopicPartition, Uuid
@@ -35,8 +37,13 @@ class GroupComparison:
         inventory: GroupInventory | None = None,
         *,
         has_all_topics: bool,
+        read_commits: Callable[[], Mapping[str, Mapping[TopicPartition, int]]] = dict,
     ) -> None:
-        """Offsets in other topics than *topics* are ignored."""
+        """Offsets in other topics than *topics* are ignored.
+
+        *read_commits* returns each group's offsets in the commit history. It is called only if the snapshot is behind.
+        """
+        self._read_commits = cache(read_commits)
         self._snapshot = snapshot
         self._topics = topics
         self._has_all_topics = has_all_topics
@@ -92,14 +99,22 @@ class GroupComparison:
                 yield replace(cause, detail=f"{counted(count, 'committed offset')} in topic {topic}: {cause.detail}")
         if not due:
             return
-        subject = f"{len(due)} of {counted(len(offsets), 'committed offset')}"
+        total = counted(len(offsets), "committed offset")
         if omission:
-            yield SourceFinding(State.MISSING, Verdict.FAILURE, f"the archive lacks {subject}: {omission}")
-        elif self._snapshot is None:
-            yield SourceFinding(State.UNKNOWN, Verdict.WARNING, "the archive has no group offsets at all")
+            yield SourceFinding(State.MISSING, Verdict.FAILURE, f"the archive lacks {len(due)} of {total}: {omission}")
+            return
+        history = {} if group.is_share_group else self._read_commits().get(group.name, {})
+        behind = [name for name in due if history.get(name) != offsets[name]]
+        if in_history := len(due) - len(behind):
+            detail = f"{in_history} of {total} only in the commit history, which a recovery with --consistent uses"
+            yield SourceFinding(State.EQUAL, Verdict.OK, detail)
+        if not behind:
+            return
+        latest = {**archived, **history}
+        if self._snapshot is None and not latest:
+            yield SourceFinding(State.UNKNOWN, Verdict.WARNING, "the archive has no snapshot of the group offsets")
         else:
-            distance = sum(abs(offsets[name] - archived.get(name, 0)) for name in due)
-            detail = f"{subject} changed" if archived else "not in the archive yet"
-            yield SourceFinding(
-                State.BEHIND, Verdict.WARNING, detail, behind_by=distance, since_ms=self._snapshot.taken_ms or None
-            )
+            distance = sum(abs(offsets[name] - latest.get(name, 0)) for name in behind)
+            detail = f"{len(behind)} of {total} changed" if latest else "not in the archive yet"
+            since_ms = None if self._snapshot is None else self._snapshot.taken_ms or None
+            yield SourceFinding(State.BEHIND, Verdict.WARNING, detail, behind_by=distance, since_ms=since_ms)

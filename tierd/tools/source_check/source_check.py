@@ -94,13 +94,18 @@ def compare_with_source(
             store.cost,
         )
         compare_ranges(view.bucket, admin, clock, ranges, report_progress)
+        comparison = GroupComparison(
+            None if archive.groups is None else archive.groups.offsets,
+            check.describe_topics(),
+            None if archive.groups is None else archive.groups.inventory,
+            has_all_topics=not request.topics,
+            read_commits=archive.read_later_commits,
+        )
+        group_results = list(filter(None, map(comparison.compare, groups)))
     notes = list(check.list_notes())
     if view.report is not None:
         notes += [view.report.describe(), *view.report.warnings]
         archive.problems += view.report.failures
-    snapshot = None if archive.groups is None else archive.groups.offsets
-    listed = None if archive.groups is None else archive.groups.inventory
-    comparison = GroupComparison(snapshot, check.describe_topics(), listed, has_all_topics=not request.topics)
     access = []
     if not request.topics:
         stored = read_archived_access(inventory.bucket)
@@ -113,7 +118,7 @@ def compare_with_source(
         cluster_id=cluster_id,
         started_ms=started_ms,
         topics=sorted([*failed, *map(normal.judge_topic, check.collect_results())], key=lambda result: result.topic),
-        groups=[normal.judge_group(result) for result in map(comparison.compare, groups) if result is not None],
+        groups=list(map(normal.judge_group, group_results)),
         access=access,
         problems=[*archive.problems, *(f"cannot list all groups: {error}" for error in group_errors)],
         notes=notes,

@@ -108,7 +108,7 @@ def groups(archive: Archive, group: str | None, as_json: bool, thaw: Thaw | None
     for problem in problems:
         click.echo(problem, err=True)
     if problems:
-        print_damage_advice(archive.settings)
+        print_damage_advice(archive.settings, is_certain=True)
     return Exit.FAILED if problems else Exit.DONE
 
 

@@ -90,7 +90,7 @@ def ls(archive: Archive, topic: str | None, check: bool, as_json: bool, thaw: Th
         click.echo(problem, err=True)
     gaps = (gap for item in listing.topics for part in item.partitions for gap in part.gaps)
     if listing.unreadable or not all(gap.is_accepted for gap in gaps):
-        print_damage_advice(archive.settings)
+        print_damage_advice(archive.settings, is_certain=bool(listing.unreadable))
     return Exit.FAILED if problems else Exit.DONE
 
 

@@ -21,6 +21,7 @@ from tierd.cli.common.output import print_document, print_json
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.modes import describe_mode
 from tierd.config.topic_names import find_unmatched, matches_any
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import ClaimState
@@ -92,7 +93,7 @@ def status(
     _print_location_options(summary)
     if _may_be_damaged(summary.document):
         with suppress(StartRefused, OSError):  # the registry is unreadable, so the bucket is unknown
-            print_damage_advice(add_stored_remote(settings))
+            print_damage_advice(add_stored_remote(settings), is_certain=_is_damaged(summary.document))
     return int(check and summary.has_problem)
 
 
@@ -114,6 +115,14 @@ def _may_be_damaged(document: Mapping[str, Any]) -> bool:
     )
     has_losses = any(row["kind"] in (ProblemKind.LOST_IN_BUCKET, ProblemKind.ROTTEN_HEAD) for row in problems)
     return (is_suspended or has_losses) and not document.get("outage")
+
+
+def _is_damaged(document: Mapping[str, Any]) -> bool:
+    """A daemon without logs of its own also reports offsets that were never uploaded as lost in the bucket."""
+    if describe_mode(document["mode"]).owns_logs:
+        return _may_be_damaged(document)
+    others = [row for row in document["problems"] if row["kind"] != ProblemKind.LOST_IN_BUCKET]
+    return _may_be_damaged({**document, "problems": others})
 
 
 def _read_stopped_status(settings: Settings) -> StatusDocument:

@@ -217,7 +217,7 @@ def _suggest_remedies(report: VerifyReport, settings: Settings, *, can_heal: boo
         is_sampled = report.checkpoint.percent < 100
         click.echo(f"{_HEAL_HINT} and without --sample" if is_sampled else _HEAL_HINT, err=True)
     if report.problems or (failed and not is_recorded):
-        print_damage_advice(settings)
+        print_damage_advice(settings, is_certain=bool(report.problems))
 
 
 def _repair_transactions(report: VerifyReport, settings: Settings) -> None:

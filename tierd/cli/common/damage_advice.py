@@ -21,13 +21,17 @@ def advising_on_damage(settings: Settings) -> Iterator[None]:
         yield
     except TierdError as error:
         if may_be_damage(error):
-            error.args = ("\n".join([str(error), *_advise(settings, has_produced=False)]),)
+            error.args = ("\n".join([str(error), *_advise(settings, has_produced=False, is_certain=True)]),)
         raise
 
 
-def print_damage_advice(settings: Settings, *, has_produced: bool = False) -> None:
-    """For a command that has reported the damage in its result. *has_produced*: a replay has used its targets."""
-    for line in _advise(settings, has_produced=has_produced):
+def print_damage_advice(settings: Settings, *, has_produced: bool = False, is_certain: bool = False) -> None:
+    """For a command that has reported the damage in its result. *has_produced*: a replay has used its targets.
+
+    Missing offsets may never have been uploaded, as when Kafka's retention has deleted them first. So unless the damage
+    *is_certain*, print nothing if the old versions show none.
+    """
+    for line in _advise(settings, has_produced=has_produced, is_certain=is_certain):
         click.echo(line, err=True)
 
 
@@ -39,12 +43,16 @@ def may_be_damage(error: BaseException | None) -> bool:
     )
 
 
-def _advise(settings: Settings, *, has_produced: bool) -> list[str]:
+def _has_readable_versions(url: str) -> bool:
     from tierd.remote.backends import describe_backend
 
+    return describe_backend(url).has_readable_versions
+
+
+def _advise(settings: Settings, *, has_produced: bool, is_certain: bool) -> list[str]:
     url = settings.remote.url
-    if url is None or not describe_backend(url).has_readable_versions:
+    if url is None or not _has_readable_versions(url):
         return []
     from tierd.cli.common.damage_report import describe_old_versions
 
-    return [*describe_old_versions(settings, url, has_produced=has_produced), "See docs/recover/damaged-bucket.md."]
+    return list(describe_old_versions(settings, url, has_produced=has_produced, is_certain=is_certain))

@@ -22,9 +22,10 @@ SEARCH_S = 10
 _VERIFY_SEARCH_S = 600
 """`verify` lists the whole archive anyway, and the other commands refer to it for a complete search."""
 _MAX_TEXT_CHARS = 1000
+_PAGE = "docs/recover/damaged-bucket.md"
 
 
-def describe_old_versions(settings: Settings, url: str, *, has_produced: bool) -> Iterator[str]:
+def describe_old_versions(settings: Settings, url: str, *, has_produced: bool, is_certain: bool) -> Iterator[str]:
     """Yield lines for the user. An error of the search is one of them, so that it never hides the original one."""
     context = click.get_current_context()
     limit_s = _VERIFY_SEARCH_S if context.command.name == "verify" else SEARCH_S
@@ -37,10 +38,16 @@ def describe_old_versions(settings: Settings, url: str, *, has_produced: bool) -
             yield f"That time is uncertain, and later records may exist: {failure}."
     elif failure is not None:
         yield f"It is unknown whether old versions exist: {failure}."
+        if not is_certain:
+            yield f"If another client may have deleted or overwritten objects, see {_PAGE}."
+            return
+    elif not is_certain:
+        return
     elif search is None:
         yield "The bucket has no versioning, so it has no old versions of deleted or overwritten objects."
     else:
         yield "The bucket has versioning, but no old versions of needed objects that were deleted or overwritten."
+    yield f"See {_PAGE}."
 
 
 class _SearchThread(threading.Thread):

@@ -42,7 +42,8 @@ _DESCRIPTIONS: dict[str, str] = {
         "have been acknowledged"
     ),
     UnverifiedReason.CONTINUITY: (
-        "they could not be compared with Kafka's log after an interruption, so a truncation may have replaced them"
+        "they could not be compared with Kafka's log after an interruption, so a truncation may have replaced them, "
+        "or the later records for which compaction has removed some of them"
     ),
     UnverifiedReason.TOMBSTONES: (
         "compaction removed records there while tierd was behind by more than delete.retention.ms, so deleted keys "

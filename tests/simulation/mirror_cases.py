@@ -83,25 +83,52 @@ def mirror_misses_an_unclean_election(rng, root):
     assert case.wait_for_mirror()["topic_id"] != first["topic_id"]
 
 
-def mirror_waits_at_a_compacted_end(rng, root):
-    """The leader has compacted a record in favor of one that an unclean election discards. A follower still has it."""
-    case = Case(rng, root, is_compacted=True, delete_retention_ms=_DAY_MS)
+def _discard_a_later_value(case, kept="x"):
+    """Write the keys *kept*, and have the leader compact "x" in favor of a value that an unclean election discards.
+
+    Return the replica that wins the election and still has "x". The former leader is then in sync with it.
+    """
     cluster, partition, first = case.cluster, case.partition, case.partition.state.leader
     stale = min(partition.state.in_sync - {first})
-    case.produce("a")
-    case.wait_for_mirror()
-    case.mirror.crash()
-    crashed_ms = kernel.now_ms
-    kernel.sleep(5)
-    case.produce("x")
+    case.produce(kept)
     cluster.shrink_in_sync(partition, stale)
     case.produce("xy")
     cluster.clean(partition, first, segment_bytes=2**20)
     cluster.elect(partition, stale)
     cluster.fetch(partition, first)
     case.replicate()
-    cluster.elect(partition, first)
+    return stale
+
+
+def _elect_a_leader_with_a_hole(case, kept="x"):
+    """Like `_discard_a_later_value`, but the former leader then leads again."""
+    first = case.partition.state.leader
+    stale = _discard_a_later_value(case, kept)
+    case.cluster.elect(case.partition, first)
     case.replicate()
+    return stale
+
+
+def _begin_outage(rng, root, keys="a"):
+    case = Case(rng, root, is_compacted=True, delete_retention_ms=_DAY_MS)
+    case.produce(keys)
+    case.wait_for_mirror()
+    case.mirror.crash()
+    return case
+
+
+def _list_unverified(case):
+    assert case.copy(case.mirror)[0] == 0
+    return [(row["reason"], row["start"], row["stop"]) for row in readers.verify(case.bucket)["unverified"]]
+
+
+def mirror_waits_at_a_compacted_end(rng, root):
+    """The leader has compacted a record in favor of one that an unclean election discards. A follower still has it."""
+    case = _begin_outage(rng, root)
+    cluster, partition = case.cluster, case.partition
+    crashed_ms = kernel.now_ms
+    kernel.sleep(5)
+    stale = _elect_a_leader_with_a_hole(case)
     assert (partition.leader.end, list(partition.leader.read(1))) == (2, [])
 
     def find_point():
@@ -118,7 +145,90 @@ def mirror_waits_at_a_compacted_end(rng, root):
     case.replicate()
     assert case.wait_for_mirror()["log_end"] == 2
     assert find_point()["time_ms"] > elected_ms
+    assert not _list_unverified(case)
     case.converge()
+
+
+def _pass_a_compacted_end(rng, root, *, interrupt=lambda _: None, keys="a"):
+    """The mirror waits at the end of the log, and the next record is written during *interrupt*, if that stops it."""
+    case = _begin_outage(rng, root, keys)
+    _elect_a_leader_with_a_hole(case)
+    case.start()
+    assert not _list_unverified(case)
+    interrupt(case)
+    case.produce("z")
+    if not case.mirror.is_running:
+        case.start()
+    assert _list_unverified(case) == [("continuity", len(keys), len(keys) + 1)]
+
+
+def mirror_misses_a_compacted_end(rng, root, *, kept="x"):
+    """The log has grown again before the mirror returns. If *kept* has another key, it never ended with a hole."""
+    case = _begin_outage(rng, root)
+    _elect_a_leader_with_a_hole(case, kept)
+    case.produce("z")
+    case.start()
+    assert _list_unverified(case) == [("continuity", 1, 1 + len(kept))]
+
+
+def mirror_loses_a_topic_with_a_compacted_end(rng, root):
+    case = _begin_outage(rng, root)
+    _elect_a_leader_with_a_hole(case)
+    case.start()
+    assert not _list_unverified(case)
+    case.cluster.delete_topic(case.partition.topic)
+    kernel.sleep(60)
+    assert ("continuity", 1, 2) in _list_unverified(case)
+
+
+def mirror_fetches_a_hole_from_a_follower(rng, root):
+    """The leader has the record, but refers the mirror to the replica that lacks it."""
+    case = _begin_outage(rng, root)
+    case.network.preferred_replica = case.partition.state.leader
+    _discard_a_later_value(case)
+    case.produce("z")
+    case.start()
+    assert _list_unverified(case) == [("continuity", 1, 2)]
+
+
+def _fetch_an_old_compacted_topic(rng, root, *, has_compacted_end):
+    """Earlier elections are no reason for a report, even if the first fetch is interrupted and misses further ones."""
+    case = _begin_outage(rng, root)
+    (case.partition,) = case.cluster.create_topic("old", 1, is_compacted=True).partitions
+    case.produce("bcdefghijklm")
+    stale = _elect_a_leader_with_a_hole(case)
+    if has_compacted_end:
+        case.start()
+        assert not _list_unverified(case)
+        case.mirror.crash()
+        case.produce("z")
+        case.start()
+        assert _list_unverified(case) == [("continuity", 12, 13)]
+        return
+    case.produce("z")
+    case.network.transfer_ms = 1000
+    case.start()
+    kernel.sleep(5)
+    assert 0 < next(row["log_end"] for row in case.mirror.observe()["partitions"] if row["topic"] == "old") < 12
+    case.mirror.crash()
+    for leader in (stale, case.partition.state.leader):
+        case.cluster.elect(case.partition, leader)
+        case.replicate()
+    case.start()
+    assert not _list_unverified(case)
+
+
+def mirror_misses_elections_before_a_compaction(rng, root):
+    """No truncation can have followed the records that were written under the current leader."""
+    case = _begin_outage(rng, root)
+    case.produce("b")
+    for _ in range(3):
+        case.cluster.elect(case.partition, min(case.partition.state.in_sync - {case.partition.state.leader}))
+        case.replicate()
+    case.produce("ccd")
+    case.cluster.clean(case.partition, case.partition.state.leader, segment_bytes=2**20)
+    case.start()
+    assert not _list_unverified(case)
 
 
 def mirror_has_an_open_transaction_before_a_gap(rng, root):
@@ -574,6 +684,21 @@ CASES = {
     "mirror_has_no_false_alarm_from_retention": partial(mirror_has_no_false_alarm, is_compacted=False),
     "mirror_has_no_false_alarm_from_compaction": partial(mirror_has_no_false_alarm, is_compacted=True),
     "mirror_waits_at_a_compacted_end": mirror_waits_at_a_compacted_end,
+    "mirror_passes_a_compacted_end": _pass_a_compacted_end,
+    "mirror_passes_a_compacted_end_of_an_empty_log": partial(_pass_a_compacted_end, keys=""),
+    "mirror_passes_a_compacted_end_after_a_crash": partial(
+        _pass_a_compacted_end, interrupt=lambda case: case.mirror.crash()
+    ),
+    "mirror_passes_a_compacted_end_after_losing_its_disk": partial(
+        _pass_a_compacted_end, interrupt=lambda case: case.lose_disk(case.mirror)
+    ),
+    "mirror_misses_a_compacted_end": mirror_misses_a_compacted_end,
+    "mirror_misses_a_hole_before_a_truncation": partial(mirror_misses_a_compacted_end, kept="xw"),
+    "mirror_loses_a_topic_with_a_compacted_end": mirror_loses_a_topic_with_a_compacted_end,
+    "mirror_fetches_a_hole_from_a_follower": mirror_fetches_a_hole_from_a_follower,
+    "mirror_fetches_an_old_compacted_topic": partial(_fetch_an_old_compacted_topic, has_compacted_end=False),
+    "mirror_fetches_an_old_topic_with_a_compacted_end": partial(_fetch_an_old_compacted_topic, has_compacted_end=True),
+    "mirror_misses_elections_before_a_compaction": mirror_misses_elections_before_a_compaction,
     "mirror_misses_an_unclean_election": mirror_misses_an_unclean_election,
     "mirror_has_an_open_transaction_before_a_gap": mirror_has_an_open_transaction_before_a_gap,
     "mirror_misses_a_compacted_marker": mirror_misses_a_compacted_marker,

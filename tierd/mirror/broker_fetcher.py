@@ -7,8 +7,8 @@ its records a moment after they were written.
 """
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -373,6 +373,12 @@ class BrokerFetcher:
         partition, local = assignment.partition, assignment.partition.local
         is_empty = local.log.log_start == local.log.log_end
         now_ms = self._clock.now_ms()
+
+        def allows_skips(headers: Sequence[BatchHeader]) -> bool:
+            if not is_empty and not partition.tombstones.check_batches(fetch_offset, now_ms, headers):
+                return False
+            return partition.check_skips(fetch_offset, headers, is_from_leader=assignment.is_with_leader)
+
         self._logs.append(
             local,
             trim_overlap(partition, fetched.records),
@@ -380,7 +386,7 @@ class BrokerFetcher:
             fetch_offset=fetch_offset,
             high_watermark=fetched.high_watermark or 0,
             first_offset=partition.first_offset,
-            allows_skips=None if is_empty else partial(partition.tombstones.check_batches, fetch_offset, now_ms),
+            allows_skips=allows_skips,
             keeps_markers=partition.tombstones.keeps_markers(fetch_offset, now_ms),
             allows_early_commits=fetch_offset < partition.tombstones.unverified_to,
         )

@@ -96,6 +96,20 @@ class LeaderLog:
                 return False
         return True
 
+    async def find_epoch_start(self) -> int:
+        """Return the first offset of the current leader epoch, or the high watermark if the leader does not tell."""
+        epoch = self.partition.metadata.leader_epoch
+        if epoch == 0:
+            return 0
+        end = await self.leader.list_offset(self.partition, OffsetKind.HIGH_WATERMARK)
+        if epoch is None or end <= self.partition.local.log.log_end:
+            return end
+        fetched = await self.leader.probe(self.partition, end, 1, last_epoch=epoch - 1)
+        if fetched.error not in (ErrorCode.NONE, ErrorCode.OFFSET_OUT_OF_RANGE):
+            raise create_source_error(fetched.error)
+        previous_end = None if fetched.diverging_epoch is None else fetched.diverging_epoch.offset
+        return end if previous_end is None else previous_end
+
     async def _is_empty_response_final(self, offset: int) -> bool:
         """Return whether an empty response for an *offset* inside the log means that there is no batch.
 

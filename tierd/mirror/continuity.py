@@ -76,6 +76,7 @@ The modules
     record_match.py       compares two batches by their records, for servers that rewrite batches
     resume_check.py       calls this check, records unverified ranges, and runs the other checks before a fetch
     tombstone_window.py   one of those: whether compaction may have removed a tombstone before it was fetched
+    doubtful_backlog.py   another: whether a truncation may have discarded the records that compaction has kept
     partition_task.py     retries, stops or fetches
     overlap.py            handles a fetched batch that begins below the stored end
 """

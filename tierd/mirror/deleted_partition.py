@@ -42,14 +42,15 @@ def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int, n
         seen_to=0 if _was_being_added(partition, now_ms) else reported_end,
         is_confirmed=has_live_leader and was_idle and _was_followed_until(partition, missing_ms),
     )
+    unverified = _list_compacted_end(partition)
     partition.has_unknown_end = verdict.unverified_from is not None
     if verdict.gap is not None:
         first, stop = partition.start if partition.first_offset is None else partition.first_offset, verdict.gap[1]
         logs.append(partition.local, memoryview(b""), (), fetch_offset=stop, high_watermark=stop, first_offset=first)
-    if verdict.unverified_from is None:
-        return []
-    # After a truncation in the source, the history lacks its records from an earlier offset on.
-    return [partition.unverified(task.find_missing_offset(), None, UnverifiedReason.UNKNOWN_END)]
+    if verdict.unverified_from is not None:
+        # After a truncation in the source, the history lacks its records from an earlier offset on.
+        unverified.append(partition.unverified(task.find_missing_offset(), None, UnverifiedReason.UNKNOWN_END))
+    return unverified
 
 
 def list_abandoned_ends(name: str, refetch: PendingRefetch) -> list[UnverifiedOffsets]:
@@ -59,6 +60,13 @@ def list_abandoned_ends(name: str, refetch: PendingRefetch) -> list[UnverifiedOf
         UnverifiedOffsets(name, PartitionId(topic_id, number), start, None, UnverifiedReason.UNKNOWN_END)
         for number, start in enumerate(refetch.missing_offsets)
     ]
+
+
+def _list_compacted_end(partition: MirroredPartition) -> list[UnverifiedOffsets]:
+    """Return the doubtful offsets that the leader's log ended with, whose records another replica may have had."""
+    log_end = partition.local.log.log_end
+    stop = 0 if partition.doubtful is None else min(partition.doubtful.stop, partition.empty_to)
+    return [partition.unverified(log_end, stop, UnverifiedReason.CONTINUITY)] if log_end < stop else []
 
 
 def _was_being_added(partition: MirroredPartition, now_ms: int) -> bool:

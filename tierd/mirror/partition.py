@@ -1,10 +1,12 @@
 """One partition that a mirror fetches, and what the source has reported about it."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.errors import TierdError
 from tierd.broker.partitions.partition import Partition
 from tierd.kafka_client.source_cluster import FetchedPartition, PartitionMetadata, SourcePartition, error_name
+from tierd.mirror.doubtful_backlog import DoubtfulBacklog
 from tierd.mirror.tombstone_window import TombstoneWindow
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
@@ -49,6 +51,9 @@ class MirroredPartition:
     confirmed_log_start: int | None = None
     """The source's log start offset at that check, or at the last fetch since."""
     tombstones: TombstoneWindow = field(default_factory=TombstoneWindow)
+    doubtful: DoubtfulBacklog | None = None
+    doubtful_skip: int | None = None
+    """The offset in `doubtful` for which the log has refused a response since the last check."""
     log_start: int | None = None
     last_stable: int | None = None
     high_watermark: int | None = None
@@ -104,6 +109,16 @@ class MirroredPartition:
 
     def unverified(self, start: int, stop: int | None, reason: UnverifiedReason) -> UnverifiedOffsets:
         return UnverifiedOffsets(self.local.name.topic, self.local.id, start, stop, reason)
+
+    def check_skips(self, offset: int, headers: Sequence[BatchHeader], *, is_from_leader: bool) -> bool:
+        """Return whether the batches for *offset* may be appended as far as `doubtful` is concerned."""
+        if self.doubtful is None:
+            return True
+        trusted_epoch = self.doubtful.trusted_epoch
+        if is_from_leader and trusted_epoch is not None and trusted_epoch == self.metadata.leader_epoch:
+            return True
+        self.doubtful_skip = self.doubtful.find_skip(offset, headers)
+        return self.doubtful_skip is None
 
     def note_rewind(self) -> None:
         """Forget what was known about the end of the log, which has become shorter."""

@@ -16,6 +16,8 @@ unless the range is recorded. If it cannot be recorded, the check fails and is r
     5. If compaction has removed offsets that are still to be    TOMBSTONES: see tombstone_window.py.
        fetched, check that no tombstone and no transaction       TRANSACTION_END: the marker of a committed
        marker can have been among them.                          transaction may have been removed.
+    6. Check that no truncation can have discarded the records   CONTINUITY: see doubtful_backlog.py.
+       for which compaction has removed those offsets.
 
 The ranges of step 5 cover the *backlog*: the offsets from the fetch position to the source's last stable offset.
 """
@@ -30,6 +32,7 @@ from tierd.kafka_client.source_cluster import FetchPosition
 from tierd.mirror.archive_port import MirrorArchive
 from tierd.mirror.broker_fetcher import Stalled
 from tierd.mirror.continuity import ContinuityCheck
+from tierd.mirror.doubtful_backlog import DoubtfulBacklog, has_missed_election
 from tierd.mirror.partition import MirroredPartition, NotFetchable
 from tierd.mirror.start_offsets import StartOffsets
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
@@ -79,7 +82,12 @@ class ResumeCheck:
 
         await self._check_unknown_transactions()
         await self._check_compaction(position.offset, pause, started_ms)
+        await self._check_elections(position.offset, pause)
         return position
+
+    @property
+    def _is_first_check(self) -> bool:
+        return self.partition.confirmed_log_start is None and not self.partition.local.log.log_end
 
     async def _record(self, start: int, stop: int, reason: UnverifiedReason) -> None:
         await self.archive.record_unverified([self.partition.unverified(start, stop, reason)])
@@ -157,6 +165,9 @@ class ResumeCheck:
         if is_log_empty:
             if not compaction.is_possible:  # Whatever its backlog lacks was removed before the first fetch.
                 window.allow_skips_below(partition.last_stable or 0, started_ms)
+            elif self._is_first_check:
+                self.starts.state.first_ends[str(partition.local.id)] = partition.last_stable or 0
+                await self.starts.state.save()
             window.renew(retention_ms, self.clock.now_ms())
             return
 
@@ -220,3 +231,40 @@ class ResumeCheck:
         last_stable = self.partition.last_stable or 0
         await self._record(offset, last_stable, reason)
         self.partition.tombstones.unverified_to = last_stable
+
+    async def _check_elections(self, offset: int, pause: Stalled | OffsetsSkipped | None) -> None:
+        """Step 6, for a fetch at *offset*.
+
+        The doubtful offsets are saved before the check counts as passed, because no later one sees the same election.
+        """
+        partition, state = self.partition, self.starts.state
+        skip, partition.doubtful_skip = partition.doubtful_skip, None
+        if skip is not None and partition.doubtful is not None and isinstance(pause, OffsetsSkipped):
+            await self._record(skip, partition.doubtful.stop, UnverifiedReason.CONTINUITY)
+            await state.save_doubtful(partition, None)
+        if (doubtful := await self._find_doubtful(offset)) is not None and doubtful != partition.doubtful:
+            await state.save_doubtful(partition, doubtful)
+
+    async def _find_doubtful(self, offset: int) -> DoubtfulBacklog | None:
+        """Return the doubtful offsets from *offset* on, or None if this check adds nothing to them."""
+        partition = self.partition
+        epoch, tail = partition.metadata.leader_epoch, partition.current_tail
+        known_epoch = max(partition.confirmed_epoch, 0 if tail is None else tail.leader_epoch)
+        elections = 0 if epoch is None or self._is_first_check else epoch - known_epoch
+        pending = partition.doubtful if partition.doubtful is not None and offset < partition.doubtful.stop else None
+        has_compacted_end = offset < partition.empty_to
+        if has_compacted_end:
+            start = offset
+        elif pending is not None:
+            if elections <= 0 or epoch == pending.trusted_epoch:
+                return None
+            start = pending.start
+        elif has_missed_election(elections=elections, complete_ms=partition.complete_ms, now_ms=self.clock.now_ms()):
+            if not (await self.continuity.leader.describe_compaction(partition)).is_possible:
+                return None
+            start = max(offset, self.starts.state.first_ends.get(str(partition.local.id), 0))
+        else:
+            return None
+        stop = await self.continuity.leader_log.find_epoch_start()
+        is_only_election = elections == 1 and pending is None and not has_compacted_end
+        return DoubtfulBacklog(start, stop, epoch if is_only_election else None) if max(start, offset) < stop else None

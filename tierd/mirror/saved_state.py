@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
+from tierd.mirror.doubtful_backlog import DoubtfulBacklog
 from tierd.mirror.partition import MirroredPartition
 from tierd.storage.format.batch_header import encode_header, parse_header
 
@@ -55,6 +56,9 @@ class SavedState:
         """By the source's topic id. See `AwaitedTopics`."""
         self.earlier_topics: dict[str, bool] | None = document.get("earlier_topics")
         """See `StartOffsets`. None if the source's topics have not been listed."""
+        self.first_ends: dict[str, int] = document.get("first_ends", {})
+        """The source's last stable offset before the first fetch of each compacted partition. Any other has 0."""
+        self._doubtful = {key: DoubtfulBacklog(*fields) for key, fields in document.get("doubtful", {}).items()}
         self._tails: dict[str, str] = json.loads(self._saved[_TAILS_KEY])
         """The header of each partition's last batch. Idle partitions have it only in the bucket otherwise."""
         self._evidence: dict[str, list[int | None]] = json.loads(self._saved[_EVIDENCE_KEY])
@@ -78,13 +82,26 @@ class SavedState:
                 "refetches": self.refetches,
                 "awaited": self.awaited,
                 "earlier_topics": self.earlier_topics,
+                "first_ends": self.first_ends,
+                "doubtful": self._doubtful,
             }
             await self._put(_STATE_KEY, document)
             self._durable_saves = number
 
+    async def save_doubtful(self, partition: MirroredPartition, doubtful: DoubtfulBacklog | None) -> None:
+        """Durably change `MirroredPartition.doubtful`."""
+        key = str(partition.local.id)
+        if doubtful is None:
+            self._doubtful.pop(key, None)
+        else:
+            self._doubtful[key] = doubtful
+        await self.save()
+        partition.doubtful = doubtful
+
     def load_evidence(self, partition: MirroredPartition) -> None:
         """Give a new *partition* what the last run knew about the end of its log."""
         key = str(partition.local.id)
+        partition.doubtful = self._doubtful.get(key)
         if (raw := self._tails.get(key)) is not None:
             partition.tail = parse_header(bytes.fromhex(raw))
         epoch, log_start, log_end, since_ms = self._evidence.get(key, (None, None, None, None))
@@ -107,6 +124,8 @@ class SavedState:
         kept = set(local_parts)
         self._tails = {key: raw for key, raw in self._tails.items() if key in kept}
         self._evidence = {key: values for key, values in self._evidence.items() if key in kept}
+        self.first_ends = {key: offset for key, offset in self.first_ends.items() if key in kept}
+        self._doubtful = {key: doubtful for key, doubtful in self._doubtful.items() if key in kept}
         async with self._lock:
             await self._put(_TAILS_KEY, self._tails)
             await self._put(_EVIDENCE_KEY, self._evidence)

@@ -154,7 +154,7 @@ def _explain_wait(item: PartitionProgress) -> Waiting | None:
     if item.compacted_from is not None:
         detail = (
             f"compaction has removed the offsets from {item.compacted_from} on from the leader, but another replica "
-            "may have their records; make that the leader, or else give them up by producing to the partition"
+            "may have their records; make that the leader, or else produce to the partition to pass them as unverified"
         )
         return Waiting(WaitReason.SOURCE, detail)
     return None

@@ -51,6 +51,10 @@ class Case:
         for broker in self.cluster.brokers:
             self.cluster.clean(partition, broker, segment_bytes=2**30)
 
+    def elect(self, partition):
+        self.cluster.elect(partition, min(partition.state.in_sync - {partition.state.leader}))
+        self._scenario.replicate()
+
     def expire(self, partition):
         for broker in self.cluster.brokers:
             self.cluster.apply_retention(partition, broker, partition.leader.end)
@@ -83,6 +87,30 @@ def keeps_a_tombstone_through_an_outage(case):
 
 def removes_a_tombstone_in_an_outage(case):
     _delete_key_in_an_outage(case, 120_000)
+
+
+def _elect_and_compact(case, partition, elections):
+    for _ in range(elections):
+        case.produce(partition, b"b")
+        case.elect(partition)
+    case.produce(partition, b"b")
+    case.produce(partition, b"c")
+    case.clean(partition)
+
+
+def elects_and_compacts_before_the_first_start(case):
+    _elect_and_compact(case, case.create(is_compacted=True), 3)
+    case.start()
+
+
+def elects_once_and_compacts_in_an_outage(case):
+    case.cluster.delete_retention_ms = 86_400_000
+    partition = case.create(is_compacted=True)
+    case.start()
+    case.stop()
+    _elect_and_compact(case, partition, 1)
+    case.wait(_OUTAGE_S)
+    case.start()
 
 
 def deletes_an_idle_topic(case):
@@ -118,6 +146,8 @@ def expires_a_new_topic_in_an_outage(case):
 EXPECTED = {
     keeps_a_tombstone_through_an_outage: set(),
     removes_a_tombstone_in_an_outage: {("tombstones", 1, 4)},
+    elects_and_compacts_before_the_first_start: set(),
+    elects_once_and_compacts_in_an_outage: set(),
     deletes_an_idle_topic: set(),
     deletes_a_topic_in_an_outage: {("unknown end", 1, math.inf)},
     expires_records_before_the_first_start: set(),

@@ -30,10 +30,12 @@ class Case(Scenario):
     By default, each of Kafka's segments has one batch.
     """
 
-    def __init__(self, rng, root, *, is_compacted=False, imported_batches=0):
+    def __init__(self, rng, root, *, is_compacted=False, imported_batches=0, delete_retention_ms=None):
         self._is_compacted = is_compacted
         super().__init__(rng, root, brokers=2)
         self._slow_kafka_rate = 0
+        if delete_retention_ms is not None:
+            self.cluster.delete_retention_ms = delete_retention_ms
         self.old, self.new = sorted(self.nodes, key=lambda node: node.broker.id != self.partition.state.leader)
         if imported_batches:
             self.produce(imported_batches)
@@ -576,6 +578,46 @@ def leader_rewrites_a_corrupt_topic_file(rng, root):
     assert case.old.command("verify")[0] == 0
 
 
+def watch_misses_a_discarded_later_value(rng, root, *, stopped, kept="x", ends_with_hole=False):
+    """The leader compacts "x" in favor of a value that an unclean election discards, and then leads again.
+
+    The other replica still has the record. The archive must get it, or report its offset.
+    """
+    case = Case(rng, root, is_compacted=True, delete_retention_ms=86_400_000)
+    cluster, partition, first = case.cluster, case.partition, case.old.broker.id
+
+    def produce(keys, roll_bytes=1):
+        for key in keys:
+            cluster.produce(partition, [key.encode()], roll_bytes=roll_bytes)
+            for follower in [*partition.state.in_sync] * 2:
+                cluster.fetch(partition, follower, roll_bytes=1)
+        case.ledger.follow_cluster()
+        kernel.sleep(15)
+
+    kernel.sleep(15)
+    for name in stopped:
+        getattr(case, name).crash()
+    produce(kept)
+    case.stall_follower()
+    produce("xy")
+    cluster.clean(partition, first, segment_bytes=2**20)
+    kernel.sleep(15)
+    case.elect()
+    for _ in range(2):
+        cluster.fetch(partition, first)
+    kernel.sleep(15)
+    cluster.elect(partition, first)
+    produce("" if ends_with_hole else "zv")
+    for name in stopped:
+        case.start(getattr(case, name))
+    kernel.sleep(15)
+    produce("z" if ends_with_hole else "", roll_bytes=2**20)
+    case.archive(case.old)
+    offsets = [offset for _, _, offset in readers.cat(case.bucket, ["t"]).records]
+    found = [(row["reason"], row["start"], row["stop"]) for row in readers.verify(case.bucket)["unverified"]]
+    assert found == ([] if 2 in offsets else [("continuity", 2, 3)]), (offsets, found)
+
+
 def change_routinely(cluster, partition, produce, *, elects):
     """Elect another replica cleanly or not at all, and write. Then compact, or expire what is archived.
 
@@ -608,6 +650,15 @@ def watch_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "watch_pins_a_discarded_later_value": partial(watch_misses_a_discarded_later_value, stopped=()),
+    "watch_misses_a_discarded_later_value": partial(watch_misses_a_discarded_later_value, stopped=("old", "new")),
+    "watch_leader_misses_a_discarded_later_value": partial(watch_misses_a_discarded_later_value, stopped=("old",)),
+    "watch_passes_a_compacted_end": partial(
+        watch_misses_a_discarded_later_value, stopped=("old", "new"), ends_with_hole=True
+    ),
+    "watch_misses_a_hole_before_a_truncation": partial(
+        watch_misses_a_discarded_later_value, stopped=("old", "new"), kept="xw"
+    ),
     "takeover_is_overtaken_by_another_election": takeover_is_overtaken_by_another_election,
     "manifest_arrives_during_a_takeover": manifest_arrives_during_a_takeover,
     "watch_has_no_false_alarm_from_retention": partial(watch_has_no_false_alarm, is_compacted=False),

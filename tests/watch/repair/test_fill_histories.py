@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kit.harnesses.truncation import lose_disk, read_topics, values
-from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverified, settle, write
+from kit.harnesses.watch_findings import compact, expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import create_fleet
 from tierd.remote.metadata.node_reports import put_node
@@ -70,6 +70,37 @@ async def leave_gap(old, new, leader):
     lead(leader)
     await leader.start()
     assert list_gaps(leader) == [("orders", 0, 2, 8)]
+
+
+@pytest.mark.parametrize(("removed", "expected"), [(3, [("orders", 0, 3, 4, "continuity")]), (6, [])])
+def test_gap_is_filled_from_a_replica_that_was_compacted_around_an_election(tmp_path, removed, expected):
+    """Epoch 1 begins at offset 5. The replica may have been truncated there, after its cleaner had run."""
+
+    async def run():
+        async with fleet(tmp_path, 2) as (leader, follower):
+            for node in (follower, leader):
+                node.options["compacted"] = True
+                node.cluster.settings |= {"compacted": True, "delete_retention_ms": 86_400_000}
+            await leader.start()
+            await settle(leader)
+            assert await leader.recovery_point_ms()
+            await leader.stop()
+            for node in (follower, leader):
+                write(node.replica, 3)
+                node.replica.elect()
+                write(node.replica, 3, 2)
+            compact(follower.replica, 2 if removed < 5 else 5, {removed})
+            await pin_and_remove(follower)
+            expire(leader.replica, 8)
+            lead(leader)
+            await leader.start()
+            known = list_unverified(leader)
+            await follower.start()
+            await settle(follower, leader)
+            assert not list_gaps(leader)
+            assert [item for item in list_unverified(leader) if item not in known] == expected
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("first", ["old", "new"])

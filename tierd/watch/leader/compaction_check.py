@@ -5,6 +5,9 @@ the cleaning that removes the key's earlier values.
 
 If that setting was lowered and raised again during an outage, the only evidence is the delete horizon of a tombstone or
 marker that was cleaned in between and remains. Kafka writes those since 3.1.
+
+It also finds those at which the cleaner may have removed a record in favor of one that a truncation has discarded.
+tierd/mirror/doubtful_backlog.py explains that loss, of which the log shows only that elections have followed.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,6 +20,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.node_reports import read_recovery_points
+from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import SegmentView
@@ -58,8 +62,7 @@ class CompactionCheck:
         *oldest* is the partition's first segment in the bucket. *is_end* states that nothing after the start of *span*
         is archived. Raises RemoteUnavailable, OSError.
         """
-        holes = [hole for segment in segments for hole in _find_holes(directory, segment, span)]
-        if not holes:
+        if (skipped := find_skipped(directory, segments, span)) is None:
             return None
         point_ms = self._read_recovery_point_ms() if is_end else 0
         headers = (header for segment in segments for header in _read_headers(directory, segment, span))
@@ -67,7 +70,7 @@ class CompactionCheck:
         retentions_ms = [self.kafka_log.find_retention_ms(uncleaned_ms)]
         if not self._may_have_lost_tombstone(uncleaned_ms, retentions_ms, self._list_horizons(headers, point_ms)):
             return None
-        return min(start for start, _ in holes), max(stop for _, stop in holes)
+        return skipped
 
     def _list_horizons(self, headers: Iterable[BatchHeader], point_ms: int) -> Iterator[DeleteHorizon]:
         """The batches postdate *point_ms*."""
@@ -86,6 +89,20 @@ class CompactionCheck:
             with suppress(NotFound):
                 return self.bucket.store.head(oldest.manifest_key).modified_ms
         return 0
+
+
+def find_truncation_limit(epochs: Sequence[EpochStart]) -> int:
+    """Return the offset below which records may have been followed by a truncation of the leader with these *epochs*.
+
+    Only followers are truncated, so that needs another epoch between that of the records and the current one.
+    """
+    return next((entry.start for entry in epochs if entry.epoch >= epochs[-1].epoch - 1), 0)
+
+
+def find_skipped(directory: Path, segments: Iterable[SegmentView], span: Span) -> Span | None:
+    """Return the part of *span* in which the pinned *segments* lack records. Raises OSError."""
+    holes = [hole for segment in segments for hole in _find_holes(directory, segment, span)]
+    return (min(start for start, _ in holes), max(stop for _, stop in holes)) if holes else None
 
 
 def _read_headers(directory: Path, segment: SegmentView, span: Span) -> Iterator[BatchHeader]:

@@ -192,6 +192,7 @@ class UploadViewBuilder:
                     await self.checks.check_continuity(uploadable, end, held_from)
                     self._is_continuity_checked = True
                 await self.checks.check_compaction(uploadable, tail.prefixes, end, kafka_log)
+                await self.checks.check_discarded_values(uploadable, tail.prefixes, end, kafka_log)
             if is_repartition_topic(replica.name.topic):
                 context.purges.source_starts[replica.id] = ends.log_start
             if held_from > end and not context.purges.delays_skip(replica.name.topic, replica.id, (end, held_from)):

@@ -2,12 +2,14 @@
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.base.grace_period import GRACE_MS
 from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head
 from tierd.remote.metadata.node_reports import read_nodes, read_recovery_points
 from tierd.remote.segment.manifest import EpochStart
@@ -18,7 +20,7 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.tiering.upload.log_boundaries import read_log_end
-from tierd.watch.leader.compaction_check import CompactionCheck
+from tierd.watch.leader.compaction_check import CompactionCheck, find_skipped, find_truncation_limit
 from tierd.watch.leader.displaced_records import DisplacedRecords
 from tierd.watch.leader.leader_takeover import DivergedSegment
 from tierd.watch.log_dirs.kafka_checkpoints import read_cleaned_end, read_last_produced_ms, stat_snapshot_ms
@@ -49,6 +51,8 @@ class UploadChecks:
     """If pins are left from an earlier run, a time before which none was made."""
     _checked: set[SegmentView] | None = None
     """The closed segments that `check_compaction` has seen, or None before its first call."""
+    _checked_spans: set[Span] = field(default_factory=set)
+    """The parts of segments that `check_discarded_values` has seen."""
 
     # --- elections that Kafka's retention has hidden -----------------------------------------------------------------
     async def check_continuity(self, pinned: PinnedSegments, end: int, next_offset: int) -> None:
@@ -219,6 +223,27 @@ class UploadChecks:
                 if (span := await context.blocking(find)) is not None:
                     await context.unverified.record(self.replica.name.topic, part, *span, UnverifiedReason.TOMBSTONES)
         self._checked = set(pinned.closed)
+
+    async def check_discarded_values(
+        self, pinned: PinnedSegments, prefixes: Sequence[SegmentView], end: int, kafka_log: KafkaLog
+    ) -> None:
+        """Record the offsets from *end* on that compaction has removed before they were pinned, if a truncation may
+        have discarded the records that replaced theirs. Call this before any of the segments is uploaded.
+
+        Until the partition has a recovery point, its log is taken as it is: an old one has many such offsets.
+        """
+        if not kafka_log.may_be_compacted or (stop := find_truncation_limit(self.epochs)) <= end:
+            return
+        spans = {(item.base, min(item.next_base, stop)): item for item in (*pinned.closed, *prefixes)}
+        new = [segment for span, segment in spans.items() if span not in self._checked_spans and segment.base < stop]
+        if new and (skipped := await asyncio.to_thread(find_skipped, pinned.directory, new, (end, stop))):
+            bucket, part = self.context.bucket, self.replica.id
+            seen_ms = self.history.last_time_at(part, skipped[0])
+            has_kept_up = seen_ms is not None and self.context.clock.monotonic_ms() - seen_ms < GRACE_MS
+            read_points = partial(read_recovery_points, bucket.store, bucket.keys)
+            if not has_kept_up and part in await self.context.blocking(read_points):
+                await self._record_continuity(*skipped)
+        self._checked_spans.update(spans)
 
     async def _was_cleaned_after(self, pinned: PinnedSegments, end: int) -> bool:
         has_backlog = bool(pinned.closed) and pinned.closed[-1].next_base > end

@@ -29,6 +29,7 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, read_head, update_head
+from tierd.remote.metadata.node_reports import read_recovery_points
 from tierd.remote.object_keys import SegmentName
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
@@ -46,7 +47,7 @@ from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.bucket_owner_check import require_unclaimed
-from tierd.watch.leader.compaction_check import CompactionCheck
+from tierd.watch.leader.compaction_check import CompactionCheck, find_skipped
 from tierd.watch.leader.due_uploads import build_view, segment_spanning
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
@@ -171,6 +172,17 @@ class GapFiller:
         if removed is not None:
             self._store_unverified(removed, UnverifiedReason.TOMBSTONES)
 
+    def _check_discarded_values(self, head: Head, pinned: PinnedSegments, span: Span) -> None:
+        """Like `UploadChecks.check_discarded_values`. A follower can have been truncated by the last election too."""
+        if not self.kafka_log.may_be_compacted:
+            return
+        epochs = (*head.lineage, *read_epochs(pinned.directory))  # retention can have raised an epoch's start in either
+        last_start = min(epochs, key=lambda entry: (-entry.epoch, entry.start)).start if epochs else 0
+        skipped = find_skipped(pinned.directory, pinned.closed, (span[0], min(span[1], last_start)))
+        bucket = self.context.bucket
+        if skipped is not None and self.part in read_recovery_points(bucket.store, bucket.keys):
+            self._store_unverified(skipped, UnverifiedReason.CONTINUITY)
+
     def _store_unverified(self, span: Span, reason: UnverifiedReason) -> None:
         self.context.unverified.store_now(UnverifiedOffsets(self.name.topic, self.part, *span, reason))
 
@@ -182,6 +194,7 @@ class GapFiller:
         entries: list[HeadEntry] = []
         for piece in self._trimmed_segments(pinned, span):
             self._check_compaction(head, pinned, archived, (piece.base, piece.next_base))
+            self._check_discarded_values(head, pinned, (piece.base, piece.next_base))
             entries.append(self._upload(pinned.directory, piece, head, entries))
             self.on_copied(entries[-1].size_bytes)
             if is_batch_full([entry.size_bytes for entry in entries]):

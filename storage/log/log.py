@@ -377,8 +377,11 @@ class Log:
                 continue
             except (FileNotFoundError, CorruptFile):
                 at = self._segments.find(first)
-                if self.check_files(self._segments.closed[at : at + _CHECKED_AFTER_ERROR]):
+                suspects = self._segments.closed[at : at + _CHECKED_AFTER_ERROR]
+                if self.check_files(suspects):
                     continue
+                for segment in suspects:  # An open descriptor would keep the damage after the file is replaced.
+                    segment.handle.drop()
                 raise
             if found.length or last == stop:
                 return found

@@ -2,9 +2,11 @@
 
 import asyncio
 import errno
+import os
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -18,6 +20,7 @@ from kit.harnesses.daemon_ops import until
 from tierd.archive.verify.last_failure import VerifyFailure, record_failure
 from tierd.base.clock import SystemClock
 from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable
+from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.listeners import Endpoint, Tls
@@ -178,6 +181,95 @@ def test_corrupt_remote_data_is_reported_until_a_read_succeeds(
     assert counted["unreadable"] == 1
     assert client.fetch("t", 0).records
     assert reports(broker)[0] == []
+
+
+def list_unreadable(broker: RunningBroker, clock: FakeClock) -> list[str]:
+    """Return the details of the problems `unreadable` a minute later."""
+    clock.advance(60_000)
+    broker.run(broker.broker.unreadable_monitor.step())
+    problems = broker.call(lambda: list_problems(broker.partitions))
+    return [problem.detail for problem in problems if problem.kind == "unreadable"]
+
+
+def corrupt(where: str) -> Any:
+    return lambda text: CorruptFile(where, 7, text)
+
+
+@pytest.mark.parametrize("error", [corrupt("an object"), RemoteUnavailable, Archived])
+def test_corrupt_remote_data_is_reported_until_it_is_repaired(
+    broker: RunningBroker, client: Client, tier: FileTier, clock: FakeClock, error: Any
+) -> None:
+    tiered_log(broker, client)
+    tier.error = corrupt("an object")
+    assert client.fetch("t", 0).error_code == 56
+    tier.error = error
+    assert list_unreadable(broker, clock)
+    reads = tier.reads
+    broker.run(broker.broker.unreadable_monitor.step())
+    tier.error = None
+    assert (tier.reads, [row["kind"] for row in reports(broker)[0]]) == (reads, ["unreadable"])
+    assert not list_unreadable(broker, clock)
+    assert tier.open_slices == 0
+
+
+def test_repair_of_one_object_does_not_hide_another(broker: RunningBroker, client: Client, tier: FileTier) -> None:
+    tiered_log(broker, client)
+    for offset in (0, 6):
+        tier.error = corrupt(f"object {offset}")
+        assert client.fetch("t", offset).error_code == 56
+    tier.error = None
+    assert client.fetch("t", 6).records
+    assert [row["detail"][:18] for row in reports(broker)[0]] == ["offset 0: object 0"]
+
+
+def test_read_without_the_transaction_index_does_not_vouch_for_it(
+    broker: RunningBroker, client: Client, tier: FileTier
+) -> None:
+    tiered_log(broker, client)
+    tier.error = corrupt("an index")
+    assert client.fetch("t", 0, isolation_level=1).error_code == 56
+    tier.error = None
+    assert client.fetch("t", 0).records
+    assert [row["kind"] for row in reports(broker)[0]] == ["unreadable"]
+
+
+@pytest.mark.parametrize("remedy", ["repair", "replace", "evict"])
+def test_corrupt_local_file_is_reported_until_it_is_repaired_or_evicted(
+    broker: RunningBroker, client: Client, tier: FileTier, clock: FakeClock, remedy: str
+) -> None:
+    client.create("t")
+    for _ in range(3):
+        client.produce("t", batch(3))
+    log = broker.log("t")
+    broker.call(log.roll)
+    broker.call(lambda: tier.hold(log, 9))
+    with (log.directory / f"{0:020}.log").open("r+b", buffering=0) as file:
+        intact = file.read()
+        os.pwrite(file.fileno(), bytes(12), 0)
+        assert client.fetch("t", 4).error_code == 56
+        assert list_unreadable(broker, clock)
+        if remedy == "repair":
+            os.pwrite(file.fileno(), intact, 0)
+        elif remedy == "replace":
+            (log.directory.parent / "backup").write_bytes(intact)
+            (log.directory.parent / "backup").replace(file.name)
+        else:
+            broker.copy_and_evict("t", 9)
+    assert not list_unreadable(broker, clock)
+
+
+def test_partition_whose_state_is_unreadable_is_reported_until_it_can_be_read(
+    broker: RunningBroker, client: Client, tier: FileTier, clock: FakeClock
+) -> None:
+    client.create("t")
+    partition = broker.partitions.get("t", 0)
+    assert partition is not None
+    with patch.object(type(partition.log), "view", side_effect=CorruptFile("an index", 0, "too short")):
+        broker.call(lambda: partition.notify_tierer(tier))
+        assert list_unreadable(broker, clock)
+    tier.views.clear()
+    assert not list_unreadable(broker, clock)
+    assert tier.views
 
 
 def test_written_partition_that_the_tierer_has_not_loaded_is_not_blocked(

@@ -5,7 +5,7 @@ from functools import partial
 from itertools import count
 from unittest.mock import patch
 
-from simulation import thresholds
+from simulation import readers, thresholds
 from simulation.kernel import kernel
 from simulation.own_scenario import list_quarantined
 from simulation.own_wal_scenario import Scenario
@@ -113,6 +113,41 @@ def wal_has_the_only_copy_of_evicted_segments(case):
     kernel.sleep(30)
     assert case.a.command("gaps", "list")[1] == []
     case.ledger.check(partial(recoveries.consume, case.a, ["group"], INPUT))
+
+
+def _read_a_corrupt_segment(case, remedy, *, is_in_wal):
+    """The problem outlasts the consumer, and ends with *remedy* although no consumer returns."""
+
+    def is_reported_later():
+        kernel.sleep(150)
+        return "unreadable" in [row["kind"] for row in case.a.command("status")[1]["problems"]]
+
+    if is_in_wal:
+        case.clients.produce(case.a, _PLAIN)  # holds the WAL objects
+    for _ in range(3):
+        case.clients.produce(case.a, _OTHER)
+        kernel.sleep(5)
+    case.await_cut(case.a)
+    kernel.sleep(0 if is_in_wal else 150)
+    case.a.command("evict")
+    store, key = case.bucket.store, min(key for key in case.bucket.keys(".log") if key.startswith(_OTHER[0]))
+    raw, metadata = store.get(key), store.head(key).metadata
+    store.delete([key])
+    store.keep(key, raw[:-1] + bytes([raw[-1] ^ 1]), metadata)
+    case.ledger.monitor.note_deleted_segments()
+    readers.fetch(case.a, {_OTHER[0]: 1})
+    assert is_in_wal or is_reported_later()
+    assert case.a.command(*remedy)[0] in (0, 1)
+    assert not is_reported_later()
+    assert not case.a.command("status")[1]["problems"]
+
+
+def wal_rebuilds_an_unreadable_segment(case):
+    _read_a_corrupt_segment(case, ("verify", "--deep", "--heal"), is_in_wal=True)
+
+
+def wal_lacks_an_unreadable_segment_that_is_given_up(case):
+    _read_a_corrupt_segment(case, ("gaps", "accept", _OTHER[0], "--why", "simulated"), is_in_wal=False)
 
 
 def wal_is_delayed_while_a_transaction_is_in_a_segment(case):

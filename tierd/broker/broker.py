@@ -12,6 +12,7 @@ from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
 from tierd.broker.handler_table import build_handlers
 from tierd.broker.maintenance.file_monitor import FileMonitor
+from tierd.broker.maintenance.unreadable_monitor import UnreadableMonitor
 from tierd.broker.monitoring.login import LoginState
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.monitoring.status import build_status
@@ -60,6 +61,7 @@ class Broker:
         self.topics, self.moves, self.housekeeping = parts.topics, parts.moves, parts.housekeeping
         self.wal = parts.wal
         self.file_monitor = FileMonitor(partitions, tier)
+        self.unreadable_monitor = UnreadableMonitor(partitions, tier)
         self.listeners = Listeners(settings, parts.users, clock, parts.counters, parts.audit)
         self.housekeeping_task: asyncio.Task[None] | None = None
         """Ends when the broker stops, or with an error that must terminate the daemon."""
@@ -101,6 +103,7 @@ class Broker:
             *parts.exports,
             parts.log_cleaner,
             self.file_monitor,
+            self.unreadable_monitor,
             self.wal,
         ):
             if service is not None:
@@ -120,6 +123,11 @@ class Broker:
         """Wait for a stopped background task to exit. Its done callback has already reported any error."""
         if service in self._background:
             await asyncio.wait({self._background[service]})
+
+    async def _cancel(self, service: _Service) -> None:
+        if service in self._background:
+            self._background[service].cancel()
+            await self._join(service)
 
     def _read_failed(self, error: ReadFailed) -> None:
         for data_dir in self.partitions.data_dirs:
@@ -157,6 +165,7 @@ class Broker:
         await parts.quotas.close()
         await self.commits.close()
         await parts.delete_records.close()
+        await self._cancel(self.unreadable_monitor)
         if parts.remote_reads is not None:
             await parts.remote_reads.close()
         await self.stop_compaction()
@@ -181,17 +190,14 @@ class Broker:
         """Cancel the backups of group offsets, ACLs and quotas, so that an unresponsive bucket cannot delay
         shutdown."""
         for export in self.components.exports:
-            if export in self._background:
-                self._background[export].cancel()
-                await self._join(export)
+            await self._cancel(export)
 
     async def _stop_wal(self, *, quick: bool) -> None:
         if self.wal is None or self.wal not in self._background:
             return
         if not quick:
             await self.wal.write_last_cut()
-        self._background[self.wal].cancel()
-        await self._join(self.wal)
+        await self._cancel(self.wal)
 
     async def stop_moves(self) -> None:
         """Stop the log directory moves. Unfinished ones restart at the next startup."""

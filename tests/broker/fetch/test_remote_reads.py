@@ -12,6 +12,7 @@ from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable, TierdErr
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.common.counters import Counters
 from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest
+from tierd.broker.partitions.corrupt_reads import CorruptReads
 from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
@@ -55,7 +56,8 @@ def test_repeated_failures_are_logged_at_powers_of_two(error: TierdError, caplog
 
     asyncio.run(run())
     assert counters.remote_reads_failed == 10
-    assert partition.unreadable == ((5, str(error)) if isinstance(error, CorruptFile) else None)
+    found = [(read.offset, read.detail) for read in partition.corrupt_reads]
+    assert found == ([(5, str(error))] if isinstance(error, CorruptFile) else [])
     assert (partition.frozen_read is not None) == isinstance(error, Archived)
 
 
@@ -65,7 +67,9 @@ class FakePartition:
     id = PART
     log = SimpleNamespace(local_start=700)
     unanswered_reads = frozen_read = None
-    unreadable: tuple[int, str] | None = None
+
+    def __init__(self) -> None:
+        self.corrupt_reads = CorruptReads()
 
 
 class GatedTier:

@@ -11,8 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from tierd.base.errors import TierdError
-from tierd.base.offset_ranges import uncovered
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.broker.fetch.remote_reads import RemoteRead, RemoteReadManager, RemoteReadRequest, add_local_aborts
 from tierd.broker.fetch.session import CachedPartition, FetchSession, TopicRequests
 from tierd.broker.fetch.session_cache import FetchContext
@@ -231,14 +230,19 @@ class PartitionReader:
             state.failed = True
             return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
         except (TierdError, OSError) as error:
-            return self._read_error(state, partition, want, error)
+            return self._read_error(state, partition, want, committed, error)
         return self._include(state, slot, partition, want, committed, records)
 
     def _read_error(
-        self, state: ReadPass, partition: Partition, want: FetchPartition, error: TierdError | OSError
+        self, state: ReadPass, partition: Partition, want: FetchPartition, committed: bool, error: TierdError | OSError
     ) -> PartitionFetched:
         state.failed = True
-        code = self._partitions.handle_error(partition, error, "local read failed", at=want.offset)
+        if isinstance(error, CorruptFile):
+            max_bytes = min(want.max_bytes, state.remaining_bytes)
+            partition.corrupt_reads.add(
+                error, offset=want.offset, max_bytes=max_bytes, committed=committed, is_remote=False
+            )
+        code = self._partitions.handle_error(partition, error, "local read failed")
         return PartitionFetched(want.partition, code)
 
     def _include(
@@ -321,7 +325,7 @@ class PartitionReader:
         records = read.records.share(read.records.records)
         if records.length == 0:
             records.release()
-            if _has_hole(partition, want.offset, read.request.stop):
+            if partition.has_remote_hole(want.offset, read.request.stop):
                 state.failed = True
                 return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
             # Compaction or a gap has left no records in this range. What follows may have been evicted meanwhile.
@@ -336,20 +340,11 @@ class PartitionReader:
                 return _row(partition, want, committed, None)
             except (TierdError, OSError) as error:
                 records.release()
-                return self._read_error(state, partition, want, error)
+                return self._read_error(state, partition, want, committed, error)
         return self._include_remote(state, slot, partition, want, committed, records)
 
 
 _EMPTY = PartitionFetched(-1)
-
-
-def _has_hole(partition: Partition, start: int, stop: int) -> bool:
-    """Return whether some of the evicted offsets [start, stop), which have no records, are missing from the bucket."""
-    remote = partition.remote
-    if partition.archived or remote is None:
-        return False
-    intact = uncovered(remote.lost, 0, remote.copied_to or 0)
-    return bool(uncovered([*intact, *remote.accepted, *remote.never_uploaded, *partition.log.gaps], start, stop))
 
 
 def _is_usable(read: RemoteRead, max_bytes: int) -> bool:

@@ -241,7 +241,9 @@ class RemoteReadManager:
             raise
         except CorruptFile as error:
             partition.unanswered_reads = None
-            partition.unreadable = (want.offset, str(error))
+            partition.corrupt_reads.add(
+                error, offset=want.offset, max_bytes=want.max_bytes, committed=want.committed, is_remote=True
+            )
             self._record_failure(want, logging.ERROR, "remote data is corrupt", error)
             raise
         except Archived as error:  # Affects only this segment, which may be restored later.
@@ -254,8 +256,8 @@ class RemoteReadManager:
             self._record_failure(want, logging.ERROR, "remote read failed", error)
             raise
         partition.unanswered_reads = None
-        if partition.unreadable is not None and partition.unreadable[0] == want.offset:
-            partition.unreadable = None
+        if partition.corrupt_reads and slice_.length:
+            partition.corrupt_reads.note_remote_success(want.offset, committed=want.committed)
         if partition.frozen_read is not None and partition.frozen_read.offset == want.offset:
             partition.frozen_read = None
         self._failure_log.well((partition.id, want.offset))

@@ -76,8 +76,10 @@ def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -
 def _runtime_problems(partition: Partition, now_ms: int) -> Iterator[tuple[ProblemKind, str]]:
     """Yield the problems that only a running daemon knows."""
     local_log = partition.log
-    if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
-        yield ProblemKind.UNREADABLE, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}"
+    if partition.view_error is not None:
+        yield ProblemKind.UNREADABLE, f"offset {local_log.log_start}: {partition.view_error}"
+    elif partition.corrupt_reads and (read := partition.corrupt_reads.find_first(local_log.log_start)) is not None:
+        yield ProblemKind.UNREADABLE, f"offset {read.offset}: {read.detail}"
     frozen = partition.frozen_read
     if frozen is not None and frozen.offset >= local_log.log_start and frozen.is_recent(now_ms):
         yield ProblemKind.FROZEN, f"offset {frozen.offset}: {frozen.detail}"

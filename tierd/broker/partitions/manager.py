@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import Clock
-from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError
+from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.broker.common.error_codes import error_code_for
 from tierd.broker.common.ports import RemoteTier
@@ -472,13 +472,9 @@ class PartitionManager:
         if directory is not None:
             directory.health.note(error)
 
-    def handle_error(
-        self, partition: Partition, error: TierdError | OSError, event: str, *, at: int | None = None
-    ) -> ErrorCode:
-        """Log *error* as *event*, check for disk failure, and return the error code. *at* is the offset being read."""
+    def handle_error(self, partition: Partition, error: TierdError | OSError, event: str) -> ErrorCode:
+        """Log *error* as *event*, check for disk failure, and return the error code."""
         log.error(event, extra={"partition": str(partition), "why": str(error)})
-        if at is not None and isinstance(error, CorruptFile):
-            partition.unreadable = (at, str(error))
         self.check_disk_error(partition, error)
         return error_code_for(error)
 

@@ -8,8 +8,10 @@ from typing import Protocol
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.offset_ranges import uncovered
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.partitions.corrupt_reads import CorruptReads
 from tierd.broker.partitions.frozen_read import FrozenRead
 from tierd.broker.partitions.unanswered_reads import UnansweredReads
 from tierd.remote.status.views import RemotePartition
@@ -42,6 +44,7 @@ class Partition:
         "archived",
         "are_uploads_held",
         "changes",
+        "corrupt_reads",
         "deleted",
         "fetched_end",
         "frozen_read",
@@ -58,7 +61,7 @@ class Partition:
         "source_start",
         "unanswered_reads",
         "unpublished_start",
-        "unreadable",
+        "view_error",
         "was_remote_read_slow",
     )
 
@@ -75,8 +78,9 @@ class Partition:
         """Whether the last remote read took longer than a fetch with local records would wait for it."""
         self.unpublished_start: int | None = None
         """A log start offset set by DeleteRecords that is not yet in the head in the bucket."""
-        self.unreadable: tuple[int, str] | None = None
-        """The offset and reason of the last read, local or remote, that found unreadable data."""
+        self.corrupt_reads = CorruptReads()
+        self.view_error: str | None = None
+        """Why the last `notify_tierer` could not read the partition's state."""
         self.frozen_read: FrozenRead | None = None
         """The last remote read that reached an archive storage class, unless its offset has been read since."""
         self.load_errors: tuple[str, ...] = ()
@@ -183,9 +187,10 @@ class Partition:
         try:
             self._reported = self.log.view()
         except (CorruptFile, OSError) as error:
-            self.unreadable = (self.log.log_start, str(error))
+            self.view_error = str(error)
             log.error("cannot read partition", extra={"partition": str(self), "why": str(error)})
             return
+        self.view_error = None
         tier.partition_changed(replace(self._reported, cleaning=True) if self.are_uploads_held else self._reported)
 
     @property
@@ -214,6 +219,14 @@ class Partition:
         local_limit = settings.local_retention_bytes
         may_evict = local_limit is not None and bool(self._reported.closed) and self.log.size_bytes > local_limit
         return may_evict or settings.retention_bytes is not None
+
+    def has_remote_hole(self, start: int, stop: int) -> bool:
+        """Return whether the bucket has lost some of the evicted offsets [start, stop), which have no records."""
+        remote = self.remote
+        if self.archived or remote is None:
+            return False
+        intact = uncovered(remote.lost, 0, remote.copied_to or 0)
+        return bool(uncovered([*intact, *remote.accepted, *remote.never_uploaded, *self.log.gaps], start, stop))
 
     def is_remote_unavailable(self, now_ms: int) -> bool:
         """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""

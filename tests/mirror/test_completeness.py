@@ -602,6 +602,25 @@ def read_sample_ms(mirror):
     return time_ms
 
 
+@pytest.mark.parametrize("step_ms", [10_000, 365 * 86_400_000])
+def test_clock_that_is_set_back_does_not_advance_the_point_of_a_stalled_partition(source, start, step_ms):
+    logs = source.create("t")
+    fill(logs[0], 1)
+    mirror = start()
+    mirror.advance()
+
+    async def stall(*_):
+        await asyncio.Event().wait()
+
+    source.fetch = stall
+    mirror.advance()
+    mirror.clock.step_wall(-step_ms)
+    appended_ms = mirror.clock.now_ms()
+    fill(logs[0], 1)
+    mirror.advance(30)
+    assert mirror.mirror.progress().listed_ms > appended_ms >= read_sample_ms(mirror)
+
+
 def test_mirror_leaves_a_metadata_server_that_the_other_brokers_do_not_list(source, start):
     source.create("t")
     mirror = start()

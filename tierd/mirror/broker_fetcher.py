@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.instant import Instant
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.config.topic_names import is_repartition_topic
@@ -81,10 +82,7 @@ class Assignment:
 class _Request(NamedTuple):
     number: int
     max_bytes: int
-    sent_ms: int
-    """By the wall clock."""
-    started_ms: int
-    """The same by the monotonic clock."""
+    sent_at: Instant
     answered_ms: int
     """The monotonic time of the response, or that at which it was due if it came later."""
 
@@ -141,8 +139,10 @@ class BrokerFetcher:
         """The monotonic time of the last response that may have had no space or no time for some partitions. A broker
         with tiered storage serves only a few of those that are behind in each."""
         self._requests = 0
-        self._confirmed_request = self._confirmed_ms = 0
-        """The number and the wall clock time of the last request whose response is appended."""
+        self._confirmed_request = 0
+        """The number of the last request whose response is appended."""
+        self._confirmed_at: Instant | None = None
+        """When that request was sent."""
         self._answered_ms = 0
         """See `_Request.answered_ms`."""
         self._throttled_ms: int | None = None
@@ -206,7 +206,7 @@ class BrokerFetcher:
             if not partition.is_behind:
                 partition.stalls = 0
             if not partition.is_behind and assignment.is_with_leader:
-                partition.complete_ms = max(self._confirmed_ms, partition.complete_ms or 0)
+                partition.complete_at = max(filter(None, (self._confirmed_at, partition.complete_at)), default=None)
 
     async def run(self) -> None:
         """Run until stopped or cancelled."""
@@ -245,20 +245,22 @@ class BrokerFetcher:
                 if size_bytes:
                     await self._limits.wait_for_disk(self._data_dirs)
                 if size_bytes < min(_SMALL_RESPONSE_BYTES, request.max_bytes // 2) or not self._has_backlog:
-                    await asyncio.sleep((request.started_ms + _MIN_INTERVAL_MS - self._clock.monotonic_ms()) / 1000)
+                    await asyncio.sleep(
+                        (request.sent_at.monotonic_ms + _MIN_INTERVAL_MS - self._clock.monotonic_ms()) / 1000
+                    )
 
     async def _fetch(self) -> tuple[_Request, FetchResult]:
         limits, clock = self._limits, self._clock
         async with limits.request():
             changes, self._changes = self._changes, {}
             self._requests += 1
-            sent_ms, started_ms = clock.now_ms(), clock.monotonic_ms()
+            sent_at = Instant.now(clock)
             limit_bytes = limits.choose_max_bytes(self._data_dirs)
             max_bytes = min(self._max_bytes or limit_bytes, limit_bytes)
             wait_ms = self._choose_wait_ms()
             result = await self._client.fetch(self.broker_id, changes, wait_ms, max_bytes, self.lane)
-        answered_ms = min(clock.monotonic_ms(), started_ms + wait_ms)
-        return _Request(self._requests, max_bytes, sent_ms, started_ms, answered_ms), result
+        answered_ms = min(clock.monotonic_ms(), sent_at.monotonic_ms + wait_ms)
+        return _Request(self._requests, max_bytes, sent_at, answered_ms), result
 
     def _choose_wait_ms(self) -> int:
         max_wait_ms = self._limits.max_wait_ms
@@ -299,7 +301,7 @@ class BrokerFetcher:
     def _pause_steady(self, responses: list[_Response], request: _Request) -> None:
         """All paused partitions resume together, so that they share a response."""
         if not self._paused:
-            self._resume_ms = request.started_ms + _PAUSE_MS
+            self._resume_ms = request.sent_at.monotonic_ms + _PAUSE_MS
         for assignment, _, _, last_batch in responses:
             appended_ms = assignment.partition.appended_ms
             is_steady = appended_ms is not None and request.answered_ms - appended_ms < _STEADY_MS
@@ -361,7 +363,7 @@ class BrokerFetcher:
                     self.end(response.assignment, error.with_traceback(None))
         self._limits.append_ms += self._clock.monotonic_ms() - resumed_ms
         self._confirmed_request = request.number
-        self._confirmed_ms = request.sent_ms
+        self._confirmed_at = request.sent_at
         self._answered_ms = request.answered_ms
         stalled_ms = self._clock.monotonic_ms() - _STALL_MS
         if self._busy_ms < stalled_ms:
@@ -398,13 +400,13 @@ class BrokerFetcher:
             partition.empty_to = partition.stalls = partition.failures = 0
             partition.appended_ms = self._clock.monotonic_ms()
             if is_empty:
-                partition.tombstones.advance(request.sent_ms)
+                partition.tombstones.advance(request.sent_at.to_wall_ms(self._clock))
                 partition.note_first_batches(fetched.records, now_ms)
             if assignment in self.behind:
                 self._busy_ms = partition.appended_ms
         partition.seen_ms = request.answered_ms
         if assignment.is_with_leader:
-            partition.note_leader_end(partition.last_stable, request.sent_ms)
+            partition.note_leader_end(partition.last_stable, request.sent_at)
         else:
             partition.note_position()
         if last is not None or not partition.is_behind:

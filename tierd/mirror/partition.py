@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.errors import TierdError
+from tierd.base.instant import Instant
 from tierd.broker.partitions.partition import Partition
 from tierd.kafka_client.source_cluster import FetchedPartition, PartitionMetadata, SourcePartition, error_name
 from tierd.mirror.doubtful_backlog import DoubtfulBacklog
@@ -59,13 +60,13 @@ class MirroredPartition:
     high_watermark: int | None = None
     empty_to: int = 0
     """Compaction has left no batch between the log end offset and this one. Fetching never skips to it."""
-    complete_ms: int | None = None
+    complete_at: Instant | None = None
     """See `PartitionProgress.complete_through_ms`."""
     unlisted_ms: int | None = None
     """If it has appeared during this run, the wall clock time of the last listing without it."""
     empty_ms: int | None = None
     """See `PartitionProgress.empty_ms`."""
-    _target: tuple[int, int] | None = None
+    _target: tuple[int, Instant] | None = None
     """An end offset that is not reached yet, and when the leader had it."""
     throttled_ms: int | None = None
     """The monotonic time of the last response that a quota throttled before the last session ended."""
@@ -123,15 +124,15 @@ class MirroredPartition:
     def note_rewind(self) -> None:
         """Forget what was known about the end of the log, which has become shorter."""
         self.tail = None
-        self.complete_ms = None
+        self.complete_at = None
         self._target = None
         self.tombstones = TombstoneWindow(self.tombstones.created_ms)
 
-    def limit_completeness(self, time_ms: int | None) -> None:
-        """Discard the progress after *time_ms*, which a replaced leader may have reported."""
+    def limit_completeness(self, instant: Instant | None) -> None:
+        """Discard the progress after *instant*, which a replaced leader may have reported."""
         self._target = None
-        if self.complete_ms is not None:
-            self.complete_ms = None if time_ms is None else min(self.complete_ms, time_ms)
+        if self.complete_at is not None:
+            self.complete_at = None if instant is None else min(self.complete_at, instant)
 
     def note_offsets(self, fetched: FetchedPartition) -> None:
         """Offsets only rise, because a follower reports them late."""
@@ -150,19 +151,19 @@ class MirroredPartition:
         if (first := next(dated, None)) and self.unlisted_ms <= first.max_timestamp_ms <= now_ms + MAX_CLOCK_SKEW_MS:
             self.empty_ms = self.unlisted_ms
 
-    def note_leader_end(self, end: int | None, requested_ms: int) -> None:
-        """Advance `complete_ms` to *requested_ms* once the log has the *end* that the leader has reported since then.
+    def note_leader_end(self, end: int | None, requested_at: Instant) -> None:
+        """Advance `complete_at` to *requested_at* once the log has the *end* that the leader has reported since then.
 
         The end that a follower reports proves nothing, because it may lag.
         """
         if end is not None and self.position >= end:
-            self.complete_ms, self._target = requested_ms, None
+            self.complete_at, self._target = requested_at, None
             return
         self.note_position()
         if self._target is None and end is not None:
-            self._target = end, requested_ms
+            self._target = end, requested_at
 
     def note_position(self) -> None:
-        """Advance `complete_ms` if the log has reached an end that the leader has reported earlier."""
+        """Advance `complete_at` if the log has reached an end that the leader has reported earlier."""
         if self._target is not None and self.position >= self._target[0]:
-            self.complete_ms, self._target = self._target[1], None
+            self.complete_at, self._target = self._target[1], None

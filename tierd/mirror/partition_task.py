@@ -22,6 +22,7 @@ from tierd.base.backoff import Backoff
 from tierd.base.errors import TierdError
 from tierd.base.grace_period import GracePeriod
 from tierd.base.ids import NO_ID
+from tierd.base.instant import Instant, to_wall_ms
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind, PartitionMetadata, SourcePartition
@@ -73,7 +74,7 @@ class PartitionTask:
     """Whether the last failure was not one of the local disk or of a batch."""
     _grace: GracePeriod = field(init=False)
     """Started while the failures may be due to routine work on the source."""
-    _progress_at_failure: tuple[int, int | None] | None = field(default=None, init=False)
+    _progress_at_failure: tuple[int, Instant | None] | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         self._grace = GracePeriod(self.broker.partitions.clock)
@@ -95,11 +96,11 @@ class PartitionTask:
             fetcher, assignment = self._session
             fetcher.end(assignment, NotFetchable(reason))
 
-    def update(self, key: SourcePartition, metadata: PartitionMetadata, listed_ms: int | None) -> None:
+    def update(self, key: SourcePartition, metadata: PartitionMetadata, listed_at: Instant | None) -> None:
         """Ignore an earlier leader epoch: a broker that is cut off from the controller may still act as the leader.
 
         Without topic ids, a re-created topic cannot be distinguished from that, so any epoch is accepted.
-        *listed_ms* is the last time at which the previous metadata is known to have been current.
+        *listed_at* is the last time at which the previous metadata is known to have been current.
         """
         partition = self.partition
         if self._is_stale(key, metadata):
@@ -115,7 +116,7 @@ class PartitionTask:
             if broker_id not in (metadata.leader, *metadata.in_sync):
                 self.interrupt(f"follower {broker_id} is out of sync")
         if has_changed:
-            partition.limit_completeness(listed_ms)
+            partition.limit_completeness(listed_at)
 
     def _is_stale(self, key: SourcePartition, metadata: PartitionMetadata) -> bool:
         is_same_topic = key == self.partition.key and key.topic_id != NO_ID
@@ -151,7 +152,7 @@ class PartitionTask:
             source_log_start=partition.log_start,
             source_last_stable=partition.last_stable,
             source_high_watermark=partition.high_watermark,
-            complete_through_ms=partition.complete_ms,
+            complete_through_ms=to_wall_ms(partition.complete_at, self.broker.partitions.clock),
             empty_ms=partition.empty_ms,
             state=state,
             reason=reason,
@@ -207,10 +208,10 @@ class PartitionTask:
     async def query_leader_end(self) -> None:
         """Let the recovery point advance while a follower serves the partition. It stays if the query fails."""
         session = self._session
-        requested_ms = self.broker.partitions.clock.now_ms()
+        requested_at = Instant.now(self.broker.partitions.clock)
         end = await self.query_high_watermark()
         if end is not None and session is not None and session.fetcher.is_confirmed(session.assignment):
-            self.partition.note_leader_end(end, requested_ms)
+            self.partition.note_leader_end(end, requested_at)
 
     async def query_high_watermark(self) -> int | None:
         """Return the leader's high watermark, or None if the query fails."""
@@ -362,7 +363,7 @@ class PartitionTask:
 
     def _update_grace(self, error: Exception) -> None:
         """Progress between two failures begins a new grace period. A session that achieves nothing does not."""
-        progress = self.partition.position, self.partition.complete_ms
+        progress = self.partition.position, self.partition.complete_at
         if progress != self._progress_at_failure or not may_be_routine(error):
             self._grace.reset()
         self._progress_at_failure = progress

@@ -27,6 +27,7 @@ from dataclasses import dataclass
 
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
+from tierd.base.instant import to_wall_ms
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.kafka_client.source_cluster import FetchPosition
 from tierd.mirror.archive_port import MirrorArchive
@@ -84,6 +85,10 @@ class ResumeCheck:
         await self._check_compaction(position.offset, pause, started_ms)
         await self._check_elections(position.offset, pause)
         return position
+
+    @property
+    def _complete_ms(self) -> int | None:
+        return to_wall_ms(self.partition.complete_at, self.clock)
 
     @property
     def _is_first_check(self) -> bool:
@@ -154,7 +159,7 @@ class ResumeCheck:
         window = partition.tombstones
         is_log_empty = partition.local.log.log_start == partition.local.log.log_end
         # An empty log has no value that a missed tombstone would leave behind, so its window starts now.
-        window.advance(started_ms if is_log_empty else partition.complete_ms)
+        window.advance(started_ms if is_log_empty else self._complete_ms)
         window.close(started_ms)
         if not has_skips and not is_log_empty:
             return  # The next response that lacks offsets is refused, which repeats this check with *has_skips*.
@@ -259,7 +264,7 @@ class ResumeCheck:
             if elections <= 0 or epoch == pending.trusted_epoch:
                 return None
             start = pending.start
-        elif has_missed_election(elections=elections, complete_ms=partition.complete_ms, now_ms=self.clock.now_ms()):
+        elif has_missed_election(elections=elections, complete_ms=self._complete_ms, now_ms=self.clock.now_ms()):
             if not (await self.continuity.leader.describe_compaction(partition)).is_possible:
                 return None
             start = max(offset, self.starts.state.first_ends.get(str(partition.local.id), 0))

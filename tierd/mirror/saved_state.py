@@ -118,7 +118,6 @@ class SavedState:
                 self._tails[key] = encode_header(partition.tail).hex()
             else:
                 self._tails.pop(key, None)
-            partition.tombstones.advance(partition.complete_ms)
             log_end, since_ms = partition.local.log.log_end, partition.tombstones.since_ms
             self._evidence[key] = [partition.confirmed_epoch, partition.confirmed_log_start, log_end, since_ms]
         kept = set(local_parts)

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, suppress
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
 from tierd.base.grace_period import GracePeriods
 from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.base.instant import Instant, to_wall_ms
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.manager import Topic
 from tierd.kafka_client.source_cluster import (
@@ -57,11 +58,12 @@ class Mirror:
     def __init__(self, broker: Broker, client: SourceCluster, archive: MirrorArchive) -> None:
         self._broker, self._client, self._archive = broker, client, archive
         self._source = Source(broker, client, self._check_cluster)
+        self._clock = broker.partitions.clock
         self._state = SavedState(broker.partitions.registry)
         self._starts = StartOffsets(self._state)
         self._awaited = AwaitedTopics(self._state, self._source, archive)
         self._identities = TopicIdentities(self._state, self._source, archive)
-        self._listed_ms: int | None = None
+        self._listed_at: Instant | None = None
         """See `MirrorProgress.listed_ms`."""
         self.has_listed = asyncio.Event()
         """Set whenever that time advances."""
@@ -108,14 +110,17 @@ class Mirror:
             source_topics=() if source.metadata is None else tuple(source.metadata.topics),
             topic_errors=dict(self._topic_errors),
             changing_topics=frozenset(filter(self._topic_graces.is_running, self._topic_errors)),
-            listed_ms=self._listed_ms,
+            listed_ms=to_wall_ms(self._listed_at, self._clock),
             metadata_doubt=source.doubt,
         )
 
     def list_behind(self, since_ms: int) -> frozenset[PartitionId]:
         """Return the partitions that are still fetching what the source had at that wall clock time."""
         fetching = (task.partition for _, task in self._iter_tasks() if task.partition.reason is None)
-        return frozenset(item.local.id for item in fetching if (item.complete_ms or 0) < since_ms and item.is_behind)
+        behind = (item for item in fetching if item.is_behind)
+        return frozenset(
+            item.local.id for item in behind if (to_wall_ms(item.complete_at, self._clock) or 0) < since_ms
+        )
 
     def hurry(self) -> AbstractContextManager[None]:
         """See `FetchLimits.hurry`."""
@@ -137,7 +142,7 @@ class Mirror:
     async def _refresh_until_confirmed(self) -> None:
         """A replaced leader would report too low an end offset. Raise TierdError."""
         await self.refresh_metadata()
-        while self._source.listed_ms is None:
+        while self._source.listed_at is None:
             if self._source.doubt is not None:
                 raise NotFetchable(self._source.doubt)
             await self.refresh_metadata()
@@ -158,6 +163,8 @@ class Mirror:
 
     async def _save_evidence(self) -> None:
         if followed := [task.partition for _, task in self._iter_tasks()]:
+            for partition in followed:
+                partition.tombstones.advance(to_wall_ms(partition.complete_at, self._clock))
             with suppress(TierdError, OSError):  # Older evidence is still true.
                 await self._state.save_evidence(followed, (str(local.id) for local in self._broker.partitions))
 
@@ -198,7 +205,7 @@ class Mirror:
         self._handle_local_gaps()
         source = self._source
         if self._was_unreachable:
-            self._grace_until_ms = self._broker.partitions.clock.monotonic_ms() + _RESTART_GRACE_MS
+            self._grace_until_ms = self._clock.monotonic_ms() + _RESTART_GRACE_MS
         self._was_unreachable = source.error is not None
         if source.error is not None:
             for _, task in self._iter_tasks() if source.is_refused else ():
@@ -219,7 +226,7 @@ class Mirror:
                 self._forget(name)
             elif listed is None or listed != self._applied.get(name):
                 self._changing[name] = source.tasks.create_task(self._change_topic(name))
-        self._advance_listed_ms()
+        self._advance_listed_at()
         if has_changed:
             with suppress(TierdError, OSError):  # The creation of a topic saves it too, and reports the error.
                 await self._state.save()
@@ -245,15 +252,15 @@ class Mirror:
     def _wants(self, name: str, listed: TopicMetadata | None) -> bool:
         return self._broker.settings.mirror.wants(name) and not (listed is not None and listed.is_internal)
 
-    def _advance_listed_ms(self) -> None:
+    def _advance_listed_at(self) -> None:
         """Accept the last listing once each of its selected partitions has a local log that is being fetched."""
         metadata = self._source.metadata
         assert metadata is not None
-        if self._source.listed_ms is None:
+        if self._source.listed_at is None:
             return
         applied = self._applied
         if all(applied.get(name) == topic or not self._is_selected(name) for name, topic in metadata.topics.items()):
-            self._listed_ms = self._source.listed_ms
+            self._listed_at = self._source.listed_at
             self.has_listed.set()
 
     def _forget(self, name: str) -> None:
@@ -272,7 +279,7 @@ class Mirror:
         finally:
             del self._changing[name]
         if not self._changing:
-            self._advance_listed_ms()
+            self._advance_listed_at()
 
     def _record_topic_error(self, name: str, error: Exception) -> None:
         self._topic_errors[name] = str(error)
@@ -296,7 +303,7 @@ class Mirror:
             earlier = await self._find_earlier_ids(local, listed)
             self._track_partitions(local, None if earlier is None else listed)
             if earlier is None:
-                self._missing_ms.setdefault(name, self._broker.partitions.clock.monotonic_ms())
+                self._missing_ms.setdefault(name, self._clock.monotonic_ms())
             else:
                 self._missing_ms.pop(name, None)
             retired.update(earlier or ())  # A disaster recovery has forgotten them.
@@ -313,7 +320,7 @@ class Mirror:
             await self._create_partitions(name, local, listed)
 
     async def _is_deleted(self, name: str, local_id: Uuid, listed: TopicMetadata | None) -> bool:
-        grace_ms = self._grace_until_ms - self._broker.partitions.clock.monotonic_ms()
+        grace_ms = self._grace_until_ms - self._clock.monotonic_ms()
         if listed is None and grace_ms > 0:
             await asyncio.sleep(grace_ms / 1000)
         return await self._identities.is_deleted(name, local_id, listed)
@@ -367,7 +374,7 @@ class Mirror:
         """Readers recognize a refetched history by its successor's id, so that also follows an assigned one."""
         refetch = self._state.refetches.get(name)
         first_id = listed.topic_id if refetch is None or listed.topic_id == NO_ID else Uuid.parse(refetch.topic_id)
-        return choose_topic_id(name, first_id, self._state.retired, self._broker.partitions.clock.now_ms())
+        return choose_topic_id(name, first_id, self._state.retired, self._clock.now_ms())
 
     def _track_partitions(self, local: Topic, listed: TopicMetadata | None) -> None:
         """Give each partition a task and its metadata. Without *listed*, the known leaders stay."""
@@ -382,13 +389,13 @@ class Mirror:
                 tombstones = TombstoneWindow(local.row.created_ms)
                 partition = MirroredPartition(part, key, metadata, first_offset=first_offset, tombstones=tombstones)
                 is_first_history = key.topic_id == local.id
-                partition.unlisted_ms = self._listed_ms if is_first_history else None
+                partition.unlisted_ms = to_wall_ms(self._listed_at, self._clock) if is_first_history else None
                 self._state.load_evidence(partition)
                 tasks[number] = PartitionTask(partition, self._broker, self._source, self._state, self._archive)
                 if local.id not in self._state.retired:
                     tasks[number].start()
             elif listed is not None:
-                tasks[number].update(key, metadata, self._listed_ms)
+                tasks[number].update(key, metadata, self._listed_at)
 
     async def _end_history(self, local: Topic) -> None:
         self._state.retired.add(local.id)
@@ -403,7 +410,7 @@ class Mirror:
         """Wait until the topic is uploaded, and remove it locally."""
         logs = self._broker.components.mirrored_logs
         is_deleted_in_source = local.id not in self._state.retired
-        now_ms = self._broker.partitions.clock.now_ms()
+        now_ms = self._clock.now_ms()
         unverified = []
         for task in self._partitions[local.name].values():
             task.cancel()

@@ -8,6 +8,7 @@ from contextlib import suppress
 from tierd.base.backoff import Backoff
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.grace_period import GracePeriod
+from tierd.base.instant import Instant
 from tierd.broker.broker import Broker
 from tierd.kafka_client.source_cluster import (
     ClusterMetadata,
@@ -51,8 +52,8 @@ class Source:
         )
         self.metadata: ClusterMetadata | None = None
         """The last metadata of the accepted cluster."""
-        self.listed_ms: int | None = None
-        """A wall clock time at which `metadata` was not out of date. None if the brokers have not confirmed it."""
+        self.listed_at: Instant | None = None
+        """A time at which `metadata` was not out of date. None if the brokers have not confirmed it."""
         self.doubt: str | None = None
         """Why `metadata` may be out of date, once that has lasted for longer than a broker's failure explains."""
         self._unconfirmed = GracePeriod(self._clock)
@@ -157,7 +158,7 @@ class Source:
         """The census precedes the listing, because a stale broker may rejoin the cluster between the two."""
         disagreement = None
         for _ in range(_LISTING_ATTEMPTS):
-            requested_ms = self._clock.now_ms()
+            requested_at = Instant.now(self._clock)
             previous = self.metadata
             if previous is not None:
                 disagreement = await self._census.find_disagreement(previous)
@@ -167,7 +168,7 @@ class Source:
             if previous is None or metadata.brokers.keys() != previous.brokers.keys():
                 continue
             if disagreement is None:
-                self.listed_ms = requested_ms
+                self.listed_at = requested_at
                 self._unconfirmed.reset()
                 self.doubt = None
                 return
@@ -201,7 +202,7 @@ class Source:
             is_delayed = self._clock.monotonic_ms() - self._first_response_ms > _MAX_FIRST_CHECK_MS
             self.is_first_contact |= is_first and not is_delayed
         self.metadata = metadata
-        self.listed_ms = None
+        self.listed_at = None
         self.is_refused = False
         self.limits.brokers = max(len(metadata.brokers), 1)
         return metadata

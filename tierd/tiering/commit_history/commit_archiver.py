@@ -12,6 +12,7 @@ from functools import partial
 
 from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.instant import Instant
 from tierd.base.text import printable
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.kafka_client.admin import describe_names
@@ -150,14 +151,14 @@ class CommitArchiver:
         for _ in range(_READS_PER_STEP):
             if sum(item.unwritten_rows for item in self._partitions.values()) >= MAX_UNWRITTEN_ROWS:
                 await self._write({})  # while this fails, the rest waits in Kafka
-            requested_ms = clock.now_ms()
+            requested_at = Instant.now(clock)
             topic = await source.describe()
             self._partition_count = topic.partition_count
             await self._assign(topic.assigned)
             advanced, decoding_ms = await self._read(source, topic.ends)
             complete = {number for number, end in topic.ends.items() if self._partitions[number].has_reached(end)}
             for number in complete:
-                self._partitions[number].record_reached(topic.ends[number], requested_ms)
+                self._partitions[number].record_reached(topic.ends[number], requested_at)
             if not (has_backlog := bool(advanced - complete)):
                 break
             await asyncio.sleep(_PAUSE_PER_DECODING_TIME * decoding_ms / 1000)
@@ -167,11 +168,11 @@ class CommitArchiver:
             confirmed = topic.ends.keys() & await source.confirm_leaders()
         if self._partitions and writes:
             # A busy partition may be behind in every step that writes, and catch up only in those that follow.
-            times_ms = {number: self._partitions[number].find_complete_ms(topic.ends[number]) for number in confirmed}
-            await self._write({number: time_ms for number, time_ms in times_ms.items() if time_ms is not None})
+            times = {number: self._partitions[number].find_complete_at(topic.ends[number]) for number in confirmed}
+            await self._write({number: at.to_wall_ms(clock) for number, at in times.items() if at is not None})
         if self.tracks_unwritten:
             current = (self._partitions[number] for number in sorted(complete & confirmed))
-            self.unwritten = self.unwritten.advance(current, requested_ms)
+            self.unwritten = self.unwritten.advance(current, requested_at.to_wall_ms(clock))
         return has_backlog
 
     async def _assign(self, numbers: Collection[int]) -> None:

@@ -16,6 +16,7 @@ from crc32c import crc32c
 from tierd.archive.listing.commit_history import PartitionHistory
 from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
 from tierd.base.errors import CorruptFile
+from tierd.base.instant import Instant
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.watch import is_archived_by_name
 from tierd.remote.metadata.commit_coverage import HANGING_AFTER_MS
@@ -67,7 +68,7 @@ class FollowedPartition:
         self.unwritten_rows = 0
         self._written: Position | None = history.stop
         """Where `_unwritten` starts, or None if the bucket has no history up to there."""
-        self._reached: tuple[LogEnd, int] | None = None
+        self._reached: tuple[LogEnd, Instant] | None = None
         """The last end that the reads have reached, and when it was requested."""
         self._compacted = compact(history.entries)
         self._unwritten: list[Entry] = []
@@ -85,18 +86,18 @@ class FollowedPartition:
     def has_reached(self, end: LogEnd) -> bool:
         return self.position.offset == end.high_watermark and self._is_verified(end) and not self.is_loading
 
-    def record_reached(self, end: LogEnd, requested_ms: int) -> None:
-        self._reached = end, requested_ms
+    def record_reached(self, end: LogEnd, requested_at: Instant) -> None:
+        self._reached = end, requested_at
 
-    def find_complete_ms(self, current: LogEnd) -> int | None:
+    def find_complete_at(self, current: LogEnd) -> Instant | None:
         """Return the last time before which it has all entries, even if it is behind the *current* end again.
 
         Only the current leader can be confirmed, so the end of an earlier one proves nothing.
         """
         if self._reached is None:
             return None
-        end, requested_ms = self._reached
-        return requested_ms if end.leader_epoch == current.leader_epoch else None
+        end, requested_at = self._reached
+        return requested_at if end.leader_epoch == current.leader_epoch else None
 
     def _is_verified(self, end: LogEnd) -> bool:
         has_same_leader = self._verified_end is not None and self._verified_end.leader_epoch == end.leader_epoch

@@ -81,9 +81,7 @@ def test_page_begins_with_its_modes(page: Path) -> None:
     assert first in set(list_applicability_lines())
 
 
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if page.name != "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
-)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_prose_is_wrapped(page: Path) -> None:
     assert find_long_prose_lines(page.read_text()) == []
 

@@ -214,7 +214,7 @@ class RemoteSettings(Section):
         Setting(
             "remote.sweep.versions",
             Boolean(),
-            "In a versioned bucket, sweeps also purge old versions of tierd's objects, like `tierd sweep "
+            "In a versioned bucket, sweeps also delete old versions of tierd's objects, like `tierd sweep "
             "--purge-versions`.",
         ),
     ] = False

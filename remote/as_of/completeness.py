@@ -103,7 +103,8 @@ class CompletenessCheck:
     def refusal(self, what: str) -> HistoryUnavailable:
         return HistoryUnavailable(
             f"cannot read the archive as of {format_timestamp(self.index.time_ms)}: the version of {what} from that"
-            " time is gone, because of a purge, a lifecycle rule or suspended versioning; choose a later time"
+            " time is gone, because of `tierd sweep --purge-versions`, a lifecycle rule or suspended versioning;"
+            " choose a later time"
         )
 
     def refuse_after_purge(self, what: str) -> None:

@@ -301,4 +301,4 @@ def versioning_warnings(facts: BucketConfig, prefix: str) -> Iterator[str]:
         removal = _describe_version_removal(facts, prefix)
         yield f"versioning is {facts.versioning.lower()}: deleted and replaced objects remain as old versions {removal}"
     if facts.lock:
-        yield f"Object Lock: {facts.lock}; old versions cannot be purged before that"
+        yield f"Object Lock: {facts.lock}; old versions cannot be deleted before that"

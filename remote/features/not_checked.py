@@ -35,7 +35,7 @@ _CHECK_SETTING = "check whether the bucket keeps old versions of this prefix"
 UNREPORTED_RULES = NotChecked("the server does not report lifecycle rules", _CHECK_RULES)
 UNREPORTED_VERSIONING = NotChecked("the server does not report versioning", "check that it keeps no old versions")
 UNREADABLE_VERSIONS = NotChecked(
-    "tierd cannot list old versions on this server, so it cannot read, purge or erase them",
+    "tierd cannot list old versions on this server, so it cannot read or delete them",
     "delete them with the provider's tools, or with a lifecycle rule for noncurrent versions",
 )
 GOOGLE_SOFT_DELETE = NotChecked(

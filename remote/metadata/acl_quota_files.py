@@ -65,7 +65,7 @@ def parse_access(raw: bytes, where: str) -> AccessFile:
             revision=int(head.get("revision", 0)),
         )
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not an access file: {describe_parse_error(error)}") from error
+        raise CorruptFile(where, 0, f"not a backup of ACLs and quotas: {describe_parse_error(error)}") from error
 
 
 def _parse_acls(rows: Any) -> list[AclRow]:

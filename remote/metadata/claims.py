@@ -86,7 +86,7 @@ class OwnerClaim:
     def describe(self) -> str:
         """Describe the holder and time of the claim for messages."""
         when = format_utc(self.claimed_ms)
-        return f"epoch {self.epoch}, host {self.host}, directory {self.holder.directory_id}, at {when}"
+        return f"host {self.host}, directory {self.holder.directory_id}, at {when}, epoch {self.epoch}"
 
 
 CLAIM = DocumentCodec(OwnerClaim)

@@ -130,7 +130,7 @@ def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> Gr
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a group file: {describe_parse_error(error)}") from error
+        raise CorruptFile(where, 0, f"not a backup of group offsets: {describe_parse_error(error)}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 

@@ -316,7 +316,7 @@ def _put_head(
     kept: Collection[Page] = (),
 ) -> StoredHead:
     if old is not None and _fences(old, new):
-        raise ClaimLost(f"{key} was written by epoch {old.epoch}, which fences this writer's epoch {new.epoch}")
+        raise ClaimLost(f"{key} was written by another owner (epoch {old.epoch}; this daemon has epoch {new.epoch})")
     new = with_erased_to(
         new, old.erased_to if old else 0, erased_all=bool(old and old.erased_all and new.node is not None)
     )

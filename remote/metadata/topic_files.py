@@ -78,7 +78,7 @@ def put_topic(
         stored, etag = TOPIC.now(store, key, on_rotten)
         if stored is not None and stored.epoch > file.epoch and not is_current_leader():
             raise NewerTopicFile(
-                f"{key} was written by epoch {stored.epoch}, which fences this writer's epoch {file.epoch}"
+                f"{key} was written by another owner (epoch {stored.epoch}; this daemon has epoch {file.epoch})"
             )
         merged = _merge(stored, file)
         if merged == stored:

@@ -51,7 +51,7 @@ def release(folder: Path) -> bool:
         (folder / BALLAST).unlink()
     except FileNotFoundError:
         return False
-    log.warning("disk full: deleted the ballast file, which reserved space", extra={"folder": str(folder)})
+    log.warning("disk full: deleted the file that reserved space", extra={"folder": str(folder)})
     return True
 
 
@@ -71,7 +71,9 @@ def maintain_ballast(folder: Path) -> None:
     try:
         update_ballast(folder)
     except OSError as error:
-        log.warning("cannot create or release the ballast file: %s", error, extra={"folder": str(folder)})
+        log.warning(
+            "cannot create or delete the file that reserves disk space: %s", error, extra={"folder": str(folder)}
+        )
 
 
 def _create(path: Path, size_bytes: int) -> None:

@@ -42,7 +42,7 @@ class DataBallast:
                 self._fds.append(os.open(self._directory, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, 0o600))
             os.posix_fallocate(self._fds[0], 0, _size_bytes(space))
         except OSError as error:
-            log.debug("cannot allocate the ballast: %s", error, extra={"directory": str(self._directory)})
+            log.debug("cannot reserve disk space: %s", error, extra={"directory": str(self._directory)})
             self.release()
 
     def release(self) -> None:

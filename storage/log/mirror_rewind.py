@@ -32,7 +32,7 @@ def rewind_log(target: Log, offset: int, seed: SeedFiles | None) -> None:
     try:
         _replace_tail(target, offset, producers)
     except (CorruptFile, DiskFull, OSError) as error:
-        target.failed = f"cannot set aside the segments from offset {offset} on: {error}"
+        target.failed = f"cannot quarantine the segments from offset {offset} on: {error}"
         raise StorageFailed(target.failed) from error
     target._producers = producers
     target._outcomes = None

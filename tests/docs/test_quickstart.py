@@ -58,7 +58,7 @@ KAFKA_SCRIPTS = {
 """The class that each script runs. The tests have Kafka's jars, but not its `bin` directory."""
 ANY_LINES = "..."
 VARYING = {
-    "OWNER": r"epoch 0, host [^,]+, directory [\w-]+",
+    "OWNER": r"host [^,]+, directory [\w-]+",
     "ID": r"(?<=Kafka cluster )[\w-]{22}",
     "SIZE": r"\b[\d.]+ [KMG]iB\b",
     "TIME": r"\d{4}-\d\d-\d\d[T ][\d:.]+Z?",

@@ -65,4 +65,4 @@ def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServ
         assert tierd.stop() == 0
         _, during = tierd.log.read_text().split("bucket unreachable: ")
         during, _ = during.split("bucket reachable again after ")
-        assert "copy failed" not in during
+        assert "upload failed" not in during

@@ -34,4 +34,4 @@ def test_rotated_credentials_are_used_without_a_restart(tmp_path: Path, monkeypa
             assert tierd.stop() == 0
             log_text = tierd.log.read_text()
         assert "reloaded credentials or certificates" in log_text
-        assert "copy failed" not in log_text
+        assert "upload failed" not in log_text

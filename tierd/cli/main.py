@@ -65,7 +65,7 @@ COMMAND_GROUPS = {
     },
     "Check and repair": {
         "verify": "Check that the archive is complete and intact.",
-        "gaps": "List or accept offsets that are missing from the bucket.",
+        "gaps": "List offsets that the bucket lacks, or give them up.",
         "refetch": "Fetch a topic again after its source has truncated it.",
         "sweep": "Delete orphaned objects and abandoned multipart uploads.",
         "rebuild": "Rebuild the catalog from the bucket.",
@@ -74,7 +74,7 @@ COMMAND_GROUPS = {
     "Migrate": {
         "import": "Upload Kafka log directories to a bucket, without a broker.",
         "assign-ids": "Give topic ids to partition directories that have none.",
-        "export-metadata": "Write the metadata that Kafka needs to take over a bucket.",
+        "export-metadata": "Write the metadata that Kafka needs to read from a bucket.",
         "relocate": "Switch to a complete copy of the archive at another URL.",
     },
     "About tierd": {
@@ -157,11 +157,16 @@ class LazyCommandGroup(click.Group):
     cls=LazyCommandGroup,
     no_args_is_help=False,
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="Example: tierd serve --data data --remote s3://my-bucket/logs/",
+    epilog="Example: tierd init --mode mirror --bootstrap HOST:9092 --remote s3://logs/",
 )
 @click.version_option(__version__, message="tierd %(version)s")
 def group() -> None:
-    """tierd uploads Kafka-format logs to a bucket in S3 or Azure, and serves them from local disk and the bucket."""
+    """tierd uploads Kafka-format logs to a bucket in S3 or Azure, and serves them from local disk and the bucket.
+
+    If you have Kafka, begin with mirror mode (`tierd init --mode mirror`), which archives a cluster over the network.
+    In watch mode, tierd uploads each broker's log files from its host instead. In own mode, tierd is itself the broker,
+    and in archive mode it serves a bucket read-only.
+    """
 
 
 def run(arguments: Sequence[str]) -> int:

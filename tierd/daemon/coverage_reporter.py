@@ -44,7 +44,7 @@ class CoverageReporter:
         try:
             await self.tierer.call(m.WriteCoverage(self._build_report(reasons)))
         except (TierdError, OSError) as error:
-            log.debug("cannot write the coverage report: %s", error)
+            log.debug("cannot write the recovery points to tierd/coverage.json: %s", error)
         else:
             self._written = state
 

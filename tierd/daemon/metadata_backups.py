@@ -26,7 +26,7 @@ class MetadataBackupClient:
     async def newest_groups(self) -> GroupFile | None:
         """Return the newest intact group offset backup, or None."""
         raw = await self._tierer.call(m.ReadBackup(Series.GROUPS))
-        return None if raw is None else parse_groups(raw, "the newest group file")
+        return None if raw is None else parse_groups(raw, "the newest backup of the group offsets")
 
     async def newest_kafka_access(self) -> KafkaAccessFile | None:
         """Return the newest ACLs and quotas that were archived from Kafka, or None. Raise CorruptFile."""
@@ -43,4 +43,4 @@ class MetadataBackupClient:
     async def newest_access(self) -> AccessFile | None:
         """Return the newest ACL and quota backup, or None. Raise CorruptFile if it cannot be parsed."""
         raw = await self._tierer.call(m.ReadBackup(Series.ACCESS))
-        return None if raw is None else parse_access(raw, "the newest access file")
+        return None if raw is None else parse_access(raw, "the newest backup of the ACLs and quotas")

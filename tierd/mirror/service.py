@@ -354,7 +354,9 @@ class Mirror:
             raise NotFetchable("the source's metadata lacks some of its partitions")
         was_deleted = local is None and listed.topic_id in retired and name not in self._state.refetches
         if was_deleted and not self._source.is_confirmed:
-            raise NotFetchable("it was deleted, and the broker that still lists it may be cut off from the controller")
+            raise NotFetchable(
+                "it was deleted, and the broker that still lists it may be unable to reach the controller"
+            )
         topic_id = self._choose_history_id(name, listed) if local is None else local.id
         is_newly_listed = self._identities.note(topic_id, listed.topic_id)
         count = max(len(listed.partitions), 0 if local is None else local.row.partitions)

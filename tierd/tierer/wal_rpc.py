@@ -120,7 +120,7 @@ class _CutAssembler:
         if request.transfer_id == self._transfer_id:
             updates, self._updates = self._updates, []
         if len(updates) != request.staged_count:
-            raise TierdError("the tierer has restarted during the cut")
+            raise TierdError("the tierer has restarted while the WAL object was being written")
         return replace(request.cut, partitions=tuple(updates))
 
 

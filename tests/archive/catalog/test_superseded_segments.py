@@ -200,8 +200,9 @@ def test_verify_names_a_segment_that_a_takeover_excluded(tmp_path, log):
     report = VerifyHarness(log.bucket)()
     assert verdicts(report) == [(OK, 0, 10), (WARNING, 10, 25)]
     assert reasons(report) == (
-        f"{log.key(excluded)} has records up to leader epoch 1 that readers do not get, because the run of epoch 2 took"
-        " the partition over at offset 10. To read them, copy the segment's three objects to an empty prefix, and run"
+        f"{log.key(excluded)} has records up to leader epoch 1 that readers do not get, because a later owner"
+        " (epoch 2) took the partition over at offset 10. To read them, copy the segment's three objects to an empty"
+        " prefix, and run"
         " `tierd cat` there"
     )
     copy = Bucket(MemoryStore(FakeClock()), KEYS, "memory:")

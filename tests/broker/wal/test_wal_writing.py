@@ -350,7 +350,8 @@ def test_log_that_is_shortened_during_the_plan_ends_the_cut(host, during_plan):
     for partition in partitions:
         host.append(partition)
     before = host.tail.last
-    assert "shortened during the cut" in during_plan(lambda: setattr(partitions[0], "rewinds", 1)).error
+    result = during_plan(lambda: setattr(partitions[0], "rewinds", 1))
+    assert "shortened while a WAL object was prepared" in result.error
     assert host.tail.last == before
     host.cut()
     assert [host.check_logged(partition) for partition in partitions] == [[(0, 2)], [(0, 2)]]

@@ -125,7 +125,7 @@ def test_protobuf_file_and_descriptor_set_with_and_without_a_prefix(cat, bucket,
     for argument in (f"{events_file}:Paid", f"{descriptors}:shop.Paid"):
         result = cat("--value-schema", argument, "-f", "%s\n")
         assert (result.code, result.out.splitlines()[:2]) == (1, ['{"total":{"cents":7}}'] * 2)
-        assert "ignored the registry's schema id in 1 value" in result.err
+        assert "ignored the schema registry's id in 1 value" in result.err
         assert "offset 2: cannot decode the value: it does not fit" in result.err
     for argument in (events_file, descriptors, f"{events_file}:Other"):
         result = cat("--value-schema", argument)

@@ -412,7 +412,7 @@ def test_unreachable_kafka_is_shown_once(capsys, tmp_path):
         "superseded": False, "archive_lag_ms": None, "trouble": f"{error}; t-0: stranded",
     }  # fmt: skip
     text = " ".join(print_status(capsys, tmp_path, conditions=[error], fleet=[node], bucket={"notes": [error]}))
-    assert (text.count("refused"), text.count("stranded"), text.count("repeated messages omitted")) == (1, 1, 1)
+    assert (text.count("refused"), text.count("stranded"), text.count("see also the problems and notes")) == (1, 1, 1)
 
 
 @pytest.mark.parametrize("others", range(7))

@@ -92,7 +92,7 @@ def test_all_nodes_are_shown_without_writing(capsys: pytest.CaptureFixture[str],
     assert "STALE, last report 3h 5m ago: other nodes have taken over its partitions" in lines[4]
     assert "ago: archive lag unknown" in lines[5]
     assert lines[6].startswith("node 7: archive lag unknown; cannot read its report: tierd/nodes/7.json")
-    assert "if the broker is retired" in lines[7]
+    assert "if the broker was removed from the cluster" in lines[7]
     document = json.loads(tierd(capsys, "status", "--remote", url, "--json").out)
     assert [node["node"] for node in (*document["fleet"], *document["unreadable_nodes"])] == [1, 2, 3, 4, 10, 7]
     assert sorted(tmp_path.rglob("*")) == before

@@ -57,5 +57,5 @@ def test_newer_format_version_is_rejected() -> None:
 
 @pytest.mark.parametrize(("raw", "reason"), [(b"", "it is empty"), (b"garbage", "it is not valid zstd data")])
 def test_unreadable_group_file_is_described_in_plain_words(raw, reason):
-    with pytest.raises(CorruptFile, match=f"not a group file: {reason}"):
+    with pytest.raises(CorruptFile, match=f"not a backup of group offsets: {reason}"):
         parse_groups(raw, "key")

@@ -129,7 +129,7 @@ def test_copy_reports_an_unavailable_bucket(tmp_path: Path, caplog) -> None:
         waiting = (await harness.tierer.status())[0].waiting
         assert waiting is not None
         assert waiting.reason in ("retrying", "copying")
-        assert caplog.text.count("copy failed") < harness.tierer.context.failures.failed_uploads
+        assert caplog.text.count("upload failed") < harness.tierer.context.failures.failed_uploads
         assert len(harness.tierer.scheduler.list_waiting_partitions()) == 1
         harness.store.before = lambda operation, key: None
         assert (await harness.copy()).outcome is CommandOutcome.DONE

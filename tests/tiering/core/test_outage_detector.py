@@ -148,9 +148,9 @@ def test_hanging_requests_are_an_outage_after_a_minute():
 def test_retries_are_not_logged_during_an_outage(caplog, is_outage, level, lines):
     caplog.set_level(level, "tierd")
     log = logging.getLogger("tierd.test")
-    log.warning("copy failed: %s", connection_error())
+    log.warning("upload failed: %s", connection_error())
     log.warning("cannot scan", extra={"why": connection_error()})
-    log.warning("copy failed: %s", OSError("local"))
+    log.warning("upload failed: %s", OSError("local"))
     log_filter = OutageLogFilter()
     log_filter.is_outage = lambda: is_outage
     assert sum(map(log_filter.filter, caplog.records)) == lines

@@ -74,7 +74,7 @@ def test_interrupted_takeover_excludes_watch_mode_and_is_fenced_again(tmp_path):
         with pytest.raises(RemoteUnavailable, match="cannot take over"):
             taking_over.result()
         store.before = lambda operation, key: None
-        with pytest.raises(StartRefused, match=r"claimed by a tierd in own mode \(epoch 5"):
+        with pytest.raises(StartRefused, match=r"claimed by a tierd in own mode \(host .*, epoch 5\)"):
             require_unclaimed(Bucket(store, KEYS, "memory:"))
         await start("taker", "x")
         assert has_topics(store) == {5: True, 6: False, 7: False, 8: True}

@@ -179,7 +179,7 @@ def test_single_object_encoding_has_its_fingerprint_checked(cat):
 def test_glue_prefix_is_skipped(cat):
     result = cat("s.avsc", MONEY, [b"\x03\x00" + GLUE + b"\x02", b"\x03\x05" + GLUE + zlib.compress(b"\x04")])
     assert (result.code, result.values) == (0, [{"cents": 1}, {"cents": 2}])
-    assert "ignored the registry's schema id in 2 values" in result.err
+    assert "ignored the schema registry's id in 2 values" in result.err
 
 
 def container(schema, values, codec="null"):

@@ -97,7 +97,9 @@ def _find_cause(part: PartitionId, reports: Sequence[NodeReport], now_ms: int) -
         return HoldCause.WAL_INTERVAL, "it advances with the next metadata refresh, and a WAL object or node report"
     if last is not None and last.waits is None:
         return WaitReason.UNKNOWN, f"the last report of node {last.node} is from an earlier release, without a cause"
-    return HoldCause.NOT_ARCHIVED, "no running tierd reports it; it is new, excluded, imported, or its node is down"
+    return HoldCause.NOT_ARCHIVED, (
+        "no running tierd reports it; it is new, excluded or imported, has just changed its leader, or its node is down"
+    )
 
 
 def _find_last_reporter(part: PartitionId, reports: Sequence[NodeReport]) -> NodeReport | None:

@@ -234,7 +234,7 @@ def _check_superseded(selection: SegmentSelection, criteria: OverlapCriteria) ->
         spans = find_unique_offsets(row, readable, log_start, follows_elections=criteria.is_watch_mode)
         run = find_later_run(row, criteria)
         if run is not None:
-            cause = f"the run of epoch {run.epoch} took the partition over at offset {run.first_append}"
+            cause = f"a later owner (epoch {run.epoch}) took the partition over at offset {run.first_append}"
         elif criteria.head_epoch is not None:
             cause = f"the head of epoch {criteria.head_epoch} does not list it"
         else:

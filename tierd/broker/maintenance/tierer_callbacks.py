@@ -197,7 +197,7 @@ class TiererCallbacks:
 
     def tombstone_written(self, topic_id: Uuid) -> None:
         """Queue the removal of a topic whose tombstone is in the bucket."""
-        self._partitions.changes.submit("applying a topic tombstone", self._apply_tombstone(topic_id))
+        self._partitions.changes.submit("applying a topic deletion from the bucket", self._apply_tombstone(topic_id))
 
     async def _apply_tombstone(self, topic_id: Uuid) -> None:
         partitions, registry = self._partitions, self._partitions.registry
@@ -208,7 +208,7 @@ class TiererCallbacks:
                 await in_thread(registry.forget, topic_id)
                 return
             log.warning(
-                "deleting topic: the bucket has its tombstone and the state directory is out of date",
+                "deleting topic: the bucket records its deletion, and the state directory is out of date",
                 extra={"topic": topic.name, "topic_id": str(topic_id)},
             )
             deleted_ms = self._clock.now_ms()

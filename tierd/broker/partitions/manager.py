@@ -464,7 +464,10 @@ class PartitionManager:
         if len(removed) < len(topic.partitions) + len(topic.offline):
             raise StorageFailed(f"cannot remove all partitions of topic {topic.name}; restart to try again")
         await self.changes.in_thread(self.registry.remove, topic.id)
-        log.info("topic retired; it stays in the bucket", extra={"topic": topic.name, "topic_id": str(topic.id)})
+        log.info(
+            "removed a topic from the disk; it stays in the bucket",
+            extra={"topic": topic.name, "topic_id": str(topic.id)},
+        )
 
     def check_disk_error(self, partition: Partition, error: BaseException) -> None:
         """Take the partition's data directory offline if *error* indicates a disk failure."""

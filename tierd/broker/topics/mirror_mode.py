@@ -254,7 +254,7 @@ class MirroredLogs:
                     await self._tier.retire_topic(topic.id)
                     break
             except (DiskFull, RemoteUnavailable) as error:
-                log.debug("cannot retire a topic yet", extra={"topic": topic.name, "why": str(error)})
+                log.debug("cannot remove a topic from the disk yet", extra={"topic": topic.name, "why": str(error)})
             await asyncio.sleep(RETIRE_POLL_S)
         await self._report_losses(topic)
         await self._topics.retire(topic)

@@ -1,4 +1,4 @@
-"""`tierd export-metadata`: writes the remote log metadata topic that Kafka needs to take over a bucket."""
+"""`tierd export-metadata`: writes the remote log metadata topic that Kafka needs to read from a bucket."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -87,7 +87,7 @@ def export_metadata(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Write the __remote_log_metadata partitions with which Kafka and Aiven's plugin can take over a bucket.
+    """Write the __remote_log_metadata partitions that let Kafka and Aiven's plugin use a bucket as remote storage.
 
     Each segment gets the records that Kafka would have written, in the partition where Kafka expects them. Segments
     below the log start offset are marked as being deleted, and deleted topics as deleted. Stop the writer of the bucket

@@ -51,9 +51,10 @@ def accept(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Accept the loss of offsets.
+    """Permanently give up the records of a gap.
 
-    `tierd verify` then passes, and consumers skip them instead of waiting.
+    This cannot be undone: objects that are put back later are not used. `tierd verify` then passes, and consumers skip
+    the offsets instead of waiting.
 
     TOPIC selects all partitions, including those of deleted topics of that name. `logs-7` is partition 7 of `logs` if
     that exists, and otherwise the topic `logs-7`.
@@ -93,11 +94,13 @@ def accept(
 def acknowledge(
     options: CommandLineOptions, topic: str, why: str, who: str | None, dry_run: bool, as_json: bool
 ) -> int:
-    """Stop `tierd status` from reporting the unverified ranges and the displaced records of TOPIC.
+    """End a report, without giving up any records.
 
-    The records stay in the archive, and `verify` and reads keep showing unverified ranges. TOPIC may have been deleted.
-    The name under which displaced records are kept selects only those. In watch mode, run it on any node; the others
-    follow within remote.refresh.interval.ms.
+    `tierd status` stops reporting the unverified ranges and the displaced records of TOPIC. Unlike `tierd gaps accept`,
+    this gives up nothing: the records stay in the archive, and `verify` and reads keep showing unverified ranges.
+
+    TOPIC may have been deleted. The name under which displaced records are kept selects only those. In watch mode, run
+    it on any node; the others follow within remote.refresh.interval.ms.
     """
     if not why.strip():
         raise click.UsageError("--why must not be empty")

@@ -18,7 +18,9 @@ _MAX_KEY_CHARS = 1024
 @click.command("sweep", epilog="Example: tierd sweep --data data --dry-run")
 @location_options
 @click.option(
-    "--purge-versions", is_flag=True, help="In a versioned bucket, also delete the old versions that tierd superseded."
+    "--purge-versions",
+    is_flag=True,
+    help="In a versioned bucket, also delete the old versions of objects that tierd has replaced or deleted.",
 )
 @dry_run_option
 @json_option
@@ -62,7 +64,9 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
     for reason in () if purge else result.get("not_checked", ()):  # a purge has it in `detail`
         click.echo(f"not checked: {reason}", err=True)
     if purge and result["versions"] is None and not result["detail"]:
-        click.echo("no version was purged: the bucket is not in S3, is not versioned, or denies reading that setting")
+        click.echo(
+            "no old version was deleted: the bucket is not in S3, is not versioned, or denies reading that setting"
+        )
     for refusal in result["delete_refused"]:
         click.echo(format_refused_delete(refusal), err=True)
     if result["detail"]:

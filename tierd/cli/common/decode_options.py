@@ -90,7 +90,7 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
     """
 
     @click.option("--decode", is_flag=True, help="Decode Avro, Protobuf and JSON Schema records to JSON.")
-    @click.option("--schema-registry", metavar="URL", help="Decode with the schemas of this registry.")
+    @click.option("--schema-registry", metavar="URL", help="Decode with the schemas of this schema registry.")
     @click.option(
         "--schemas-topic",
         metavar="NAME",

@@ -23,7 +23,7 @@ def format_fleet(document: Mapping[str, Any], shown: Sequence[str] = ()) -> Iter
         problems = _PROBLEM_SEPARATOR.split(node["trouble"]) if node.get("trouble") else []
         new = [problem for problem in problems if not any(problem in text for text in shown)]
         yield _format_node(node, has_wal=document.get("wal") is not None) + (
-            "; repeated messages omitted" if len(new) < len(problems) else ""
+            "; see also the problems and notes" if len(new) < len(problems) else ""
         )
         stopped = (item for item in node.get("stopped_topics", ()) if item["reason"] not in (node["trouble"] or ""))
         new += (f"topic {item['topic']} is no longer archived or expired ({item['reason']})" for item in stopped)
@@ -35,7 +35,7 @@ def format_fleet(document: Mapping[str, Any], shown: Sequence[str] = ()) -> Iter
     if any(node.get("stale") for node in nodes):
         yield (
             "a report is stale if its tierd is stopped or cannot write to the bucket, or if a clock is wrong; "
-            "if the broker is retired, delete tierd/nodes/<node id>.json from the bucket"
+            "if the broker was removed from the cluster, delete tierd/nodes/<node id>.json from the bucket"
         )
 
 

@@ -22,8 +22,9 @@ from tierd.tiering.model.kafka_resume import ContinuedLog
 log = logging.getLogger(__name__)
 
 _NOT_EXACT = (
-    "the logs from Kafka were not cut at one point, so results are not exact: applications may process records twice, "
-    "even with transactions. For exact results, use `tierd restore --consistent`, then `tierd serve` on its directory"
+    "the logs from Kafka do not all end at the same point in time, so results are not exact: applications may process "
+    "records twice, even with transactions. For exact results, use `tierd restore --consistent`, then `tierd serve` on "
+    "its directory"
 )
 
 

@@ -140,7 +140,9 @@ def find_deletion(
                 if (known := catalog.topic(topic_id)) is not None and known[0].deleted_ms is not None:
                     return known[0].deleted_ms
     except (TierdError, OSError) as error:
-        log.warning("cannot look for a tombstone in the catalog", extra={"topic": topic, "why": str(error)})
+        log.warning(
+            "cannot check in the catalog whether the topic was deleted", extra={"topic": topic, "why": str(error)}
+        )
     file = _read_topic_file(open_remote, topic, topic_id)
     return None if file is None else file.deleted_ms
 
@@ -154,5 +156,7 @@ def _read_topic_file(
         with open_remote() as bucket:
             return read_topic(bucket.store, bucket.keys, topic, topic_id)
     except (TierdError, OSError) as error:
-        log.warning("cannot look for a tombstone in the bucket", extra={"topic": topic, "why": str(error)})
+        log.warning(
+            "cannot check in the bucket whether the topic was deleted", extra={"topic": topic, "why": str(error)}
+        )
         return None

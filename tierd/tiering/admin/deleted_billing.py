@@ -89,9 +89,9 @@ def _describe_s3_retention(config: BucketConfig, rule_days: int | None, *, is_pu
         return None
     lock = f"at least as long as Object Lock requires: {config.lock}"
     if is_purged:
-        return lock if config.lock else "until the sweep purges old versions"
+        return lock if config.lock else "until the sweep deletes old versions"
     if rule_days is None:
-        return "indefinitely, unless old versions are purged" + (f", and {lock}" if config.lock else "")
+        return "indefinitely, unless old versions are deleted" + (f", and {lock}" if config.lock else "")
     return lock if config.lock else f"until a lifecycle rule expires old versions, after {counted(rule_days, 'day')}"
 
 

@@ -75,7 +75,7 @@ class HeadWriter:
         """
         catalog = self._context.catalog
         if not self._context.ownership.owns(part):
-            raise ClaimLost("the partition was released before its head was written")
+            raise ClaimLost("this daemon stopped uploading the partition before its head was written")
         write = catalog.heads.begin_write(part)
         row = catalog.partition(part)
         if row is None:

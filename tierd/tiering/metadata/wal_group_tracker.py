@@ -33,7 +33,9 @@ class WalGroupTracker:
 
     def on_file_stored(self, raw: bytes, epoch: int, *, writes_wal: bool = True) -> None:
         self.recovered = None
-        revision = parse_groups(raw, "the new group file", max_groups=0).revision if writes_wal else None
+        revision = (
+            parse_groups(raw, "the new backup of the group offsets", max_groups=0).revision if writes_wal else None
+        )
         self._stored = GroupVersion.of_file(epoch, revision)
         self._needed = {version: first for version, first in self._needed.items() if version > self._stored}
 

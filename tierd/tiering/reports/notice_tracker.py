@@ -96,6 +96,6 @@ class NoticeTracker:
 
         selected: list[OpenNotice | UnverifiedRange] = [*displaced, *unverified]
         await bucket.transfers.for_each(selected, record)
-        log.info("notices acknowledged", extra={"topic": topic, "who": who, "why": why})
+        log.info("acknowledged unverified ranges or displaced records", extra={"topic": topic, "who": who, "why": why})
         await self.refresh()
         return OpenNotices(displaced, unverified)

@@ -193,7 +193,7 @@ class ClaimAcquirer:
         try:
             writing.result()
         except EpochTaken as conflict:
-            log.warning("another tierd claimed the same epoch; retrying", extra={"detail": str(conflict)})
+            log.warning("another tierd claimed the bucket at the same time; retrying", extra={"detail": str(conflict)})
             return None
 
         if not is_fence:

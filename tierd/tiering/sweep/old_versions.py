@@ -108,7 +108,7 @@ def _find_needed(
     if isinstance(key, HeadKey) and versions[0].marker and stored and records_erasure(stored[0]):
         needed[stored[0]] = "it records which offsets are erased"
     if len(versions) >= _MAX_KEY_VERSIONS:
-        needed[versions[-1]] = "the key has more versions than one purge lists"
+        needed[versions[-1]] = "the key has more versions than one sweep lists"
     for successor, version in pairwise(versions):
         damage = _find_overlap(record.damage, version.modified_ms, successor.modified_ms)
         if damage is not None and not version.marker:

@@ -77,7 +77,7 @@ class SweepTally:
         """A skipped purge fails the result. Unlike `purge_error`, it does not affect the daemon's health."""
         self._versions = None
         self._not_checked = (reason,)
-        self._skipped_purge = f"old versions were not purged: {reason}" if was_purge else ""
+        self._skipped_purge = f"old versions were not deleted: {reason}" if was_purge else ""
 
     def add(self, rows: Iterable[SweptRow]) -> None:
         for row in rows:

@@ -53,7 +53,7 @@ Item = TypeVar("Item")
 Views = Mapping[PartitionId, PartitionView]
 
 _SWEPT_MS = "swept_ms"
-_PURGE_PERMISSIONS = "a purge needs s3:ListBucketVersions and s3:GetObjectVersion to check who replaced each version"
+_PURGE_PERMISSIONS = "tierd needs s3:ListBucketVersions and s3:GetObjectVersion to check who replaced each version"
 
 _BATCH = 500
 """Leftovers per batch. With up to two keys besides the manifest, a request stays within the S3 limit of 1,000 keys."""
@@ -148,7 +148,7 @@ class Sweeper:
                 raise
             cause = printable(str(error))
             if purge:
-                tally.purge_error = TierdError(f"cannot purge old versions: {cause}; {_PURGE_PERMISSIONS}")
+                tally.purge_error = TierdError(f"cannot delete old versions: {cause}; {_PURGE_PERMISSIONS}")
             else:
                 log.warning("cannot list old object versions: %s", cause)
                 tally.skip_versions(f"cannot list old versions: {cause}", was_purge=False)

@@ -653,7 +653,7 @@ class UploadScheduler:
         fields = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
         # An error of the bucket, such as a missing permission, tends to repeat for every partition until one succeeds.
         if not isinstance(error, RemoteUnavailable) or self._log_throttle.failed(RemoteUnavailable):
-            log.warning("copy failed: %s", error, extra={"partition": self._context.views.name_of(part), **fields})
+            log.warning("upload failed: %s", error, extra={"partition": self._context.views.name_of(part), **fields})
         attempt.timer = asyncio.get_running_loop().call_later(pause_s, self._retry, part, attempt)
 
     def _retry(self, part: PartitionId, attempt: PartitionUploadState) -> None:

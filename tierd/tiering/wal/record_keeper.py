@@ -116,7 +116,7 @@ class WalRecordKeeper:
             etag = await context.blocking(self._read_etag)
             max_check_age_ms = 0  # The ETag may be that of a successor, so the check must follow the read.
         if not await context.ownership.verify(max_check_age_ms):
-            raise RemoteUnavailable(f"cannot write the WAL record: {context.claim_status.why_not_owned}")
+            raise RemoteUnavailable(f"cannot write tierd/wal.json: {context.claim_status.why_not_owned}")
         record = self.record or WalRecord(first=WAL_START, created_ms=context.now_ms())
         record = replace(record, first=max(record.first, first))
         self.record, self._etag = await context.blocking(partial(self._put, record, self.newest, etag))
@@ -137,4 +137,4 @@ class WalRecordKeeper:
 
 
 def _log_corrupt_record(raw: bytes, why: str) -> None:
-    log.error("rewriting a corrupt WAL record: %s", why)
+    log.error("rewriting the corrupt tierd/wal.json: %s", why)

@@ -86,8 +86,8 @@ def check_schema_ids(archived: Iterable[RegistryRecord], existing: Iterable[Regi
         else:
             continue
         raise StartRefused(
-            f"topic {target} {conflict}. If its schemas are unused, stop the registry and delete the topic. Otherwise "
-            "replay the archived schemas with --to-topic, for a registry of their own"
+            f"topic {target} {conflict}. If its schemas are unused, stop the schema registry and delete the topic. "
+            "Otherwise replay the archived schemas with --to-topic, for a schema registry of their own"
         )
 
 

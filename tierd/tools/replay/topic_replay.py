@@ -188,8 +188,8 @@ class TopicReplay:
             schema_records.check_schema_ids(archived, existing, name)
         if count := schema_records.count_ignored_versions(existing):
             self._context.warn(
-                f"Redpanda's registry ignores {counted(count, 'schema')} in {name} whose `seq` is not their offset; "
-                "if an earlier release of tierd replayed them, delete that topic and repeat the command"
+                f"Redpanda's schema registry ignores {counted(count, 'schema')} in {name} whose `seq` is not "
+                "their offset; if an earlier release of tierd replayed them, delete that topic and repeat the command"
             )
 
     def resume(self, history: TargetHistory) -> None:

@@ -13,7 +13,7 @@ _MAX_REPORTS = 30
 _USE_FILE = "pass the schema with --key-schema or --value-schema"
 _NOTES: Mapping[Framing | Caveat, str] = {
     Framing.NONE: "left {} without a schema undecoded",
-    Framing.GLUE: f"left {{}} undecoded: tierd cannot look up schemas in AWS Glue's registry; {_USE_FILE}",
+    Framing.GLUE: f"left {{}} undecoded: tierd cannot look up schemas in AWS Glue Schema Registry; {_USE_FILE}",
     Framing.APICURIO_HEADER: f"left {{}} undecoded: tierd cannot look up the ids in Apicurio's headers; {_USE_FILE}",
     Framing.SINGLE_OBJECT: f"left {{}} in Avro's single-object encoding undecoded; {_USE_FILE}",
     Framing.CONNECT_JSON: "left {} in Kafka Connect's JSON as they are; --connect-types converts their types",
@@ -24,7 +24,7 @@ _NOTES: Mapping[Framing | Caveat, str] = {
     Caveat.OPAQUE_BODY: "left an Any body as base64 in {}: no imported or archived schema fits it unambiguously",
     Caveat.SEVERAL_RECORDS: "decoded the Avro container in {} as an array, because it does not have exactly one record",
     Caveat.OTHER_FINGERPRINT: "used the schema file for {} with the fingerprint of another schema; fields may be wrong",
-    Caveat.IGNORED_ID: "ignored the registry's schema id in {}, and used the schema file",
+    Caveat.IGNORED_ID: "ignored the schema registry's id in {}, and used the schema file",
 }
 """For data that is left undecoded, by its framing, and for caveats. The placeholder is for the number."""
 
@@ -54,8 +54,8 @@ class DecodingReport:
             self._has_noted_age = True
             self._report(
                 "note",
-                f"some records are older than their schema (id {schema_id}); if the registry was rebuilt with other "
-                "ids since they were written, they are decoded with the wrong schema",
+                f"some records are older than their schema (id {schema_id}); if the schema registry was rebuilt with "
+                "other ids since they were written, they are decoded with the wrong schema",
             )
 
     def print_failure(self, partition: int, offset: int, field: Field, failure: Undecodable) -> None:

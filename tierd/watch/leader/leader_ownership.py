@@ -114,7 +114,9 @@ class LeaderOwnership(Ownership):
     def mark_fenced(self, part: PartitionId, detail: str) -> None:
         """Release the partition. It is acquired again if the broker still leads it."""
         if self.terms.pop(part, None) is not None:
-            log.info("released the partition", extra={"partition": self.context.views.name_of(part), "why": detail})
+            log.info(
+                "stopped uploading the partition", extra={"partition": self.context.views.name_of(part), "why": detail}
+            )
             self.on_fenced(part)
 
     def owns(self, part: PartitionId) -> bool:

@@ -183,7 +183,7 @@ def test_stale_partition_does_not_silently_move_the_cut(restore: Restore) -> Non
     result = restore("--consistent")
     assert (result.code, "payments-0 is archived only through" in result.err) == (4, True)
     assert (
-        f"--assume-archived payments. To cut all topics at the earlier time, add --until {START_MS + 11}" in result.err
+        f"--assume-archived payments. To end all topics at the earlier time, add --until {START_MS + 11}" in result.err
     )
     for until_ms, time_ms in ((START_MS + 11, START_MS + 11), (START_MS + DAY_MS, START_MS + 11), (START_MS, START_MS)):
         assert restore.json("--consistent", "--dry-run", "--until", str(until_ms))["consistent"]["time_ms"] == time_ms

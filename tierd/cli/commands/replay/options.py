@@ -119,8 +119,8 @@ class ReplayOptions:
             )
         if self.selection.latest_per_key and self.has_groups:
             raise UsageError(
-                "--latest-per-key cannot be combined with --groups or --group: a group's offset is a place in the "
-                "history of a topic, which the state does not have"
+                "--latest-per-key cannot be combined with --groups or --group: a group's offset is a position in "
+                "the full log, which is not replayed"
             )
         if self.selection.latest_per_key and self.append:
             print_message(

@@ -116,7 +116,7 @@ def _list_refusals(
     if found.stale and request.until_ms is None:
         yield (
             f"{found.oldest.name} is archived only through {format_utc(time_ms)}, but other partitions through "
-            f"{format_utc(found.newest_ms)}. {_remedy(found.stale)}. To cut all topics at the earlier time, add "
+            f"{format_utc(found.newest_ms)}. {_remedy(found.stale)}. To end all topics at the earlier time, add "
             f"--until {time_ms}"
         )
 

@@ -191,7 +191,7 @@ class FilePaths:
 
 @dataclass(frozen=True, slots=True)
 class BucketUrl:
-    """`s3://bucket/prefix`, `az://container/prefix` or `file:DIR`."""
+    """The type of a setting that names a bucket: `s3://bucket/prefix`, `az://container/prefix` or `file:DIR`."""
 
     @property
     def allowed(self) -> str:

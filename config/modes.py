@@ -51,7 +51,10 @@ _MODES: Final = {
 
 
 def describe_mode(name: str | None) -> Mode:
-    """*name* is None in the status of a daemon that is too old to report it, which is treated as own mode."""
+    """Return the description of a mode.
+
+    *name* is None in the status of a daemon that is too old to report it, which is treated as own mode.
+    """
     return _MODES[name or OWN]
 
 

@@ -33,7 +33,10 @@ class SourcePolicy(StrEnum):
 
     @classmethod
     def of(cls, topic: str, inherited: Mapping[str, str], overrides: Mapping[str, str]) -> "SourcePolicy":
-        """*overrides* are the topic's own settings in Kafka, and *inherited* those of the brokers."""
+        """Return the policy for a topic's settings.
+
+        *overrides* are the topic's own settings in Kafka, and *inherited* those of the brokers.
+        """
         settings = {**inherited, **overrides}
         has_no_time_limit = overrides.get("retention.ms") in _UNLIMITED
         has_no_size_limit = settings.get("retention.bytes", "-1") in _UNLIMITED

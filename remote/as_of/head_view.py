@@ -57,7 +57,10 @@ class HeadView:
         return None if head == stored else with_fitted_expiry(head)
 
     def _find_erasure(self, state: KeyState) -> Erasure:
-        """Only new versions are read, because archive mode asks again after each write of the head."""
+        """Return the erasure that the versions of a head record.
+
+        Only new versions are read, because archive mode asks again after each write of the head.
+        """
         if not state.newest:
             return Erasure()
         searched, known = self._erasures.get(state.key, (None, Erasure()))

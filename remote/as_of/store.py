@@ -113,7 +113,10 @@ class AsOfStore(WriteRefusingStore):
         return iter(())
 
     def list_cold(self, prefix: str) -> Iterator[ColdObject]:
-        """This assumes only the classes of any S3 server, and leaves the others to `thawing`."""
+        """List the objects whose storage class may be frozen.
+
+        It assumes only the classes of any S3 server, and leaves the others to `thawing`.
+        """
         for info in self.list(prefix):
             if info.storage_class is not None and may_be_frozen_in_s3(info.storage_class, ServerKind.OTHER):
                 yield ColdObject(key=info.key, size=info.size, storage_class=info.storage_class)

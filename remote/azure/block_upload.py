@@ -72,7 +72,10 @@ def discard_blocks(store: "AzureStore", key: str) -> None:
 
 
 def _commit(store: "AzureStore", key: str, ids: list[str], headers: Mapping[str, str]) -> Mapping[str, str]:
-    """`Latest` also finds committed blocks, so a retry after a lost response succeeds."""
+    """Commit the blocks *ids* as the blob.
+
+    `Latest` also finds committed blocks, so a retry after a lost response succeeds.
+    """
     blocks = "".join(f"<Latest>{block_id}</Latest>" for block_id in ids)
     body = f'<?xml version="1.0" encoding="utf-8"?><BlockList>{blocks}</BlockList>'.encode()
     return store.write("PutBlockList", key, {"comp": "blocklist"}, body, crc.crc32c(body), headers)

@@ -55,7 +55,10 @@ def describe_safely(cause: object) -> str:
 
 
 def map_error(key: str, status: int, code: str, body: bytes) -> TierdError:
-    """*code* is the `x-ms-error-code` header, which a response from a proxy lacks."""
+    """Return the tierd error for an Azure error response.
+
+    *code* is the `x-ms-error-code` header, which a response from a proxy lacks.
+    """
     found = " ".join(_MESSAGE.findall(body.decode(errors="replace"))).rstrip(". ")
     code, message = describe_safely(code or status), describe_safely(found or f"HTTP {status}")
     if code in ("BlobNotFound", "InvalidBlockList"):  # the blocks of an aborted upload no longer exist

@@ -116,7 +116,10 @@ class AzureStore:
         return BlockUpload(self, key, metadata or {})
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
-        """Only a listing of all blobs shows uncommitted ones, and only a read tells them from empty blobs."""
+        """List the blobs that have only uncommitted blocks.
+
+        Only a listing of all blobs shows uncommitted ones, and only a read tells them from empty blobs.
+        """
         for entry in self._list_entries(prefix, "Blob", {"include": "uncommittedblobs"}):
             if entry.findtext("Properties/Content-Length", "0") == "0":
                 key = responses.name_of(entry)
@@ -146,7 +149,10 @@ class AzureStore:
         return responses.parse_headers(key, self.call("GetBlobProperties", key, "HEAD"))
 
     def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
-        """`startFrom` includes its own name, and some servers ignore it."""
+        """List the objects under *prefix*.
+
+        The result is filtered again, because `startFrom` includes its own name, and some servers ignore it.
+        """
         query = {"startFrom": start_after} if start_after and start_after.startswith(prefix) else {}
         listed = map(responses.parse_entry, self._list_entries(prefix, "Blob", query))
         return (info for info in listed if start_after is None or info.key > start_after)

@@ -34,7 +34,7 @@ def as_server_store(store: ObjectStore) -> ServerStore | None:
 
 
 def identify_s3_server(host: str, headers: Mapping[str, str]) -> ServerKind:
-    """*headers* are those of a response from *host*, with lowercase names."""
+    """Identify the kind of S3 server. *headers* are those of a response from *host*, with lowercase names."""
     if "x-guploader-uploadid" in headers or host.endswith(".googleapis.com"):
         return ServerKind.GOOGLE
     product = headers.get("server", "")

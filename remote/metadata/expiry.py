@@ -38,7 +38,10 @@ class SegmentEpochs(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expiry:
-    """Only a retention limit has deleted the offsets [start, stop). The deletion of those below is *final*."""
+    """The range of offsets, [start, stop), that only a retention limit has deleted.
+
+    The deletion of those below is *final*.
+    """
 
     start: int = 0
     stop: int = 0

@@ -18,7 +18,7 @@ from tierd.remote.metadata.heads import Gap, HeadFields
 
 
 class LossState(Enum):
-    """If several states apply to an offset, the first one counts."""
+    """The state of a missing offset. If several states apply to an offset, the first one counts."""
 
     PURGED = auto()
     """An application had consumed and purged the records before they were archived."""

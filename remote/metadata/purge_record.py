@@ -43,7 +43,7 @@ class PurgeRecord:
 
     @property
     def purged_to_ms(self) -> int:
-        """Only the versions that were noncurrent by this time may be purged."""
+        """The time by which a version must have been noncurrent, so that it may be purged."""
         return self.searched_to_ms - DAMAGE_MARGIN_MS
 
     def is_complete_at(self, time_ms: int) -> bool:

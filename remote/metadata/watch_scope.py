@@ -22,7 +22,7 @@ class KafkaTopic:
     kafka_topic_id: Id | None
 
     def matches(self, topic: str, kafka_topic_id: Uuid | None) -> bool:
-        """Without an id on both sides, the name decides."""
+        """Return whether this is the given topic. Without an id on both sides, the name decides."""
         ids = {self.kafka_topic_id, kafka_topic_id} - {None}
         return topic == self.topic and len(ids) < 2
 

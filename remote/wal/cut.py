@@ -86,7 +86,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CutResult:
-    """Without an *error*, the cut is confirmed."""
+    """The result of writing a cut to the WAL. Without an *error*, the cut is confirmed."""
 
     position: WalPosition | None = None
     """That of the object, or None if there was nothing to write."""

@@ -66,7 +66,10 @@ class Preamble:
 
 
 def encode_preamble(header: WalHeader, sections: Mapping[str, bytes]) -> bytes:
-    """*sections* must include `STATE` and `RANGES`. Raise CorruptFile if a reader would refuse their size."""
+    """Encode the header and the sections with which a WAL object begins.
+
+    *sections* must include `STATE` and `RANGES`. Raise CorruptFile if a reader would refuse their size.
+    """
     entries = tuple(SectionEntry(name, len(raw), crc32c(raw)) for name, raw in sections.items())
     _check_sizes(entries, f"cannot write the WAL object {header.position}")
     encoded = _HEADER.encode(replace(header, sections=entries))

@@ -35,7 +35,10 @@ class LocalObject:
 
 
 class OverlayStore(ReadOnlyStore):
-    """Thread-safe. A local object replaces the bucket's object with its key. Reading one may raise OSError."""
+    """A read-only view of a bucket with local objects on top.
+
+    Thread-safe. A local object replaces the bucket's object with its key. Reading one may raise OSError.
+    """
 
     def __init__(
         self, plain: ObjectStore, objects: Iterable[LocalObject], is_hidden: Callable[[str], bool] = lambda _: False

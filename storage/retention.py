@@ -64,7 +64,7 @@ class RetainedSegment:
 
 
 class _Deadline(NamedTuple):
-    """When one rule removes a segment."""
+    """The time at which one rule removes a segment."""
 
     at_ms: int
     rule: RetentionRule

@@ -241,7 +241,7 @@ class FollowedLog(Log):
         return end
 
     def _next_tail(self, end: ActiveSegmentTail) -> ActiveSegmentTail | None:
-        """If Kafka has rolled a new segment at the tail's end offset, close the old one and return the new tail."""
+        """Close the old segment and return the new tail, if Kafka has rolled a new segment at the tail's end offset."""
         old = end.segment
         if end.offset == old.base or not (old.directory / segment_file(end.offset, Suffix.LOG)).exists():
             return None

@@ -21,7 +21,7 @@ _AMPLE_FACTOR = 4
 
 
 class DataBallast:
-    """Not thread-safe."""
+    """Unnamed files that reserve space and inodes in a data directory. Not thread-safe."""
 
     def __init__(self, directory: Path, reserve_bytes: int) -> None:
         self._directory = directory

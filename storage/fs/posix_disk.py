@@ -100,7 +100,10 @@ class PosixDisk:
         self._fsync(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def fsync_files(self, paths: Sequence[Path]) -> FsyncErrors:
-        """It does not use `syncfs`, which waits for other programs' data and reports no errors before Linux 5.8."""
+        """Fsync the files, and return the errors by path.
+
+        It does not use `syncfs`, which waits for other programs' data and reports no errors before Linux 5.8.
+        """
         if native.compiled is None:
             return fsync_each(self, paths)
         failed = native.compiled.fsync_files(tuple(paths))

@@ -22,7 +22,10 @@ class AppendResult:
 
 
 def apply_timestamp_type(batch: memoryview, header: BatchHeader, settings: TopicSettings, now_ms: int) -> int | None:
-    """For LogAppendTime, set and return the broker's time. Otherwise clear that flag if the producer set it."""
+    """Apply the topic's timestamp type to a batch.
+
+    For LogAppendTime, set and return the broker's time. Otherwise clear that flag if the producer set it.
+    """
     if settings.message_timestamp_type == "LogAppendTime":
         set_log_append_time(batch, 0, now_ms)
         header.max_timestamp_ms = now_ms

@@ -24,7 +24,7 @@ MAX_AHEAD_MS = HOUR_MS
 
 
 class TimestampCheck(Enum):
-    """When a time lookup must read every batch of a segment, because headers may lack the max timestamp."""
+    """The condition on which a time lookup must read every batch of a segment. Headers may lack the max timestamp."""
 
     ALL = auto()
     """Read every batch."""

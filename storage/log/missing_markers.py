@@ -16,7 +16,10 @@ FetchedBatch = tuple[BatchHeader, FetchedOutcome | None]
 
 
 class SubstituteMarker(NamedTuple):
-    """It replaces the fetched batch that has its offset, if there is one."""
+    """A transaction marker that a mirror writes in place of one that its source has removed.
+
+    It replaces the fetched batch that has its offset, if there is one.
+    """
 
     offset: int
     producer_id: int

@@ -128,7 +128,7 @@ def quarantine_segments(
 def _keep_lacking_batches(
     quarantine: Quarantine, name: TopicPartition, segment: Segment, comparison: ComparedSegment | None
 ) -> frozenset[Suffix]:
-    """If the bucket lacks a part of *segment*, copy that. Return which of its files can then be deleted."""
+    """Quarantine the part of *segment* that the bucket lacks, if any. Return which of its files can then be deleted."""
     path = segment.handle.path
     if not path.exists():
         return frozenset()

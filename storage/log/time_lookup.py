@@ -111,8 +111,11 @@ class TimeLookup:
             yield SegmentTimes(segment.base, segment.size_bytes, largest and largest[0], segment.append_ms)
 
     def _find_hidden(self, segment: Segment, check: TimestampCheck | None) -> Search[None]:
-        """If *check* calls for it, set `segment.hidden_ms` to the largest record timestamp in batches whose header
-        lacks the max timestamp. A corrupt batch ends the check, not the search."""
+        """Set `segment.hidden_ms`, if *check* calls for it.
+
+        That is the largest record timestamp in batches whose header lacks the max timestamp. A corrupt batch ends the
+        check, not the search.
+        """
         if check is None or segment.hidden_ms is not None:
             return
         if check is TimestampCheck.IF_LAST and not (

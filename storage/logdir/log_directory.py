@@ -417,8 +417,11 @@ class LogDirectory:
         self.starts.know(self.starts.rows())
 
     def reserve_assigned_offsets(self) -> None:
-        """If the directory has vanished, record the end of each log in the state directory, so that its offsets are not
-        assigned again should the files not come back. Safe in any thread, because the logs no longer change."""
+        """Record the end of each log in the state directory, if the directory has vanished.
+
+        Its offsets are then not assigned again should the files not come back. Safe in any thread, because the logs no
+        longer change.
+        """
         for partition_log in list(self.logs.values()) if self.health.has_vanished else ():
             partition_log.reserve_assigned_offsets()
 

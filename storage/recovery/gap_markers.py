@@ -100,7 +100,10 @@ def find_unmarked_gap(directory: Path, base: int) -> int | None:
 
 
 def _is_from_old_restore(entry: AbortedEntry) -> bool:
-    """After a real marker, the last stable offset is never the start of the transaction that has just ended."""
+    """Return whether this entry may be one that a restore up to release 0.3.0 wrote without a marker.
+
+    After a real marker, the last stable offset is never the start of the transaction that has just ended.
+    """
     return entry.last_stable == entry.first_offset
 
 

@@ -164,7 +164,10 @@ class ProducerStateManager:
         return bool(self._resuming)
 
     def _follows_lost_batches(self, producer: ProducerState, header: BatchHeader) -> bool:
-        """Only the first batch that arrives qualifies. If its append fails, the next one must not overtake it."""
+        """Return whether a batch may skip sequence numbers, because the batches before it were lost.
+
+        Only the first batch that arrives qualifies. If its append fails, the next one must not overtake it.
+        """
         position = header.producer_epoch, header.base_sequence
         first_position = self._resuming[producer.producer_id] or position
         self._resuming[producer.producer_id] = first_position

@@ -22,7 +22,9 @@ _BELOW = f"{_OF} AND state = {int(CopyState.COPY_FINISHED)} AND base < ?"
 
 
 class ExpiryRecords:
-    """Thread-safe. Writes are durable, and may raise DiskFull. Without a record, all deletions are final.
+    """The catalog's record of each partition's `Expiry`.
+
+    Thread-safe. Writes are durable, and may raise DiskFull. Without a record, all deletions are final.
 
     A record may end above the log start offset, because it is written before that moves.
     """

@@ -31,7 +31,10 @@ class BlockTotals(NamedTuple):
 
 
 class SegmentTotals:
-    """Thread-safe. The blocks always cover all base offsets, so their boundaries affect only the speed."""
+    """The totals of each partition's segments, summed in blocks.
+
+    Thread-safe. The blocks always cover all base offsets, so their boundaries affect only the speed.
+    """
 
     def __init__(self, query: Callable[[str, Sequence[Any]], list[tuple[Any, ...]]], cache: SegmentRangeCache) -> None:
         self._query = query

@@ -156,7 +156,7 @@ class ArchiveContents:
         return topic_id in self._live_ids or topic_id in self.tombstones
 
     def explain_deleted(self, name: str) -> str | None:
-        """If *name* refers to a deleted topic, return a message that says so, and whether it is recoverable."""
+        """Explain that topic *name* was deleted, and whether it is recoverable. Return None if it was not deleted."""
         topic = find_topic(self.recoverable, name)
         for file in self.tombstones.values():
             if file.topic_id == topic.topic_id if topic else name in (file.topic, f"{file.topic}.{file.topic_id}"):
@@ -168,7 +168,7 @@ class ArchiveContents:
         return None
 
     def explain_unarchived(self, name: str) -> str | None:
-        """If Kafka has had a topic *name* of which the bucket has only settings or a report, say so."""
+        """Explain that the bucket has only settings or a report of Kafka's topic *name*. Return None otherwise."""
         bucket, prefix = self.inventory.bucket, f"the records of topic {name!r} were not archived"
         with suppress(AccessRefused, CorruptFile):  # the topic is unknown in any case
             settings = read_kafka_topic_settings(bucket.store, bucket.keys)

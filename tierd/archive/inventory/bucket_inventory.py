@@ -627,7 +627,10 @@ def _with_holders(part: PartitionId, item: PartitionInventory, index: HolderInde
 
 
 def _with_reported_end(item: PartitionInventory, end: int) -> PartitionInventory:
-    """Without a head, only a report shows that the last segments are lost."""
+    """Extend *item* to the reported *end*, and mark the added offsets as lost.
+
+    Without a head, only a report shows that the last segments are lost.
+    """
     view = item.view
     if end <= view.log_end:
         return item

@@ -53,7 +53,10 @@ _ErasureVersion = tuple[int, int | None, int | None]
 
 
 def _get_erasure_version(head: HeadFields) -> _ErasureVersion:
-    """After a truncation in Kafka, an erasure can change only the epoch or its end."""
+    """Return the fields of a head that change with an erasure.
+
+    After a truncation in Kafka, an erasure can change only the epoch or its end.
+    """
     return head.erased_end, head.erased_epoch, head.erased_epoch_end
 
 
@@ -109,7 +112,7 @@ class BucketPoller:
 
     @property
     def owners(self) -> dict[str, int]:
-        """For each partition name, the id of the Kafka broker from which it was last archived."""
+        """The id of the Kafka broker from which each partition was last archived, by partition name."""
         return {
             f"{self._topics[part.topic_id].name}-{part.partition}": head.node
             for part, head in self._inventory.heads.items()

@@ -159,7 +159,7 @@ def load_summary(
 
 
 def _summarize(load_page: Callable[[Head, Page], EntryBlock], spill: SpillFile, stored: Head) -> HeadSummary:
-    """*stored* has only the entries that follow its pages."""
+    """Summarize a head with its pages. *stored* has only the entries that follow its pages."""
     blocks = [load_page(stored, page) for page in stored.pages]
     if stored.entries:
         blocks.append(EntryBlock.of(None, stored.entries, spill))

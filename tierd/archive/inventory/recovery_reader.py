@@ -33,7 +33,10 @@ _DAMAGED = RecoveryStatus(
 
 
 class RecoveryReader:
-    """Only one call may run at a time. Unchanged topic files are read once."""
+    """A reader of the recovery point of a whole archive.
+
+    Only one call may run at a time. Unchanged topic files are read once.
+    """
 
     def __init__(self, bucket: Bucket, catalog: Catalog, clock: Clock) -> None:
         self._bucket = bucket
@@ -47,7 +50,9 @@ class RecoveryReader:
         self._files = DocumentCache(lambda key: TOPIC.get(bucket.store, key)[0])
 
     def read(self, scanned: Iterable[ArchivedTopic]) -> RecoveryStatus:
-        """*scanned* is the last scan into the catalog, which also shows the topics that have no topic file.
+        """Read the archive's recovery status.
+
+        *scanned* is the last scan into the catalog, which also shows the topics that have no topic file.
 
         Raises the bucket's errors.
         """

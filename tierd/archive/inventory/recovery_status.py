@@ -23,7 +23,10 @@ def assess_recovery(
     search_snapshots: TimeSearch,
     find_changed_ms: Callable[[RecoveredTopic], int],
 ) -> RecoveryStatus:
-    """*find_changed_ms* returns since when a topic's partitions have been expected to get recovery points."""
+    """Return the recovery point and what holds it back, or why there is none.
+
+    *find_changed_ms* returns since when a topic's partitions have been expected to get recovery points.
+    """
     found = find_recovery_time(topics, reports, settings, search_snapshots=search_snapshots)
     current = [report for report in reports if not is_stale(report, now_ms)]
     refused = RecoveryStatus(

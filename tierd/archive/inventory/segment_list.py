@@ -131,7 +131,10 @@ class OlderSegments:
 
 
 class SegmentList:
-    """It does not depend on later scans. Use it from one thread at a time. Methods raise RemoteUnavailable."""
+    """The segments of one partition, for readers.
+
+    It does not depend on later scans. Use it from one thread at a time. Methods raise RemoteUnavailable.
+    """
 
     def __init__(
         self,

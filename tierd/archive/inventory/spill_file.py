@@ -84,7 +84,10 @@ class SpillFile:
         return os.pread(self._descriptor, size_bytes, position)
 
     def free_slot(self, position: int, size_bytes: int) -> None:
-        """This takes no lock, because the garbage collector may call it while the same thread allocates."""
+        """Make a slot available for reuse.
+
+        This takes no lock, because the garbage collector may call it while the same thread allocates.
+        """
         self._free[_slot_bytes(size_bytes)].append(position)
 
     def _allocate(self, slot_bytes: int) -> int:

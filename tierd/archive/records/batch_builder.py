@@ -93,7 +93,9 @@ class BatchBuilder:
         self._partition, self._rules, self._cuts = partition, rules, rules.cuts.get(partition, ())
 
     def build(self, records: RecordColumns, data: bytes, entries: bytes) -> Iterable[PreparedBatch]:
-        """*records* were decoded from the batches in *data* that the *entries* of a `BatchRun` describe.
+        """Return the batches to send for *records*.
+
+        *records* were decoded from the batches in *data* that the *entries* of a `BatchRun` describe.
 
         Under a rate limit, which may allow only one record per batch, the result is a lazy iterator.
         """

@@ -47,7 +47,7 @@ class BatchSplitter:
 
     @property
     def first_intact_position(self) -> int:
-        """After an error, the first position at which a valid batch can start."""
+        """The first position at which a valid batch can start after an error."""
         return max(self.position + 1, self._buffer_start)
 
     def skip_to(self, position: int) -> None:

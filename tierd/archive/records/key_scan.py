@@ -34,7 +34,10 @@ class KeyScan:
         self.is_counting = True
 
     def run(self, events: Iterable[Event], partition_count: int, on_progress: Callable[[], None]) -> None:
-        """*events* are those of one partition after another. Raises OSError, and the errors of the decoder."""
+        """Find the offset of the last record of each key.
+
+        *events* are those of one partition after another. Raises OSError, and the errors of the decoder.
+        """
         file = OffsetFile()
         with closing(SharedKeys()) as shared:
 

@@ -84,7 +84,7 @@ class NewestRecords:
 
     @property
     def _cutoff(self) -> int:
-        """No record with a lower rank is among the newest."""
+        """The lowest rank that a record can have and still be among the newest."""
         return self._newest[0] if len(self._newest) == self._count else _rank(BEFORE_ALL_MS, 0, 0)
 
     def _highest_rank(self, number: int, time_ms: int, stop: int) -> int:

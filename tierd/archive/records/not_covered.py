@@ -276,7 +276,10 @@ def _describe_compacted_start(
 
 
 def _describe_unknown_start(contents: ArchiveContents, topic: ArchivedTopic, selection: Selection) -> NotCovered | None:
-    """In a bucket that tierd has written, only the head shows whether the offsets before the first segment expired."""
+    """Return a note on the partitions that have no head and whose earlier records may be lost.
+
+    In a bucket that tierd has written, only the head shows whether the offsets before the first segment expired.
+    """
     inventory = contents.inventory
     if not inventory.has_owner:
         return None
@@ -367,7 +370,10 @@ def _describe_unknown_partitions(
 
 
 def _describe_times(ends_ms: Collection[int], *, is_in_wal: bool) -> str:
-    """If the write-ahead log has newer records, there may be a recovery point that the segments do not reach."""
+    """Describe the times at which the partitions end.
+
+    If the write-ahead log has newer records, there may be a recovery point that the segments do not reach.
+    """
     if not (known := list(filter(None, ends_ms))):
         return "at an unknown time" if is_in_wal else "at an unknown time (it has no recovery point)"
     first, last = format_timestamp(min(known)), format_timestamp(max(known))

@@ -109,7 +109,7 @@ def find_tombstones(records: RecordColumns) -> list[int]:
 
 
 def summarize(records: RecordColumns) -> Summary:
-    """*records* must not be empty."""
+    """Return the size, times and other properties of *records*, which must not be empty."""
     if isinstance(records, PackedRecords):
         return Summary(*records.compiled.summarize_packed(records.packed))
     headers, times, offsets = list(chain.from_iterable(records.headers)), records.timestamps, records.offsets

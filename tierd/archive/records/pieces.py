@@ -193,7 +193,10 @@ def report_gap(log: PartitionLog, start: int, stop: int) -> Iterator[MissingReco
 
 
 def _list_pieces(number: int, steps: Sequence[Step], rest: list[Piece]) -> list[Piece]:
-    """*rest* stands for the offsets that are read after *steps*. A gap may hide records of any age."""
+    """Return a piece for each step, with the bounds of its record times.
+
+    *rest* stands for the offsets that are read after *steps*. A gap may hide records of any age.
+    """
     segments = [step.row.remote if isinstance(step, SegmentRead) else None for step in steps]
     latest = [latest_record_ms(segment) if segment and segment.size_bytes else BEFORE_ALL_MS for segment in segments]
     before = accumulate(latest, max, initial=rest[0].latest_ms if rest else BEFORE_ALL_MS)

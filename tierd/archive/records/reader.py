@@ -332,7 +332,10 @@ class RecordReader:
         list(group.imap(lambda plan: next(plan.steps, None), self.plans, _PLANS_IN_FLIGHT))
 
     def _while_unfinished(self, plan: ReadPlan, reads: Iterator[SegmentRead]) -> Iterator[SegmentRead]:
-        """If the partition ends early, the rest of its plan is never loaded."""
+        """Yield *reads* while their partition is unfinished.
+
+        If the partition ends early, the rest of its plan is never loaded.
+        """
         return takewhile(lambda _: plan.log.partition in self._unfinished, reads)
 
     def _open_segment(self, *arguments: Any) -> SegmentReader:

@@ -12,6 +12,8 @@ from tierd.archive.records.transactions import TransactionOutcomes
 
 
 class TimeOrderedRead:
+    """A read of all partitions of a selection, in the order in which a merge by time needs their records."""
+
     def __init__(
         self,
         plans: Sequence[ReadPlan],

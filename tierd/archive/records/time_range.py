@@ -23,8 +23,11 @@ class TimeRange:
 def find_time_range(
     bucket: Bucket, totals: Sequence[PageTotals], first: RemoteSegment | None, log_start: int
 ) -> TimeRange:
-    """*totals* describe the partition's segments, and *first* is the first with objects. It can be None if its smallest
-    timestamp is known and it has no deleted records. Makes at most one small request. Raises RemoteUnavailable."""
+    """Return the range of a partition's record timestamps.
+
+    *totals* describe the partition's segments, and *first* is the first with objects. It can be None if its smallest
+    timestamp is known and it has no deleted records. Makes at most one small request. Raises RemoteUnavailable.
+    """
     bounds = (time_ms for item in totals for time_ms in (item.smallest_timestamp_ms, item.largest_timestamp_ms))
     if not (known := [time_ms for time_ms in bounds if time_ms is not None]):
         return TimeRange()

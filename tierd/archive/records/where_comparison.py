@@ -77,7 +77,7 @@ class Comparison:
         return self._compare_others(left, right)
 
     def is_in(self, array: list[object], item: object) -> bool:
-        """`contains` for an array, which is a test for equality with each element."""
+        """Evaluate `contains` for an array, which is a test for equality with each element."""
         if len(array) > _MAX_CHECKED_ELEMENTS and self.doubts.has_matched and not _has_other_spellings(item):
             self.doubts.has_been_equal |= (is_found := item in array)
             return is_found

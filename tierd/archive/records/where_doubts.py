@@ -92,7 +92,7 @@ class Doubts:
 
 
 def find_kind(value: object) -> Kind:
-    """*value* is not null."""
+    """Return the kind of *value*, which must not be null."""
     if isinstance(value, str):
         time = parse_time(value)
         return Kind.TEXT if time is None else Kind.TIMESTAMP if time.has_date else Kind.TIME_OF_DAY

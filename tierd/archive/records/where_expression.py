@@ -123,7 +123,10 @@ class WhereExpression:
         return _add_budget(bound) if kind in _BUILDING_NODES else bound
 
     def _mark_condition(self, node: Node) -> Node:
-        """*node* is tested for truth. Only data from the record can be the wrong kind of value for that."""
+        """Wrap *node*, which is tested for truth, so that it records doubts about its value.
+
+        Only data from the record can be the wrong kind of value for that.
+        """
         if node["type"] not in ("field", *_PATHS):
             return node
         return {"type": "condition", "children": [node], "doubts": self._add_doubts(Doubts("{}"))}

@@ -55,7 +55,10 @@ class NotEvaluable(Exception):
 
 
 class RecordInterpreter(TreeInterpreter):  # type: ignore[misc]
-    """It has a `visit_` method for each type of node. `WhereExpression` adds types and entries to the library's."""
+    """The JMESPath interpreter that evaluates a `WhereExpression` for one record.
+
+    It has a `visit_` method for each type of node. `WhereExpression` adds types and entries to the library's.
+    """
 
     def __init__(self) -> None:
         super().__init__()

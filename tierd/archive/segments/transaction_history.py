@@ -130,7 +130,10 @@ class RangeTransactions:
         self.next_offset = max(self.next_offset, offset)
 
     def add(self, header: BatchHeader, batch: bytes | memoryview) -> None:
-        """*batch* is read only for a control batch. A batch below `next_offset` is ignored."""
+        """Update the transactions with the next batch.
+
+        *batch* is read only for a control batch. A batch below `next_offset` is ignored.
+        """
         if header.next_offset <= self.next_offset:
             return
         self.skip_to(header.base_offset)

@@ -261,7 +261,10 @@ class _Indexes:
                 return
 
     def _compare_times(self, times: TimeEntries, stop: int, table: ScannedBatches) -> None:
-        """No batch before an entry's batch may have a later timestamp than the entry."""
+        """Compare the time index entries up to *stop* with the batches.
+
+        No batch before an entry's batch may have a later timestamp than the entry.
+        """
         start, self._times_compared = self._times_compared, stop
         timestamps, offsets = times.timestamps[start:stop], times.offsets[start:stop]
         if native.compiled is not None and native.compiled.entries_match(

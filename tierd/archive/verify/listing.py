@@ -153,7 +153,7 @@ def list_bucket(
 
 
 def _describe_bucket(bucket: Bucket, metadata: _MetadataReads, present: Collection[PartitionKey]) -> BucketListing:
-    """*present* has the partitions with a head or another object."""
+    """Build the listing from the metadata that was read. *present* has the partitions with a head or another object."""
     files = metadata.select_files(TopicFile)
     deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
     coverage = metadata.sum_coverage()

@@ -467,7 +467,7 @@ class Verifier:
 
 
 def _estimate(segment: SegmentToVerify, transactions: TransactionCheck | None) -> Cost:
-    """*transactions* is set for a deep check."""
+    """Estimate the cost of verifying a segment. *transactions* is set for a deep check."""
     cost = estimate_cost(segment, deep=transactions is not None)
     return cost if transactions is None else cost.plus(transactions.estimate_cost(segment.row.remote))
 

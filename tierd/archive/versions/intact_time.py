@@ -40,7 +40,10 @@ class IntactTime:
 
 
 class IntactTimeSearch:
-    """If `run` raises, `result` has the best answer so far."""
+    """A search for the last time at which an archive was intact.
+
+    If `run` raises, `result` has the best answer so far.
+    """
 
     def __init__(self, bucket: Bucket, reader: VersionReader, topics: Sequence[str]) -> None:
         """*topics* are names and patterns. Without any, the search covers the whole archive."""

@@ -30,7 +30,10 @@ class LaterChange:
 
 
 def list_later_changes(bucket: Bucket) -> list[LaterChange]:
-    """*bucket* must show an earlier time. Raise RemoteUnavailable or HistoryUnavailable."""
+    """List tierd's own changes of heads and topic files after the time that *bucket* shows.
+
+    *bucket* must show an earlier time. Raise RemoteUnavailable or HistoryUnavailable.
+    """
     keys, time_ms, reader = bucket.keys, bucket.as_of_ms, as_version_reader(bucket.store)
     assert reader is not None
     assert time_ms is not None

@@ -94,7 +94,7 @@ class PartitionEvidence:
 
     @cached_property
     def _topic_files(self) -> list[tuple[int, bool]]:
-        """When each readable topic file was stored, and whether it is a tombstone, newest first."""
+        """The time at which each readable topic file was stored, and whether it is a tombstone, newest first."""
         return [
             (version.modified_ms, file.deleted_ms is not None)
             for version in reversed(list_history(self._reader, self._topic_key))

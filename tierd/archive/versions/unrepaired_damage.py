@@ -60,7 +60,10 @@ class DamageTimeline:
         self._changes[change.key].add(change)
 
     def add_history(self, history: History, uploaded_ms: int | None) -> None:
-        """For a segment object, *uploaded_ms* is the time of the first upload at its base offset."""
+        """Add the versions of one key to the timeline.
+
+        For a segment object, *uploaded_ms* is the time of the first upload at its base offset.
+        """
         key = history[0].key
         if key in self._changes:
             self._histories[key] = history
@@ -149,7 +152,10 @@ class DamageTimeline:
         return False
 
     def _list_deleted_objects(self, version: ObjectVersion) -> list[History]:
-        """If *version* is a head, return the histories with a delete marker among its pages and live segments."""
+        """Return the histories with a delete marker among a head's pages and live segments.
+
+        There are none if *version* is not a head.
+        """
         is_head = isinstance(self._keys.parse(version.key), HeadKey)
         head = read_document(self._reader, HEAD, version) if is_head else None
         if head is None:

@@ -109,7 +109,10 @@ def build_source_files(bucket: Bucket, sections: MirrorSections) -> dict[str, by
 
 
 def _build_commit_file(bucket: Bucket, sections: MirrorSections) -> dict[str, bytes]:
-    """It shares the sequence of the node's last file, so it never takes the place of the next one."""
+    """Return the logged commits as a commit history file, by key, unless a stored file is as recent.
+
+    It shares the sequence of the node's last file, so it never takes the place of the next one.
+    """
     if sections.commits is None:
         return {}
     node, time_ms = sections.coverage.node, sections.coverage.written_ms

@@ -15,7 +15,10 @@ from tierd.remote.wal.tables import to_row_key
 
 
 class RangeFilter:
-    """*partitions* must have added offsets or holes. They are identified by their row keys."""
+    """A filter for the ranges of each WAL object that a recovery uses.
+
+    *partitions* must have added offsets or holes. They are identified by their row keys.
+    """
 
     def __init__(self, plan: WalPlan, partitions: Iterable[PartitionPlan]) -> None:
         self.partitions = {to_row_key(item.part): item for item in partitions}

@@ -29,7 +29,7 @@ class RangeSplitter:
         self._chunk_at = -CHUNK_BYTES
 
     def split(self, rows: Iterable[RangeRow], sinks: Mapping[bytes, RangeSink]) -> None:
-        """*sinks* has the row keys of the wanted partitions."""
+        """Pass the data of each row to the sink of its partition. *sinks* has the row keys of the wanted partitions."""
         end = 0
         chunk, chunk_at, chunk_end = _EMPTY, 0, 0
         for key, start, stop, size_bytes, append_ms in rows:

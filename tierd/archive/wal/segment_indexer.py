@@ -77,7 +77,7 @@ class SegmentIndexer:
             return None
 
     def _add_in_python(self, size_bytes: int) -> None:
-        """With the C module, stop after the first batch of the current format."""
+        """Index batches in Python. With the C module, stop after the first batch of the current format."""
         scan = scan_segment(self._read, size_bytes, self._base, self._where, start=self.size_bytes)
         scan.next_offset = self.next_offset
         for position, header in scan:

@@ -61,7 +61,10 @@ class WalTail:
 
 
 def read_wal_tail(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
-    """*claims* are those of the bucket, in order. Raise RemoteUnavailable or NewerFormat."""
+    """Read where the write-ahead log ends, and its newest state.
+
+    *claims* are those of the bucket, in order. Raise RemoteUnavailable or NewerFormat.
+    """
     # The record is read first, so that a running daemon cannot make it name an object that the listing has missed.
     from_record = _read_record(bucket, claims)
     listed = list_wal_objects(bucket)

@@ -28,7 +28,10 @@ class WalDocuments:
 
 
 def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter) -> WalDocuments:
-    """*bucket* must have no report that is newer than the cut. Raise its errors or NewerFormat."""
+    """Build the metadata objects that the write-ahead log adds to the bucket.
+
+    *bucket* must have no report that is newer than the cut. Raise its errors or NewerFormat.
+    """
     found = WalDocuments()
     unselected = {part.topic_id for part, state in plan.tail.state.items() if not wants(state.topic, part.topic_id)}
     try:

@@ -27,7 +27,10 @@ class WalPartition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WalReport:
-    """It covers the selected topics, before any limit such as `--until` applies."""
+    """A report of what a recovery has taken from the write-ahead log.
+
+    It covers the selected topics, before any limit such as `--until` applies.
+    """
 
     cut_ms: int | None
     partitions: tuple[WalPartition, ...]

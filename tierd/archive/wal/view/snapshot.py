@@ -90,7 +90,9 @@ def confirm_absence(bucket: Bucket, first_needed: WalPosition) -> None:
 
 
 def _plan_cut(bucket: Bucket, wants: TopicFilter, existing: Sequence[PartitionKey]) -> WalPlan:
-    """In own mode, a segment that follows a later cut may have only some of a transaction's COMMIT markers.
+    """Plan what to take from the write-ahead log, without segments that are later than its last object.
+
+    In own mode, a segment that follows a later cut may have only some of a transaction's COMMIT markers.
 
     The first plan is not shortened, because that could drop a segment which was uploaded before the command began.
     """

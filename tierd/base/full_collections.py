@@ -32,7 +32,10 @@ class FullCollectionPolicy:
         gc.callbacks.append(self._on_collection)
 
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
-        """It runs in whichever thread has triggered the collection."""
+        """Allow or postpone the next full collection, after a collection has ended.
+
+        It runs in whichever thread has triggered the collection.
+        """
         if phase != "stop" or info["generation"] < _MIDDLE:
             return
         blocks, now_ms = sys.getallocatedblocks(), self._clock.monotonic_ms()

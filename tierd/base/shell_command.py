@@ -28,7 +28,7 @@ OptionChanges = Mapping[str, Word | Sequence[Word] | bool | None]
 
 @dataclass(frozen=True, slots=True)
 class ShellCommand:
-    """`str` returns the command, quoted for a shell."""
+    """A command that tierd prints for an operator to run. `str` returns the command, quoted for a shell."""
 
     program: str
     """With its subcommands, such as `tierd topics alter`. It is not quoted."""

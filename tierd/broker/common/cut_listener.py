@@ -43,7 +43,10 @@ class CutListener:
         """Delay the next cut. A TierdError or OSError makes it fail."""
 
     def on_cut(self, *, is_full: bool) -> CutDemands:
-        """Called in the step of the event loop that reads the log ends. See `Cut.is_full`."""
+        """Return what this listener demands of a cut.
+
+        It is called in the step of the event loop that reads the log ends. See `Cut.is_full`.
+        """
         return CutDemands()
 
     def on_confirmed(self, logged_end: Callable[[PartitionId], int], position: WalPosition | None) -> None:

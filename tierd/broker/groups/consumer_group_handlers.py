@@ -31,6 +31,8 @@ _YIELD_EVERY: Final = 50
 
 
 class ConsumerGroupHandlers:
+    """The request handlers of the KIP-848 consumer group protocol."""
+
     def __init__(
         self,
         coordinator: GroupCoordinator,

@@ -44,7 +44,7 @@ class DuePartitions:
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """When `newly_due` has to be called next, unless a partition is marked before."""
+        """The time at which `newly_due` has to be called next, unless a partition is marked before."""
         return self._deadlines.earliest_ms
 
     async def due(self) -> list[Partition]:

@@ -81,7 +81,7 @@ class Housekeeping:
         self.on_append: Callable[[Partition], None] = lambda partition: None
 
     def appended(self, partition: Partition) -> None:
-        """Called after every append: wake waiting fetches and mark the partition for the next step."""
+        """Wake waiting fetches and mark the partition for the next step. It is called after every append."""
         self.on_append(partition)
         if not self._dirty:
             self._wakeup.set()

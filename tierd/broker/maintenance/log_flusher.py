@@ -124,7 +124,7 @@ class LogFlusher:
 
 
 def _run_jobs(jobs: Mapping[Partition, FlushJob]) -> None:
-    """Blocking. Each job records its own outcome."""
+    """Run the flush jobs together, and log their errors. Blocking. Each job records its own outcome."""
     partitions = list(jobs)
     for at, error in run_together(list(jobs.values())).items():
         fields = {"partition": str(partitions[at]), "why": str(error)}

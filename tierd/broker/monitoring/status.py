@@ -85,7 +85,7 @@ async def query_statuses(tier: RemoteTier) -> dict[PartitionId, RemoteStatus] | 
 
 
 def _directory(partitions: PartitionManager, data_dir: DataDir, online: Counter[object]) -> DirectoryRow:
-    """*online* has the number of writable partitions for each path."""
+    """Return the status row of a data directory. *online* has the number of writable partitions for each path."""
     offline = sum(outage.data_dir is data_dir for _, outage in partitions.offline_partitions)
     total_bytes, free_bytes = data_dir.space() or (None, None)
     return {

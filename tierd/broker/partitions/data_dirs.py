@@ -110,7 +110,7 @@ class DataDirs:
         return self._by_id.get(directory_id)
 
     def emptiest_first(self, count: int = 1) -> Iterator[list[DataDir]]:
-        """For each of *count* new partitions, yield the online directories in order of their partition count."""
+        """Yield the online directories in order of their partition count, once for each of *count* new partitions."""
         counts = {data_dir: _partition_count(data_dir) for data_dir in self._data_dirs if data_dir.online}
         for _ in range(count):
             order = sorted(counts, key=counts.__getitem__)

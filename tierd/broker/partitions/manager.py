@@ -335,7 +335,10 @@ class PartitionManager:
     async def _prefetch_seeds(
         self, remotes: Mapping[PartitionId, RemotePartition], tier: RemoteTier | None
     ) -> dict[PartitionId, LogSeed]:
-        """After the loss of the disks, every log with uploaded segments needs its producer state from the bucket."""
+        """Fetch the producer state of the restored logs in advance.
+
+        After the loss of the disks, every log with uploaded segments needs its producer state from the bucket.
+        """
         if tier is None or tier.claim.state is not ClaimState.HELD:
             return {}
         restored = (partition.id for partition in self if partition.restored and partition.id not in self.waiting)

@@ -28,7 +28,10 @@ class IdleReader(Protocol):
     """A fetch session's entry for a partition, while that has nothing new for its client."""
 
     def on_change(self) -> None:
-        """Called by the next `Partition.wake`. It must call `remove_idle_reader`."""
+        """Handle a change of the partition.
+
+        It is called by the next `Partition.wake`, and must call `remove_idle_reader`.
+        """
 
 
 class Partition:

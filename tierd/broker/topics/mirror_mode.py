@@ -170,7 +170,9 @@ class MirroredLogs:
     async def find_committed_transactions(
         self, partition: Partition, source_start: int, read_source: _SourceReader
     ) -> bool:
-        """After `find_unknown_transactions`, look for the first or last fetched batch of each committed one.
+        """Look in the source for the first or last fetched batch of each committed transaction.
+
+        Call it after `find_unknown_transactions`.
 
         Return whether the source has one of each.
         """

@@ -46,6 +46,8 @@ _YIELD_EVERY: Final = 32
 
 
 class TransactionHandlers:
+    """The request handlers of the transaction coordinator."""
+
     def __init__(
         self,
         transactions: TransactionCoordinator,

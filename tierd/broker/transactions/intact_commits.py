@@ -54,7 +54,9 @@ def is_intact(
     lost: Set[TopicPartition],
     in_bucket: Set[TopicPartition] = frozenset(),
 ) -> bool:
-    """*history* has the producer's PREPARE_COMMIT and COMPLETE_COMMIT states, in log order. Pure.
+    """Return whether a producer's commits have all their markers.
+
+    *history* has the producer's PREPARE_COMMIT and COMPLETE_COMMIT states, in log order. Pure.
 
     The recovery writes the markers of a commit that is not complete. In a lost log, such a marker proves nothing unless
     the log is *in_bucket*, which has every acknowledged record.

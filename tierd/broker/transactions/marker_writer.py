@@ -35,7 +35,7 @@ class PendingOffsetCommits(Protocol):
         """Load the partition of `__consumer_offsets` if necessary. Return False if that is not possible now."""
 
     def ended(self, partition: int, producer_id: int, *, commit: bool) -> None:
-        """Called after the marker is written: make the transaction's offsets visible, or discard them."""
+        """Make the transaction's offsets visible, or discard them. It is called after the marker is written."""
 
 
 class MarkerWriter:

@@ -64,10 +64,16 @@ class BucketGate(Protocol):
         """Return whether one of the partitions has that setting."""
 
     async def prepare_commit(self, names: Collection[TopicPartition]) -> None:
-        """Before the decision: wait until one cut can hold all that the bucket lacks of the participants."""
+        """Wait until one cut can hold all that the bucket lacks of the participants.
+
+        It is called before the decision.
+        """
 
     async def confirm(self, names: Collection[TopicPartition], *, is_commit: bool) -> None:
-        """After the markers: wait until the outcome is in the bucket, and for a commit the records and offsets."""
+        """Wait until the outcome is in the bucket, and for a commit the records and offsets.
+
+        It is called after the markers.
+        """
 
 
 class VerificationQuery(NamedTuple):

@@ -153,7 +153,10 @@ class TransactionRecovery:
                 await asyncio.to_thread(partition.log.end_mirroring)
 
     async def _abort_orphaned_in(self, partition: Partition, *, was_mirrored: bool) -> None:
-        """Only suspects are looked up, so that an ordinary startup does not wait for the coordinator to load."""
+        """Abort the partition's open transactions that the coordinator will not end.
+
+        Only suspects are looked up, so that an ordinary startup does not wait for the coordinator to load.
+        """
         for producer, first_offset in _list_open(partition):
             is_fenced = producer.producer_id < self.producer_ids.fenced_below
             has_lost_marker = first_offset < (partition.copied_to or 0)  # only decided transactions are uploaded

@@ -56,7 +56,7 @@ def _uniform(members: Members, previous: Mapping[str, PartitionSet], subscribers
 
 
 def _keep_even_shares(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
-    """When all subscriptions are equal, let each member keep its previous partitions up to its even share."""
+    """Let each member keep its previous partitions up to its even share. All subscriptions must be equal."""
     all_partitions = {tp for tps in subscribers for tp in tps}
     share, extra = divmod(len(all_partitions), max(len(members), 1))
     assignment: Draft = {}

@@ -135,7 +135,10 @@ def _by_partition(reader: RecordReader, printer: RecordPrinter) -> Generator[byt
 
 
 def _by_time(reader: RecordReader, printer: RecordPrinter) -> Generator[bytes | MissingRecords, None, None]:
-    """With a limit, decoding follows the merge, so that a record which is not printed cannot fail the command."""
+    """Yield the formatted records of all partitions, merged by time.
+
+    With a limit, decoding follows the merge, so that a record which is not printed cannot fail the command.
+    """
     is_deferred = printer.decoder is not None and reader.selection.limit is not None
     join = printer.format_rows if is_deferred else b"".join
     with closing(reader.merge_by_time(pack_rows if is_deferred else printer.format_each)) as items:

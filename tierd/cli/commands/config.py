@@ -150,7 +150,10 @@ def _daemon_rows(settings: Settings, sources: Mapping[str, str], effective: bool
 def _daemon_row(
     field: SettingField, section: Section, path: str, source: str | None, effective: bool
 ) -> Iterator[_SettingRow]:
-    """*source* is empty if the setting was not given. Its value is then the default, or derived from other settings."""
+    """Yield the row of a daemon setting, if it is to be shown.
+
+    *source* is empty if the setting was not given. Its value is then the default, or derived from other settings.
+    """
     value = get_value(field, section)
     is_default = not field.required and value == field.default
     if effective or source or not is_default:

@@ -76,7 +76,10 @@ def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
 
 
 def _price_by_class(document: dict[str, Any], settings: Settings) -> dict[str, Any]:
-    """If the listing fails, warn and keep the estimate, because the rest of the report needs no bucket."""
+    """Price the storage by the classes that a listing of the bucket shows.
+
+    If the listing fails, warn and keep the estimate, because the rest of the report needs no bucket.
+    """
     from tierd.remote.open_bucket import open_bucket
     from tierd.storage.fs.posix_disk import PosixDisk
     from tierd.tiering.admin.class_costs import apply_class_usage, list_class_usage

@@ -86,7 +86,10 @@ def add(file: Path, as_json: bool) -> int:
 
 
 def _find_service_user(file: Path) -> Owner | None:
-    """If root creates *file* below the directory of the default configuration, return its state directory's owner."""
+    """Return the owner of the default configuration's state directory.
+
+    Return None unless root creates *file* below the directory of that configuration.
+    """
     options = with_environment(CommandLineOptions(), os.environ)
     if os.geteuid() != 0 or options.config is None or not file.is_relative_to(options.config.absolute().parent):
         return None

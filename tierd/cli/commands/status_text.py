@@ -115,7 +115,10 @@ def _format_deleted_records(summary: Summary, width: int) -> Iterator[str]:
 
 
 def _format_transaction_notes(summary: Summary, width: int | None) -> Iterator[str]:
-    """They are never omitted or shortened, because acknowledging any other note of their topic ends them too."""
+    """Format the notes on transactions to check.
+
+    They are never omitted or shortened, because acknowledging any other note of their topic ends them too.
+    """
     return _format_section(_Section("Transactions to check", summary.transaction_notes), width)
 
 

@@ -44,7 +44,10 @@ def build_location_command(name: str) -> ShellCommand:
 
 
 def _hide_secret(option: str, value: str) -> Option:
-    """`--set` and `-X` refuse secrets, but not one that is part of a URL."""
+    """Replace a URL that has credentials with a shell variable.
+
+    `--set` and `-X` refuse secrets, but not one that is part of a URL.
+    """
     if option not in _URL_OPTIONS or without_credentials(value) == value:
         return option, value
     setting = "" if option == "--schema-registry" else value.partition("=")[0]

@@ -26,7 +26,9 @@ def advising_on_damage(settings: Settings) -> Iterator[None]:
 
 
 def print_damage_advice(settings: Settings, *, has_produced: bool = False, is_certain: bool = False) -> None:
-    """For a command that has reported the damage in its result. *has_produced*: a replay has used its targets.
+    """Print advice on damage that a command has reported in its result.
+
+    *has_produced* states that a replay has used its targets.
 
     Missing offsets may never have been uploaded, as when Kafka's retention has deleted them first. So unless the damage
     *is_certain*, print nothing if the old versions show none.

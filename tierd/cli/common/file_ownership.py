@@ -89,7 +89,7 @@ def act_as_owner(
     default_owner: Owner | None = None,
     must_switch: bool = False,
 ) -> None:
-    """If root runs the command, become the owner of the first of *directories* that is not root's, or *default_owner*.
+    """Become the owner of the first of *directories* that is not root's, or *default_owner*, if root runs the command.
 
     A missing directory counts as its nearest parent. *create* lists the directories that the command creates or fills.
     Those that are missing or empty are given to that owner first, if only root could create them, or if they are root's

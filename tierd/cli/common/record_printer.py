@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RecordPrinter:
-    """Thread-safe unless it has a decoder."""
+    """A formatter of records for `tierd cat`. Thread-safe unless it has a decoder."""
 
     topic: str
     template: Template | None

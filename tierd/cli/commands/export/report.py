@@ -43,7 +43,10 @@ def report_topic(result: TopicResult, *, as_json: bool) -> Exit:
 
 
 def report_topics(run: Mapping[str, Any], outcomes: Mapping[str, TopicResult | str | None], *, as_json: bool) -> Exit:
-    """*run* has the first keys of the document. An outcome is a result, an error, or None if the run ended before."""
+    """Print the report of an export of several topics, and return the exit code.
+
+    *run* has the first keys of the document. An outcome is a result, an error, or None if the run ended before.
+    """
     results = [item for item in outcomes.values() if isinstance(item, TopicResult)]
     rows = [
         item.summary | {"error": None}

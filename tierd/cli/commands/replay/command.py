@@ -193,7 +193,7 @@ class _ReplayCommand:
         return code
 
     def rehearse(self, needed: NeededObjects) -> None:
-        """For `--thaw`, add the objects that `run` would read to *needed*."""
+        """Add the objects that `run` would read to *needed*, for `--thaw`."""
         with self._open_context(partial(open_for_preview, is_rehearsal=True)) as (context, wal):
             if wal is not None:
                 needed.problems += wal.failures

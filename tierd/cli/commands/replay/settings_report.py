@@ -18,7 +18,10 @@ from tierd.tools.restore.skipped_settings import format_topics, group_topics
 def print_settings_report(
     targets: Sequence[TargetChange], notes: Sequence[str], *, dry_run: bool, as_json: bool
 ) -> Exit:
-    """*notes* were printed during the run, so only the JSON document has them."""
+    """Print the result of `--apply-settings`, and return the exit code.
+
+    *notes* were printed during the run, so only the JSON document has them.
+    """
     results = [target.result for target in targets]
     for line in describe_not_applied({result.target: result.not_applied for result in results}):
         print_message("note", line)

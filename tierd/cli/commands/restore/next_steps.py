@@ -52,7 +52,10 @@ def _find_client_config(result: RestoreResult) -> Variable | None:
 
 
 def _build_replay_command(result: RestoreResult) -> ShellCommand:
-    """`tierd replay` has the client of a running cluster. The command selects the same topics, and sends no records."""
+    """Build the `tierd replay` command that applies the topic settings.
+
+    `tierd replay` has the client of a running cluster. The command selects the same topics, and sends no records.
+    """
     request = result.job.asked
     # A replay omits the id from the target of an earlier topic that is named exactly, but not of one that is matched.
     with_id = {item.topic.name for item in result.plan.topics if item.topic.name != item.topic.original_name}

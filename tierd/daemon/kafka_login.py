@@ -168,7 +168,10 @@ class KafkaLoginMonitor:
 
 
 def create_login_monitor(broker: Broker, tierer: TiererClient, source: SourceCluster | None) -> KafkaLoginMonitor:
-    """*source* is the client of a mirror's fetcher."""
+    """Create the monitor of the Kafka login, which passes changed client properties on.
+
+    *source* is the client of a mirror's fetcher.
+    """
 
     async def switch(properties: Properties) -> None:
         if source is not None:

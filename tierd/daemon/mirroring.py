@@ -84,7 +84,10 @@ class Mirroring:
                 tasks.create_task(self._reporter.run_after_listings(self.fetcher.has_listed))
 
     async def check_cluster(self, cluster_id: str) -> bool:
-        """Only the first check needs the bucket."""
+        """Refuse a cluster other than the archive's, and return whether no earlier run has seen the source.
+
+        Only the first check needs the bucket.
+        """
         registry = self._broker.partitions.registry
         if (known_id := registry_state.source_cluster_id(registry)) is not None:
             require_source_cluster(str(self._broker.settings.state_dir), known_id, cluster_id)
@@ -178,7 +181,10 @@ class Mirroring:
         return f"fetching from the source, {sum(part.lag_offsets or 0 for part in parts):,} offsets behind{waiting}"
 
     def _list_unfetched(self, unfinished: Mapping[PartitionId, str] | None) -> Iterator[Failure]:
-        """*unfinished* is the result of a catch-up. Without one, every partition that is not fetching counts."""
+        """Yield a failure for each topic or partition that is not completely fetched.
+
+        *unfinished* is the result of a catch-up. Without one, every partition that is not fetching counts.
+        """
         progress = self.fetcher.progress()
         for topic, error in progress.topic_errors.items():
             yield Failure(operation=Operation.ARCHIVE, error=error, topic=topic)

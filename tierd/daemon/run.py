@@ -109,7 +109,7 @@ class _Daemon:
 
     @property
     def restart_settings(self) -> Settings | None:
-        """After `main`, the settings with which to start again, or None to exit."""
+        """The settings with which to start again after `main`, or None to exit."""
         return self._settings if self._is_restarting and not self._stop.is_set() else None
 
     async def main(self, spawned_tierer: SpawnedChild | None = None) -> int:

@@ -78,7 +78,10 @@ async def accept_gap(context: CommandContext, request: Request, progress: Progre
 
 
 async def _names_only_a_topic(context: CommandContext, request: Request) -> bool:
-    """`logs-7` is partition 7 of `logs` if there is one, even without gaps."""
+    """Return whether the requested name means a whole topic, although it looks like a partition.
+
+    `logs-7` is partition 7 of `logs` if there is one, even without gaps.
+    """
     name, topic = request.get("name"), context.broker.partitions.topic(request["topic"])
     if name is None or (topic is not None and request["partition"] < topic.row.partitions):
         return False

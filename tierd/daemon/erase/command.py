@@ -273,7 +273,10 @@ class EraseCommand:
 
 
 def _needs_retry(remainder: Remainder) -> bool:
-    """Only a new erasure with a later end can delete a straddling segment."""
+    """Return whether repeating this erasure can remove *remainder*.
+
+    Only a new erasure with a later end can delete a straddling segment.
+    """
     return remainder.failed and not remainder.final and remainder.kind is not RemainderKind.STRADDLING
 
 

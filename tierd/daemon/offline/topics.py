@@ -62,7 +62,10 @@ class StoredTopics:
         return {"running": False, "mode": self.mode, "notes": notes, "topics": topics}
 
     def describe(self, name: str, *, needs_kafka: bool = True) -> dict[str, Any]:
-        """Without *needs_kafka*, a registered topic is described without a request to the bucket."""
+        """Return the description of a topic.
+
+        Without *needs_kafka*, a registered topic is described without a request to the bucket.
+        """
         rows, kafka, notes = self.registered, None, [_STOPPED_NOTE]
         if not describe_mode(self.mode).owns_logs and all(row.name != name for row in rows):
             rows, kafka = self._read_bucket(name)

@@ -56,7 +56,10 @@ def _is_configured(row: TopicRow) -> bool:
 def apply_topic_settings(
     row: TopicRow, settings: KafkaTopicSettings, apply_retention: bool, *, keeps_compaction: bool = False
 ) -> TopicRow:
-    """With *keeps_compaction*, Kafka's cleanup policy applies even if *row* is not marked as compacted."""
+    """Return *row* with Kafka's settings applied.
+
+    With *keeps_compaction*, Kafka's cleanup policy applies even if *row* is not marked as compacted.
+    """
     split = split_settings(settings, {"cleanup.policy": "compact"} if keeps_compaction else row.config)
     config = {**row.config, **split.applied, **(split.retention if apply_retention else {})}
     if settings.overrides is None:

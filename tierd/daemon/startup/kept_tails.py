@@ -32,7 +32,9 @@ log = logging.getLogger(__name__)
 async def describe_kept_tails(
     broker: Broker, journal: RecoveryJournal, transactional_ids: Mapping[int, str], *, has_one_history: bool
 ) -> list[UnverifiedOffsets]:
-    """*transactional_ids* has the id of each producer, unless the coordinator has lost it.
+    """Return the unverified ranges for the transactions that committed after the cut.
+
+    *transactional_ids* has the id of each producer, unless the coordinator has lost it.
 
     Without *has_one_history*, another host may have repeated even the complete transactions.
     """

@@ -34,7 +34,10 @@ _PARTITIONS_PER_SLICE = 200
 
 
 class LogBoundsRecord:
-    """Only one thread may use it at a time. Writes raise DiskFull or OSError."""
+    """The registry's record of each log's start and end offset.
+
+    Only one thread may use it at a time. Writes raise DiskFull or OSError.
+    """
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry

@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 async def find_unconfirmed_commits(
     partitions: PartitionManager, lost: Iterable[PartitionId], tails: Iterable[Repair], cut: LastCut
 ) -> list[tuple[Partition, ProducerEntry]]:
-    """*tails* must begin at this *cut*. Those in the journal may be older, and have earlier commits."""
+    """Return the transactions that are open in a lost log, but that a surviving log shows as committed.
+
+    *tails* must begin at this *cut*. Those in the journal may be older, and have earlier commits.
+    """
     logs = filter(None, map(partitions.by_id, sorted(lost)))
     candidates = [(partition, producer) for partition in logs for producer in _iter_open_at_cut(partition, cut)]
     committers: set[int] = set()

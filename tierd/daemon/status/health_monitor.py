@@ -113,7 +113,10 @@ class HealthMonitor:
             await self._tierer.heartbeat.refresh()
 
     def health(self, problems: Sequence[Problem] | None = None) -> Health:
-        """*problems* are the partitions' current problems, if the caller has listed them already."""
+        """Return the daemon's health with its reasons.
+
+        *problems* are the partitions' current problems, if the caller has listed them already.
+        """
         failing, degraded = self.list_conditions()
         if self._tierer is not None:
             degraded += [*self._tierer.heartbeat.health.failures, *map(str, export_failures(self._broker))]

@@ -165,7 +165,10 @@ class TopicCommands:
     async def _preview_alter(
         self, topic: Topic, row: TopicRow, config: Mapping[str, str], partitions: int
     ) -> _Document:
-        """*row* is the state of *topic* on which *config* is based."""
+        """Return a preview of what altering a topic would do.
+
+        *row* is the state of *topic* on which *config* is based.
+        """
         old, new = (self._defaults.resolve(row.name, side, adopted=row.adopted) for side in (row.config, config))
         before, after = (self._defaults.in_force(row.name, side, adopted=row.adopted) for side in (row.config, config))
         deletes, evicts = shortens_retention(old, new), shortens_local_retention(old, new)

@@ -107,7 +107,7 @@ def _list_exempt_limits(row: TopicRow, defaults: TopicDefaults, mode: str, polic
 
 
 def _find_policy(row: TopicRow, mode: str, policies: Policies) -> SourcePolicy:
-    """Without a source cluster, all limits apply."""
+    """Return a topic's policy in the source. Without a source cluster, all limits apply."""
     return policies.get(row.id, SourcePolicy.UNKNOWN) if describe_mode(mode).has_source else SourcePolicy.DELETE
 
 

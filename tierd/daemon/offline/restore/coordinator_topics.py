@@ -43,7 +43,10 @@ def share_state_topic(journal: RestoreJournal) -> TopicRow:
 
 
 def encode_commits(clamped: RestoredOffsets | None, *, legacy: bool) -> Iterator[CoordinatorRecord]:
-    """*legacy* selects the record version that Kafka before 3.5 can read."""
+    """Encode restored offsets as records of `__consumer_offsets`.
+
+    *legacy* selects the record version that Kafka before 3.5 can read.
+    """
     from tierd.broker.groups.offset_restore import to_commit  # slow to import
     from tierd.wire.offset_records import CommitKey, encode_commit, encode_commit_key
 

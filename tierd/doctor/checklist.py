@@ -156,7 +156,10 @@ def _judge_warnings(report: SettingsReport) -> Iterator[Result]:
 
 
 def _with_stored_options(options: CommandLineOptions) -> CommandLineOptions:
-    """Without a configuration file, take a missing mode, bucket and data directories from the state directory."""
+    """Take a missing mode, bucket and data directories from the state directory.
+
+    With a configuration file, nothing is taken.
+    """
     if options.config is not None:
         return options
     try:
@@ -210,7 +213,10 @@ class _Checklist:
         self._cluster_id = ""
 
     def run(self, unused_unit: str | None) -> None:
-        """*unused_unit* says why the unit next to the configuration file is ignored, if it is."""
+        """Run the checks that apply to the mode.
+
+        *unused_unit* says why the unit next to the configuration file is ignored, if it is.
+        """
         self._runner.run("state", self._read_state, _DISK_REMEDY)
         if self._state is not None and self._state.mode not in (None, self._settings.mode):
             self._runner.report("other checks", blocked_by("state"))

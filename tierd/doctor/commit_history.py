@@ -14,7 +14,7 @@ from tierd.tiering.commit_history.source import OffsetsTopicDenied
 
 
 def judge_offsets_topic(operation: str, table: str, *, is_denied: bool, exists: bool, has_groups: bool) -> Result:
-    """*operation* is the permission that the mode needs on the topic."""
+    """Judge the access to `__consumer_offsets`. *operation* is the permission that the mode needs on the topic."""
     if is_denied:
         remedy = f"grant {operation} on it to the user in {table}.client"
         return warned(f"{INEXACT_OFFSETS}: {operation} is denied on {OFFSETS_TOPIC}", remedy)

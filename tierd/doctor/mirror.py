@@ -42,7 +42,7 @@ class MirrorProbes(KafkaProbes):
         return passed(f"selected {counted(len(selected), 'topic')} with {partitions}: {list_names(selected)}")
 
     def check_fetch(self) -> Result:
-        """It uses the mirror's own client, which the other checks do not."""
+        """Check that the topics can be fetched. It uses the mirror's own client, which the other checks do not."""
         surveys = survey_source(self._properties, self._source.wants, sample=False)
         responses = {name: _FETCH_ERRORS.get(survey.fetch_error, Unreadable.FAILED) for name, survey in surveys.items()}
         return judge_access("Read", "topic", responses, "they are not archived", self.table, is_required=True)

@@ -22,7 +22,10 @@ Store = TypeVar("Store", bound="AzureStore | S3Store")
 
 
 class ServerChecklist(ABC, Generic[Store]):
-    """*unit_variables* are the names of the variables that the service's unit sets, or None without a unit."""
+    """The first checks of a bucket on a server: connection, credentials and clock.
+
+    *unit_variables* are the names of the variables that the service's unit sets, or None without a unit.
+    """
 
     _REMEDIES: judgments.Remedies
     _SERVER_REMEDY: str

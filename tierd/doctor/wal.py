@@ -57,7 +57,10 @@ def judge_wal(settings: Settings, billing: DeletedBilling | None = None) -> Resu
 
 
 def judge_s3_wal(settings: Settings, config: BucketConfig, folder: str, storage_class: str = STANDARD) -> Result:
-    """*folder* is the key prefix of the objects, and *storage_class* the class that a new one gets."""
+    """Judge the cost of the write-ahead log in S3, and the lifecycle rules that apply to it.
+
+    *folder* is the key prefix of the objects, and *storage_class* the class that a new one gets.
+    """
     billing = find_s3_billing(config, folder, [storage_class], sweeps_versions=settings.remote.sweep_versions)
     result = judge_wal(settings, billing)
     if not (warnings := list(_find_rule_warnings(config, folder))):

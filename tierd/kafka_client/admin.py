@@ -283,7 +283,7 @@ class KafkaAdmin:
     def _list_offsets_with_librdkafka(
         self, partitions: Iterable[TopicPartition], spec: Callable[[], OffsetSpec], isolation: IsolationLevel
     ) -> "OffsetResults":
-        """This can crash the process; see `offset_query_client`."""
+        """List offsets with librdkafka's admin client. This can crash the process; see `offset_query_client`."""
         remaining = (confluent_kafka.TopicPartition(name.topic, name.partition) for name in partitions)
         responses: dict[confluent_kafka.TopicPartition, Future[ListOffsetsResultInfo]] = {}
         client = self.open()
@@ -293,7 +293,10 @@ class KafkaAdmin:
 
 
 def _await_offset(response: Future[ListOffsetsResultInfo]) -> ListOffsetsResultInfo | KafkaError:
-    """If the request to a leader fails, librdkafka gives its partitions an invalid offset and no error."""
+    """Return a partition's offset or error.
+
+    If the request to a leader fails, librdkafka gives its partitions an invalid offset and no error.
+    """
     result = attempt(response.result)
     if not isinstance(result, KafkaError) and result.offset == confluent_kafka.OFFSET_INVALID:
         return KafkaError(KafkaError._TRANSPORT, "the partition's leader did not respond")

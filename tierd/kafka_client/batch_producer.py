@@ -68,7 +68,10 @@ class _Batch:
 
 @dataclass(slots=True, eq=False)
 class _Partition:
-    """Its batches are sent in rounds. A round that ends with unacknowledged batches is repeated from the first."""
+    """The batches of one partition that wait to be sent or acknowledged.
+
+    Its batches are sent in rounds. A round that ends with unacknowledged batches is repeated from the first.
+    """
 
     topic: str
     number: int

@@ -164,7 +164,7 @@ class ClusterRequests:
         return rows
 
     def create_acls(self, acls: Sequence[AclRow]) -> None:
-        """After an error, any of them may have been created. One that exists already is no error."""
+        """Create the ACLs. After an error, any of them may have been created. One that exists already is no error."""
         for start in range(0, len(acls), _ROWS_PER_REQUEST):
             creations = [dict(zip(_ACL_FIELDS, acl, strict=True)) for acl in acls[start : start + _ROWS_PER_REQUEST]]
             _check_all(self._send(_CREATE_ACLS, creations=creations).results, len(creations))

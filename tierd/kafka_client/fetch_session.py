@@ -19,7 +19,10 @@ class SessionRequest(NamedTuple):
 
 
 class FetchSession:
-    """Unless `complete` follows `next_request`, the broker's state is unknown, and the next request is a full one."""
+    """The client's side of an incremental fetch session with one broker.
+
+    Unless `complete` follows `next_request`, the broker's state is unknown, and the next request is a full one.
+    """
 
     def __init__(self) -> None:
         self.positions: dict[SourcePartition, FetchPosition] = {}

@@ -9,7 +9,10 @@ _TIMEOUT_S = 10.0
 
 
 class LoginProbe:
-    """It keeps its OAuth token and the brokers' addresses between attempts."""
+    """A test of whether a new connection with some client properties works.
+
+    It keeps its OAuth token and the brokers' addresses between attempts.
+    """
 
     def __init__(self, properties: Mapping[str, str]) -> None:
         """Blocks, but does not connect. Raises UsageError."""

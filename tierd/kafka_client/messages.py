@@ -71,7 +71,10 @@ def choose_version(api: Api, offered: Mapping[int, range]) -> int:
 
 
 def build_request(api: Api, **fields: object) -> Request:
-    """*fields* has kio's names, with mappings for nested messages. Each version takes the fields that it has."""
+    """Build a request that can be encoded in any version of *api*.
+
+    *fields* has kio's names, with mappings for nested messages. Each version takes the fields that it has.
+    """
     api_key, versions = api
 
     def encode_body(version: int) -> list[bytes]:

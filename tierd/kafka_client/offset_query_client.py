@@ -108,7 +108,7 @@ class OffsetQueryClient:
         return {name: _to_result(found.get((name.topic, name.partition))) for name in partitions}
 
     def _get_connection(self, leader: _Address) -> BrokerConnection:
-        """Before adding a connection, close those to brokers that have left the cluster."""
+        """Return the connection to *leader*. Before adding one, close those to brokers that have left the cluster."""
         if leader not in self._connections:
             for former in self._connections.keys() - self._brokers:
                 self._connections.pop(former).close()

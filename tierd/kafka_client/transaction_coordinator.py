@@ -30,7 +30,7 @@ class TransactionCoordinator:
         self._connection, self._transactional_id = connection, transactional_id
 
     async def init_producer_id(self, producer_id: int, epoch: int, timeout_ms: int) -> CoordinatorResult:
-        """*producer_id* and *epoch* are the current ones, or -1."""
+        """Send InitProducerId. *producer_id* and *epoch* are the current ones, or -1."""
         response = await self._connection.call(
             _INIT_PRODUCER_ID if epoch < 0 else _BUMP_EPOCH,
             transactional_id=self._transactional_id,

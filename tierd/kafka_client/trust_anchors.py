@@ -66,7 +66,10 @@ def read_pem_location(location: Path, source: str) -> list[Block]:
 
 
 def _read_truststore(file: Path, properties: Mapping[str, str]) -> list[Block]:
-    """`ssl.ca.location` overrides a truststore in PEM, and `ssl.ca.pem` a binary one."""
+    """Return the certificates of a truststore, unless another property overrides it.
+
+    `ssl.ca.location` overrides a truststore in PEM, and `ssl.ca.pem` a binary one.
+    """
     raw = read_named_file(file, "ssl.truststore.location")
     if blocks := parse_pem(raw):
         return [] if "ssl.ca.location" in properties else _require_certificates(blocks)

@@ -17,7 +17,10 @@ from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 
 @dataclass(frozen=True, slots=True)
 class AwaitedTopics:
-    """After `add` or `remove` has returned True, the caller must save *state*."""
+    """The topics that the source has listed, but that have no local log yet.
+
+    After `add` or `remove` has returned True, the caller must save *state*.
+    """
 
     state: SavedState
     source: Source

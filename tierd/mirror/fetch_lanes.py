@@ -90,7 +90,10 @@ class FetchLanes:
         return BrokerFetcher(self._broker_id, self._client, self._limits, self._logs, self._clock, lane=lane)
 
     async def _open_lane(self, tasks: asyncio.TaskGroup) -> None:
-        """No partition moves before the broker has accepted the connection."""
+        """Open another fetch connection, and start its fetcher.
+
+        No partition moves before the broker has accepted the connection.
+        """
         lane = next(self._lane_numbers)
         self._limits.extra_lanes += 1
         try:

@@ -109,7 +109,10 @@ class FetchLimits:
 
     @property
     def max_wait_ms(self) -> int:
-        """With more sessions than requests, polls are shorter, so that each still has its turn as often."""
+        """The longest time for which a fetch waits at the broker.
+
+        With more sessions than requests, polls are shorter, so that each still has its turn as often.
+        """
         return MAX_WAIT_MS * _MAX_REQUESTS // max(self._sessions, _MAX_REQUESTS)
 
     @asynccontextmanager

@@ -67,7 +67,7 @@ def measure_bound_rate(loads: Sequence[LaneLoad]) -> float | None:
 
 
 def should_open_lane(loads: Sequence[LaneLoad], single_bytes_per_ms: float, since_open_ms: int) -> bool:
-    """*single_bytes_per_ms* is the rate that the first lane had alone.
+    """Return whether to open another fetch connection. *single_bytes_per_ms* is the rate that the first lane had alone.
 
     If the lanes are much slower, they share a limit, such as the link or the broker's disk. The network may also have
     changed, so another lane is still tried now and then.

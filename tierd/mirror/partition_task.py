@@ -162,7 +162,10 @@ class PartitionTask:
         )
 
     def _find_unmarked_offset(self) -> int | None:
-        """Only ended transactions are fetched, so one that is still open at the source's end has lost its marker."""
+        """Return the first offset of a transaction that has lost its marker, if there is one.
+
+        Only ended transactions are fetched, so one that is still open at the source's end has lost its marker.
+        """
         local_log = self.partition.local.log
         if local_log.first_open is None or local_log.log_end != self.partition.high_watermark:
             return None

@@ -235,7 +235,10 @@ class Mirror:
         await self._query_leader_ends()
 
     async def _query_leader_ends(self) -> None:
-        """No recovery point is later than the last listing, so one query per listing is enough."""
+        """Ask the leaders for the end offsets of the partitions that are fetched from a follower.
+
+        No recovery point is later than the last listing, so one query per listing is enough.
+        """
 
         async def query(tasks: list[PartitionTask]) -> None:
             await asyncio.gather(*(task.query_leader_end() for task in tasks))

@@ -25,7 +25,10 @@ class SourceRetention:
 
     @classmethod
     def parse(cls, config: Mapping[str, str | None]) -> Self:
-        """*config* has the effective settings of a topic, as DescribeConfigs returns them."""
+        """Parse a topic's retention limits.
+
+        *config* has the effective settings of a topic, as DescribeConfigs returns them.
+        """
         if not CleanupPolicy.of(config).may_have_retention:
             return cls()
         return cls(

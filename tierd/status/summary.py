@@ -295,7 +295,7 @@ class Summary:
 
     @property
     def _is_claim_pending(self) -> bool:
-        """If so, one of the conditions has the cause."""
+        """Whether the claim is pending. If so, one of the conditions has the cause."""
         return self.document["claim"] == ClaimState.PENDING
 
     def _add_problem(self, problem: ProblemRow) -> None:

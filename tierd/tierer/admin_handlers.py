@@ -36,7 +36,10 @@ def register_uploader_handlers(
     tierer: BaseTierer,
     list_deleted_records: Callable[[], tuple[DeletedRecords, ...]] | None = None,
 ) -> None:
-    """*list_deleted_records* is needed if the tierer's catalog does not cover the whole bucket."""
+    """Register the handlers of the admin requests that every uploading tierer serves.
+
+    *list_deleted_records* is needed if the tierer's catalog does not cover the whole bucket.
+    """
     context = tierer.context
 
     async def get_conditions(request: m.GetConditions, _: Call) -> m.Conditions:

@@ -56,7 +56,10 @@ class MirrorReporter:
                 await self.send()
 
     async def send(self, *, writes_report: bool = False) -> None:
-        """With *writes_report*, wait for an attempt to write the node report."""
+        """Pass the mirror's progress to the tierer.
+
+        With *writes_report*, wait for an attempt to write the node report.
+        """
         try:
             await self.tierer.call(m.ReportSource(describe_source(self.progress()), writes_report))
         except RemoteUnavailable as error:
@@ -126,7 +129,10 @@ def describe_source(progress: MirrorProgress) -> SourceState:
 
 
 def _describe_topic(topic_id: Uuid, partitions: list[PartitionProgress], listed_ms: int | None) -> SourceTopic:
-    """No sample is later than *listed_ms*, because a transaction may since have written to an unknown partition."""
+    """Describe the progress of one topic for the tierer.
+
+    No sample is later than *listed_ms*, because a transaction may since have written to an unknown partition.
+    """
     samples = filter(None, map(_sample, partitions))
     source_id = partitions[0].source_topic_id
     starts = ((item.name.partition, item.source_log_start) for item in partitions if item.source_log_start)

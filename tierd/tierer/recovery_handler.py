@@ -86,7 +86,10 @@ class RecoveryHandler:
         self.problem = problem if self._failing.is_over else None
 
     async def _advance_last_result(self) -> RecoveryStatus:
-        """Only a read can end a refusal or a problem, because the bucket may have lost what was written."""
+        """Return the last status, advanced without a read of the bucket if it is sound.
+
+        Only a read can end a refusal or a problem, because the bucket may have lost what was written.
+        """
         status = self._status
         is_sound = status.state is RecoveryState.AVAILABLE and status.error is None and self.problem is None
         if self._advance is None or not is_sound:

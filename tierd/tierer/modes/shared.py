@@ -56,7 +56,10 @@ def serve_recovery_status(
     list_scanned: Callable[[], Sequence[ArchivedTopic]],
     describe_own: Callable[[], NodeReport | None] = lambda: None,
 ) -> None:
-    """*describe_own* returns the stored node report, if this process is the only one that writes the bucket."""
+    """Register the handler that reports the recovery status, and start its periodic reads.
+
+    *describe_own* returns the stored node report, if this process is the only one that writes the bucket.
+    """
     reader = RecoveryReader(bucket, catalog, process.clock)
 
     async def read() -> RecoveryStatus:

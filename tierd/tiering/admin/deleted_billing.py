@@ -60,7 +60,7 @@ class DeletedBilling:
 def find_s3_billing(
     config: BucketConfig, folder: str, storage_classes: Collection[str], *, sweeps_versions: bool
 ) -> DeletedBilling:
-    """*folder* is the key prefix of the objects."""
+    """Return how S3 retains and bills deleted objects. *folder* is the key prefix of the objects."""
     is_purged = sweeps_versions and config.lists_versions
     rule_days = find_days_until_expiry(config, folder)
     not_checked = (*find_unknown_classes(storage_classes, config.server), *_find_unchecked_in_s3(config, folder))

@@ -34,7 +34,10 @@ class _Range(NamedTuple):
 
 
 def list_from_catalog(catalog: Catalog) -> tuple[DeletedRecords, ...]:
-    """*catalog* is that of the bucket's only writer. Deleted topics are omitted. Blocking."""
+    """List the deleted records of each topic, according to the catalog.
+
+    *catalog* is that of the bucket's only writer. Deleted topics are omitted. Blocking.
+    """
     deleted = {topic.topic_id for topic in catalog.topics() if topic.deleted_ms is not None}
     return _group_by_topic(
         _Deletions(

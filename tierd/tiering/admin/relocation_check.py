@@ -104,7 +104,7 @@ def _partition_problems(
 
 
 def _in_bucket(bucket: Bucket, row: CatalogSegment) -> CatalogSegment:
-    """*row* with the keys that its objects have under the prefix of *bucket*."""
+    """Return *row* with the keys that its objects have under the prefix of *bucket*."""
     remote, part = row.remote, row.remote.part
     name = SegmentName(
         topic=remote.topic,

@@ -80,7 +80,10 @@ class BucketClaimOwnership(Ownership):
         self.check.require(max_age_ms=COMMIT_WITHIN_MS)
 
     def confirm_commit(self) -> None:
-        """Only a check that starts after the manifest was written proves that no fence preceded the manifest."""
+        """Check the claim after a manifest was written.
+
+        Only a check that starts after the manifest was written proves that no fence preceded the manifest.
+        """
         self.check.require(max_age_ms=0)
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:

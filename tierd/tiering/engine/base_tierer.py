@@ -171,7 +171,7 @@ class BaseTierer:
             self.scheduler.retry_now()
 
     async def free_disk_space(self) -> None:
-        """In the data directories that are low on space, upload a large backlog without compaction, and evict."""
+        """Upload a large backlog without compaction, and evict, in the data directories that are low on space."""
         views = self.context.views
         by_directory: dict[Path, list[PartitionId]] = {}
         for part in self.retention.list_low_on_space():

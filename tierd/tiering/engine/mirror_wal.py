@@ -126,7 +126,7 @@ class MirrorWal:
         return any(logged.get(key, 0) < min(time_ms, settled_ms) for key, time_ms in proposed.items())
 
     def on_confirmed(self, position: WalPosition | None) -> None:
-        """*position* is None if the cut needed no object."""
+        """Record that the proposed cut is in the bucket. *position* is None if the cut needed no object."""
         if position is not None:
             self._logged = self._proposed
             self._needed = position

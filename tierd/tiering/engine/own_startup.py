@@ -194,7 +194,7 @@ class OwnStartup:
         return result
 
     def _recover_wal(self, found: Reconciliation) -> None:
-        """Blocking."""
+        """Upload the records that only the write-ahead log has as segments. Blocking."""
         from tierd.tiering.repair.wal_recovery import WalRecovery
 
         WalRecovery(self.context, self.disk, found, self.publisher.quarantine_head).run()

@@ -92,7 +92,10 @@ class OwnEraser:
     def _plan_partition(
         self, objects: TopicObjects, topic: str, part: PartitionId, before_ms: int | None, local: LocalSegments | None
     ) -> tuple[ErasedPartition, list[Remainder]]:
-        """Blocking. The catalog is read after the listing, because an upload creates its row before any object."""
+        """Plan the erasure of one partition, and list what will remain.
+
+        Blocking. The catalog is read after the listing, because an upload creates its row before any object.
+        """
         catalog, found = self.context.catalog, objects.scan(part)
         row, rows = catalog.partition(part), catalog.segments(part)
         ends = [row.copied_to or 0, row.log_start or 0] if row else []

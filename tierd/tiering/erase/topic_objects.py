@@ -185,7 +185,10 @@ class TopicObjects(ErasableObjects):
         ]
 
     def remove_temporary_files(self) -> None:
-        """In a `file:` bucket, delete what crashed writers have left. Nothing shows which topic such a file is from."""
+        """Delete the temporary files that crashed writers have left in a `file:` bucket.
+
+        Nothing shows which topic such a file is from.
+        """
         store = backend_of(self._bucket.store, for_writing=True)
         if isinstance(store, FileStore):
             store.remove_abandoned_files()

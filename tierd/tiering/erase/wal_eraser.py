@@ -151,7 +151,10 @@ class WalEraser:
         return failed_ms is not None and context.now_ms() - failed_ms < context.options.settle_ms
 
     def _describe_retained(self, objects: WalObjects, erasure: Erasure, barrier: WalPosition) -> list[Remainder]:
-        """Blocking. A retry keeps the first barrier, because later objects are deleted and retained all the time."""
+        """List the deleted WAL objects that the bucket still retains.
+
+        Blocking. A retry keeps the first barrier, because later objects are deleted and retained all the time.
+        """
         catalog, name = self._context.catalog, f"{_RETAINED_PREFIX}{erasure.target}/{erasure.requested_ms}"
         before_key = catalog.get(name) or self._context.bucket.keys.wal_object(barrier)
         if remainders := objects.describe_retained(before_key):

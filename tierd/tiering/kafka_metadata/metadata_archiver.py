@@ -70,7 +70,10 @@ class ArchivedCluster(Protocol):
     def cluster_id(self) -> str | None: ...
 
     def describe_ids(self, histories: Mapping[str, Sequence[TopicHistory]]) -> ArchiveIds:
-        """*histories* are those of the topic id files, by topic name."""
+        """Return what is known about the ids under which topics are archived.
+
+        *histories* are those of the topic id files, by topic name.
+        """
 
     async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
         """Receive the settings that the bucket has after a poll."""
@@ -249,7 +252,10 @@ class MetadataArchiver:
         await self._archive_access(is_thorough=is_thorough)
 
     async def _archive_access(self, *, is_thorough: bool) -> None:
-        """This comes last, so that no error in it keeps offsets from being archived."""
+        """Archive Kafka's ACLs and quotas.
+
+        This comes last, so that no error in it keeps offsets from being archived.
+        """
         loaded = await self._context.blocking(partial(self._access.load, reread=is_thorough))
         responses, requested_ms = await self._reader.read_access()
         file = await self._reader.run_in_thread(partial(merge_access, loaded.content, responses, requested_ms))

@@ -28,7 +28,7 @@ def pending_deletes(catalog: Catalog, row: CatalogPartition | None) -> tuple[Pen
 
 
 def with_deadline(file: TopicFile, catalog: Catalog) -> TopicFile:
-    """If *file* is a tombstone, add what is deleted, and when."""
+    """Return *file* with what is deleted, and when, if it is a tombstone."""
     if file.deleted_ms is None:
         return file
     found = (catalog.partition(PartitionId(file.topic_id, number)) for number in range(file.partitions))

@@ -42,7 +42,10 @@ class BackupFile:
 
 
 def select_obsolete(files: Iterable[BackupFile], now_ms: int, needed_from_ms: int | None = None) -> list[BackupFile]:
-    """*needed_from_ms* is the earliest time at which a restore is expected to cut."""
+    """Return the backups that can be deleted.
+
+    *needed_from_ms* is the earliest time at which a restore is expected to cut.
+    """
     newest_first = sorted(files, reverse=True)
     kept, hours = set(newest_first[:KEEP_NEWEST]), set[int]()
     if needed_from_ms is not None:

@@ -304,7 +304,7 @@ class MetadataPublisher:
         return True
 
     def _write_topic(self, topic: TopicState) -> None:
-        """Blocking."""
+        """Write the topic file to the bucket. Blocking."""
         bucket, ownership, first = self._context.bucket, self._context.ownership, PartitionId(topic.topic_id, 0)
         file = TopicFile(
             topic=topic.topic,

@@ -35,7 +35,10 @@ _MAX_NAMES = 20
 def choose_resume_point(
     bucket: Bucket, logs: Sequence[ContinuedLog], topics: Sequence[TopicState], retired: Collection[Uuid]
 ) -> ResumePoint:
-    """*topics* are the bucket's, of which a mirror has ended the *retired*. Raises NewerFormat, RemoteUnavailable."""
+    """Choose the archived Kafka offsets from which the groups resume.
+
+    *topics* are the bucket's, of which a mirror has ended the *retired*. Raises NewerFormat, RemoteUnavailable.
+    """
     store, keys = bucket.store, bucket.keys
     listed = list_snapshots(store, keys, KafkaSeries.GROUPS)
     if not listed or has_promotion_backup(bucket):

@@ -11,7 +11,10 @@ from tierd.tiering.startup.bucket_reconciler import Reconciliation
 
 
 class WalGroupTracker:
-    """It observes the cuts as a `SectionProvider` that adds no section."""
+    """A tracker of the WAL objects with group offsets that no group file has yet.
+
+    It observes the cuts as a `SectionProvider` that adds no section.
+    """
 
     def __init__(self) -> None:
         self.recovered: WalGroups | None = None

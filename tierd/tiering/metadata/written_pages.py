@@ -16,7 +16,7 @@ PageDigests = Mapping[Page, bytes]
 
 
 def digest_pages(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> PageDigests:
-    """*entries* must begin with those of *pages*."""
+    """Return the digest of each page's entries. *entries* must begin with those of *pages*."""
     return {page: _digest(found) for page, found in group_by_page(entries, pages).items()}
 
 

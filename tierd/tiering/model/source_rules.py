@@ -45,7 +45,10 @@ class EndVerdict(NamedTuple):
 
 
 def judge_end(*, archived_to: int, seen_to: int, is_confirmed: bool) -> EndVerdict:
-    """*seen_to* is the highest end offset that was observed. *is_confirmed* states that no record can have followed."""
+    """Decide which offsets at the end of a partition are a gap, and which are unverified.
+
+    *seen_to* is the highest end offset that was observed. *is_confirmed* states that no record can have followed.
+    """
     gap = (archived_to, seen_to) if archived_to < seen_to else None
     return EndVerdict(gap, None if is_confirmed else max(archived_to, seen_to))
 
@@ -58,7 +61,9 @@ class StartVerdict(NamedTuple):
 
 
 def judge_start(*, first_offset: int, predates_archive: bool | None) -> StartVerdict:
-    """*first_offset* is the log start offset at which tierd first sees a partition.
+    """Decide from which offset a partition's records are expected, and which are unverified.
+
+    *first_offset* is the log start offset at which tierd first sees a partition.
 
     *predates_archive* states whether the partition existed before its topic was to be archived, if that is known.
     """

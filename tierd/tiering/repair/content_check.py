@@ -118,7 +118,10 @@ class ContentChecker:
         *,
         is_evicting: bool,
     ) -> None:
-        """*catalog* gets the evidence for the intact objects."""
+        """Check the objects that their ETags do not confirm, and call *on_fault* for each damaged one.
+
+        *catalog* gets the evidence for the intact objects.
+        """
         context = self._context
         etags = {info.key: info.etag for info in listed}
         unconfirmed = ((row, find_unconfirmed_kinds(row, etags, is_evicting=is_evicting)) for row in rows)

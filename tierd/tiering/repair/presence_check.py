@@ -61,7 +61,7 @@ class PresenceCheck:
         self._uploaded.add(part.topic_id)
 
     async def check_all(self) -> None:
-        """For a command that is about to report that everything is archived."""
+        """Check the bucket and its topics now, for a command that is about to report that everything is archived."""
         if not self._context.outages.is_active:
             await self.check_bucket()
             await self.check_topics()
@@ -87,7 +87,7 @@ class PresenceCheck:
         return self._context.options.watch is not None
 
     def _has_archive_object(self) -> bool:
-        """Blocking."""
+        """Return whether the bucket has the archive object with the catalog's archive id. Blocking."""
         bucket = self._context.bucket
         found = read_archive(bucket.store, bucket.keys)
         return found is not None and str(found.archive_id) == self._context.catalog.get(ARCHIVE_ID)

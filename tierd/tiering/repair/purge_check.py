@@ -111,7 +111,10 @@ def _read_evidence(bucket: Bucket, since_ms: int) -> _StoredEvidence:
 
 
 def _read_points(bucket: Bucket) -> list[_Point]:
-    """They only date a purge, so a failure must not make it count as a loss. Blocking."""
+    """Read the recovery points from the node reports, or return none if that fails.
+
+    They only date a purge, so a failure must not make it count as a loss. Blocking.
+    """
     try:
         return list(_iter_points(read_nodes(bucket.store, bucket.keys)))
     except TierdError as error:

@@ -48,7 +48,7 @@ class ScheduledVerifier:
         self._file = context.options.state_dir / VERIFY_BY_CLOCK
 
     async def tick(self) -> None:
-        """If a run is due, verify until the window closes. This does not require ownership of the bucket."""
+        """Verify until the window closes, if a run is due. This does not require ownership of the bucket."""
         await self._migrate_failure()
         settings, context = self._context.options.remote.verify, self._context
         if settings.window is None or not self._is_due(settings):

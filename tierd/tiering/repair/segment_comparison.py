@@ -103,7 +103,7 @@ class _RemoteBatches:
 
 
 def _compare_batches(view: PartitionView, base: int, size_bytes: int, remote: _RemoteBatches) -> ComparedSegment:
-    """Blocking."""
+    """Find the part of a local segment that the bucket lacks. Blocking."""
     first_offset = base
     lacking: tuple[int, int] | None = None
     for offset, start, stop in _find_lacking(view, base, size_bytes, remote):

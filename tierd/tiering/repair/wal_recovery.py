@@ -218,7 +218,10 @@ class WalRecovery:
         )
 
     def _write_head(self, plan: PartitionPlan, continues_at: int = 0) -> None:
-        """*continues_at* is the base offset of the next segment. The logged offsets that it skips are lost."""
+        """Write the partition's head.
+
+        *continues_at* is the base offset of the next segment. The logged offsets that it skips are lost.
+        """
         bucket = self._context.bucket
         self._owner.require(COMMIT_WITHIN_MS)
         update_head(

@@ -15,7 +15,10 @@ _MAX_UPLOAD_MS = 30_000
 
 
 class WalPointTracker:
-    """It also keeps the points of an earlier run until segments reach them, even if this run writes no WAL."""
+    """A tracker of the recovery points that a mirror's write-ahead log reaches.
+
+    It also keeps the points of an earlier run until segments reach them, even if this run writes no WAL.
+    """
 
     def __init__(self, context: TiererContext) -> None:
         self._context = context

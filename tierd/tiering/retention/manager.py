@@ -251,7 +251,7 @@ class RetentionManager:
         self._schedule.mark(part)
 
     def _defer_if_idle(self, part: PartitionId) -> bool:
-        """If the partition has no work now, skip it until its next deadline and return True."""
+        """Skip the partition until its next deadline and return True, if it has no work now."""
         context = self._context
         view = self._find_tiered_view(part)
         now_ms = context.clock.now_ms()

@@ -430,7 +430,7 @@ class BucketReconciler:
 
     # --- archive and claims ------------------------------------------------------------------------------------------
     def _load_archive_id(self, found: Archive | None, request: OpenRequest) -> Archive:
-        """For a new catalog: adopt the bucket's archive id, or create one."""
+        """Adopt the bucket's archive id for a new catalog, or create one."""
         offered = self.catalog.get(_OFFERED)
         known = request.archive_id is not None  # the registry's id has matched; only the catalog was lost
         if not known and (found is None or str(found.archive_id) != offered):
@@ -474,7 +474,10 @@ class BucketReconciler:
     def _load_partitions(
         self, request: OpenRequest, claims: list[OwnerClaim], listing: HeadListing, *, is_known: bool
     ) -> tuple[list[LoadedPartition], HeadPlan]:
-        """*is_known* is False if the bucket may have partitions that an incremental load would not list."""
+        """Load the bucket's partitions into the catalog, and plan which heads to write.
+
+        *is_known* is False if the bucket may have partitions that an incremental load would not list.
+        """
         catalog = self.catalog
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
         written = catalog.heads.written()

@@ -453,7 +453,10 @@ def _require_no_later_claim(bucket: Bucket, found: Reconciliation, own_epoch: in
 
 
 def _create_wal_record(bucket: Bucket, now_ms: int) -> None:
-    """It precedes the claim, so that readers notice a WAL that has disappeared. The writer replaces a corrupt one."""
+    """Create the WAL record, unless it exists.
+
+    It precedes the claim, so that readers notice a WAL that has disappeared. The writer replaces a corrupt one.
+    """
     record = WalRecord(first=WAL_START, created_ms=now_ms)
     with suppress(PreconditionFailed):
         WAL_RECORD.put(bucket.store, bucket.keys.wal_record, record, if_none_match=True)

@@ -25,7 +25,10 @@ _KNOWN_LOSSES = (
 
 @dataclass(frozen=True)
 class RecoveryPolicy:
-    """It does not apply to a mirror, which fetches lost records again and has no producers."""
+    """The rules that decide whether a startup is a recovery, and what that means for producers and groups.
+
+    It does not apply to a mirror, which fetches lost records again and has no producers.
+    """
 
     data: DataWitness
     state: StateWitness

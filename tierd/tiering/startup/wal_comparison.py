@@ -117,7 +117,10 @@ def _is_behind(view: PartitionView, plan: PartitionPlan) -> bool:
 
 
 def _has_diverged(view: PartitionView, plan: PartitionPlan, state: PartitionState, unclaimed: int | None) -> bool:
-    """*unclaimed* is the first append of a run that never held its claim."""
+    """Return whether the local log may have other records than the write-ahead log at the same offsets.
+
+    *unclaimed* is the first append of a run that never held its claim.
+    """
     if not plan.added:
         return False
     if unclaimed is not None and unclaimed < plan.end:

@@ -36,7 +36,7 @@ class LocalLog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataWitness:
-    """`HostState` describes the fields that have the same name there."""
+    """What the data directories show at startup. `HostState` describes the fields that have the same name there."""
 
     logs: Mapping[PartitionId, LocalLog] = field(default_factory=dict)
     """A partition whose directory was missing has an empty log."""

@@ -111,7 +111,7 @@ class ObjectUpload:
 
     @property
     def stored_nothing(self) -> bool:
-        """After `abort`: whether it is certain that no request left data in the bucket."""
+        """Whether it is certain that no request left data in the bucket. It is valid after `abort`."""
         put = self._single_put
         return self._multipart is None and (put is None or put.cancelled() or is_definite_refusal(put.exception()))
 

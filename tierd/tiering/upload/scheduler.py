@@ -635,7 +635,7 @@ class UploadScheduler:
             self.totals.sent_bytes += size_bytes
 
     def _count_bytes(self, length: int) -> None:
-        """Called by the upload threads."""
+        """Add *length* to the total of sent bytes. It is called by the upload threads."""
         with self._totals_lock:
             self.totals.sent_bytes += length
 

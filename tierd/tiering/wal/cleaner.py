@@ -55,7 +55,10 @@ class _GracePeriod(NamedTuple):
 
 
 class WalCleaner:
-    """Also runs without `remote.wal.interval.ms`. It sends no request while no object is needed or due."""
+    """The periodic job that releases and deletes WAL objects.
+
+    It also runs without `remote.wal.interval.ms`, and sends no request while no object is needed or due.
+    """
 
     def __init__(self, releaser: WalReleaser) -> None:
         self.releaser = releaser

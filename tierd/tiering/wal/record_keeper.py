@@ -42,7 +42,10 @@ class WalEnd:
 
 
 class WalRecordKeeper:
-    """Also works without `remote.wal.interval.ms`, for the WAL of an earlier run. Methods raise `BUCKET_ERRORS`."""
+    """The writer of the WAL record, which knows where the WAL ends.
+
+    It also works without `remote.wal.interval.ms`, for the WAL of an earlier run. Methods raise `BUCKET_ERRORS`.
+    """
 
     def __init__(self, context: TiererContext) -> None:
         self._context = context
@@ -82,7 +85,7 @@ class WalRecordKeeper:
         await self._update(first=position, max_check_age_ms=0)
 
     def _read_tail(self) -> tuple[list[OwnerClaim], WalTail]:
-        """Blocking."""
+        """Read the new claims and the end of the write-ahead log. Blocking."""
         bucket = self._context.bucket
         claims = list(self.claims)
         last_known_epoch = claims[-1].epoch if claims else None

@@ -106,7 +106,10 @@ class SectionProvider(Protocol):
     """Adds *sections* to each object: named data other than batches, such as a mirror's group offsets."""
 
     async def build_sections(self, cut: Cut, state: State) -> Sequence[WalSection]:
-        """Called for each cut, with the state that its object would have. A section replaces one of the same name."""
+        """Return the sections to add to a cut's object.
+
+        It is called for each cut, with the state that its object would have. A section replaces one of the same name.
+        """
 
     def on_confirmed(self, position: WalPosition | None) -> None:
         """The last cut is confirmed. *position* is None if it needed no object."""

@@ -158,7 +158,10 @@ class ExportTarget(ABC):
         return job
 
     def _check_files(self, sizes: dict[str, int | None]) -> None:
-        """Only the last commit can have files to rename, because each run renames before it commits anything else."""
+        """Compare the target's files with the committed ones, and note those to rename and those that are abandoned.
+
+        Only the last commit can have files to rename, because each run renames before it commits anything else.
+        """
         problems = []
         for file in self.committed.files:
             name = file.name

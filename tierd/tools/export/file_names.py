@@ -22,7 +22,10 @@ def parse_data_file_name(name: str) -> tuple[int, int]:
 
 
 def temporary_name(name: str, run: str) -> str:
-    """It needs no folder, because each offset is in one file only. *run* is `Commit.run`."""
+    """Return the hidden name under which a file is written.
+
+    It needs no folder, because each offset is in one file only. *run* is `Commit.run`.
+    """
     return f".{_stem(name)}.{run}.tmp" if run else f".{_stem(name)}.tmp"
 
 

@@ -253,7 +253,10 @@ class ReplayCut:
     def report(
         self, incomplete: Collection[str] = (), with_gaps: Collection[str] = (), *, has_groups: bool = True
     ) -> CutReport:
-        """*incomplete* names the topics that failed or lack records, and *with_gaps* partitions with accepted gaps."""
+        """Return the report on the cut, with the reasons why the result is not exact.
+
+        *incomplete* names the topics that failed or lack records, and *with_gaps* partitions with accepted gaps.
+        """
         reasons = (
             ("the replay of {} is incomplete", incomplete),
             ("an earlier run has replayed records after the cut in {}", self._past),

@@ -69,7 +69,9 @@ def translate_offsets(
     offsets: Iterable[SourceOffset],
     target_starts: Mapping[int, int],
 ) -> dict[SourceOffset, Translation]:
-    """*replays* are all replays of the topic into the target, so that a group skips the unread records of none.
+    """Translate source offsets into offsets of the target.
+
+    *replays* are all replays of the topic into the target, so that a group skips the unread records of none.
 
     No result is below its partition's offset in *target_starts*, because `auto.offset.reset` could then skip records.
     """

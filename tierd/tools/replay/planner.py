@@ -133,7 +133,10 @@ class ReplayPlanner:
         results[:] = [result for result in results if sources[result.topic].topic_id in cut.live_ids]
 
     def _run_cut_step(self, step: Callable[[], None]) -> None:
-        """If the cut is refused, the remaining checks take the whole logs."""
+        """Run one step of planning the cut, and record its refusal.
+
+        If the cut is refused, the remaining checks take the whole logs.
+        """
         if self._is_cut_refused:
             return
         try:

@@ -129,7 +129,10 @@ class ReplayKey:
 
     @property
     def transactional_id(self) -> str:
-        """It ignores the times, so that a run with a relative time fences its predecessor too."""
+        """The transactional id of this replay.
+
+        It ignores the times, so that a run with a relative time fences its predecessor too.
+        """
         timeless = replace(self.selection, since_ms=None, until_ms=None, max_lateness_ms=None)
         return f"tierd-replay-{replace(self, selection=timeless, as_of_ms=None).id}"
 

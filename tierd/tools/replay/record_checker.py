@@ -167,7 +167,10 @@ class RecordChecker:
             self._warn(f"{self._locate(partition, records, index)} has {problem}")
 
     def _check_record_sizes(self, partition: int, records: RecordColumns, sizes: Iterable[int], codec: int) -> None:
-        """*sizes* are those of batches with one record each. A prepared batch of several is never too large."""
+        """Refuse a record that exceeds the target's `max.message.bytes`.
+
+        *sizes* are those of batches with one record each. A prepared batch of several is never too large.
+        """
         limit_bytes = self._target.max_message_bytes
         for index, size_bytes in enumerate(sizes):
             if size_bytes > limit_bytes:

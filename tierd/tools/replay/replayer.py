@@ -88,7 +88,7 @@ class Replayer:
         return True
 
     def apply_settings(self, results: list[ReplayResult], scope: SettingsScope) -> list[TargetChange] | None:
-        """In place of `run`, change only the settings of the targets. Return None where that returns False."""
+        """Change only the settings of the targets, in place of `run`. Return None where that returns False."""
         with self._writer:
             applier = SettingsApplier(self._context, self._planner, scope)
             applier.check(results)
@@ -98,7 +98,10 @@ class Replayer:
         return applier.targets
 
     def rehearse(self, results: list[ReplayResult], needed: NeededObjects) -> None:
-        """In place of `run`, add what it would read. Raises the first error of a topic that fails its checks."""
+        """Add what `run` would read to *needed*, without running it.
+
+        Raises the first error of a topic that fails its checks.
+        """
         with self._writer:
             if topics := self._planner.plan(results, is_rehearsal=True):
                 self._planner.load_progress(topics, is_fenced=False)
@@ -113,7 +116,7 @@ class Replayer:
             needed.problems += (f"skipped by an earlier run into this target: {item}" for item in skipped)
 
     def _check_access(self) -> TargetAccess | None:
-        """Without `--acls`, only say what the archive has."""
+        """Check the ACLs and quotas to apply to the target. Without `--acls`, only say what the archive has."""
         planner = self._planner
         if not self._request.acls:
             for line in summarize_access(self._context.access.result()):

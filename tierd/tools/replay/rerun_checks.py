@@ -80,7 +80,7 @@ def describe_unknown_records(targets: Iterable[str]) -> str:
 
 
 def concurrency_warnings(key: ReplayKey, history: TargetHistory) -> Iterator[str]:
-    """After a run that began in an empty target, report that its first records do not follow the checked end offsets.
+    """Warn if the first records of a run that began in an empty target do not follow the checked end offsets.
 
     Replays with different filters do not fence each other. Of two that begin together, the second to write sees this.
     """

@@ -32,7 +32,9 @@ class SchemaLogKind(Enum):
 
 
 def find_schema_logs(archive: ArchiveReader, plans: Mapping[str, ReadPlan]) -> dict[str, SchemaLogKind]:
-    """*plans* has the read of each topic with one partition, by name. Raises RemoteUnavailable.
+    """Find the topics that are the log of a schema registry, and the kind of each.
+
+    *plans* has the read of each topic with one partition, by name. Raises RemoteUnavailable.
 
     It reads one of the newest records, because older segments may be frozen. If there is none, it reads the oldest.
     """

@@ -93,7 +93,10 @@ class SourceMetadata:
     def offsets(
         self, topic: ArchivedTopic, partitions: Collection[int], stops: Mapping[int, int] = MappingProxyType({})
     ) -> list[SourceOffset]:
-        """*stops* are the ends of the partitions at a consistent cut."""
+        """Return the groups' committed offsets and the share groups' start offsets in *topic*.
+
+        *stops* are the ends of the partitions at a consistent cut.
+        """
         commits = [*self._commits[topic.name], *self._commits[topic.topic_id]]
         committed = select_offsets(commits, topic, partitions, stops, self._until_ms)
         starts = select_offsets(self._share_starts[topic.topic_id], topic, partitions, stops, self._until_ms)

@@ -130,7 +130,10 @@ class TargetAccess:
             return replace(target, has_authorizer=False)
 
     def _list_users(self) -> set[str]:
-        """If the cluster does not list them, every archived user is reported as one that needs a password."""
+        """Return the names of the target's users.
+
+        If the cluster does not list them, every archived user is reported as one that needs a password.
+        """
         try:
             return {name for name, _ in self._requests.call("list the users", lambda client: client.describe_users())}
         except TargetError:

@@ -90,7 +90,7 @@ class TargetCluster:
 
     @property
     def admin_client(self) -> AdminClient:
-        """It is replaced after a certificate has been renewed."""
+        """The admin client of the target. It is replaced after a certificate has been renewed."""
         return self.call("connect to the cluster", self._admin.open)
 
     def _settings(self, defaults: Mapping[str, str], required: Mapping[str, str]) -> dict[str, str]:

@@ -15,7 +15,7 @@ _STATES_WITHOUT_MEMBERS = ("Empty", "Dead", "")
 
 
 class TargetRequests:
-    """It connects on first use."""
+    """A client for the requests to the target that librdkafka lacks. It connects on first use."""
 
     def __init__(self, cluster: TargetCluster) -> None:
         self._cluster = cluster

@@ -67,7 +67,10 @@ def read_last_snapshot(folder: Path, offsets: Sequence[int]) -> list[ProducerEnt
 def _describe(
     found: Iterable[tuple[int, int]], prefixes: Sequence[SegmentPrefix], log_end: int
 ) -> tuple[DroppedTransaction, ...]:
-    """*found* has first offsets and producer ids, and may repeat them."""
+    """Describe each dropped transaction once, with the first hole after its start.
+
+    *found* has first offsets and producer ids, and may repeat them.
+    """
     holes = uncovered(((prefix.base, prefix.stop) for prefix in prefixes), 0, log_end)
     return tuple(
         DroppedTransaction(first, producer_id, next((start for start, _ in holes if start > first), None))

@@ -16,7 +16,10 @@ from tierd.storage.view import AcceptedGap
 
 
 def write_gap_record(disk: Disk, folder: Path, topic_id: Uuid, missing: Iterable[Span], losses: LossMap) -> None:
-    """*losses* are those of the source. Raises DiskFull, OSError."""
+    """Write the gap file of a partition with *missing* offsets.
+
+    *losses* are those of the source. Raises DiskFull, OSError.
+    """
     if not (lost := merge_spans(missing)):
         return
     accepted = (

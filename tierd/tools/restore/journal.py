@@ -254,7 +254,10 @@ class RestoreJournal:
     """One for each partition, once a run has used the write-ahead log."""
 
     def with_wal(self, wal: WalReport | None) -> "RestoreJournal":
-        """Unless an end was requested, a resumed run moves to the new cut, to which the group offsets belong."""
+        """Return the journal with the report *wal*.
+
+        Unless an end was requested, a resumed run moves to the new cut, to which the group offsets belong.
+        """
         if self.tails and not self.asked.cuts:
             return replace(self, wal=wal, ends=(), end_findings=None)
         return self if self.ends and self.wal else replace(self, wal=wal)

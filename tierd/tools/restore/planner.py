@@ -174,7 +174,7 @@ class _LogPlanner:
 def _plan_consistent(
     bucket: Bucket, logs: _LogPlanner, target: RestoreTarget | None
 ) -> tuple[RestorePlan, ArchivedMetadata]:
-    """If the cut is refused, the error also says whether the ACLs would be."""
+    """Plan a consistent restore. If the cut is refused, the error also says whether the ACLs would be."""
     refusals = Refusals()
     with refusals.collect():
         return logs.plan_consistent(bucket)

@@ -41,8 +41,11 @@ class TopicSelection:
 def select_topics(
     contents: ArchiveContents, request: RestoreRequest, planned: Sequence[PlannedTopic]
 ) -> TopicSelection:
-    """*planned* has the topics of an interrupted run. They are kept if its cut has chosen them, if deletions are
-    included, or if one of their names has passed to another topic. Raises UsageError, StartRefused."""
+    """Select the topics to restore.
+
+    *planned* has the topics of an interrupted run. They are kept if its cut has chosen them, if deletions are included,
+    or if one of their names has passed to another topic. Raises UsageError, StartRefused.
+    """
     with_deleted = _name_as_of(contents, request.until_ms)
     found = with_deleted if request.include_deleted else contents.live
     is_renamed = any(item.name in found and found[item.name].topic_id != item.source for item in planned)
@@ -71,7 +74,7 @@ def select_topics(
 
 
 def omit_topics(selection: TopicSelection, absent_ids: Set[Uuid]) -> TopicSelection:
-    """For `--live-only`, leave out the topics that did not exist at the cut. Raises UsageError if none remains."""
+    """Leave out the topics that did not exist at the cut, for `--live-only`. Raises UsageError if none remains."""
     live = [topic for topic in selection.topics if topic.topic_id not in absent_ids]
     if not live:
         raise UsageError("none of the selected topics existed at the cut; omit --live-only, or give an earlier --until")
@@ -79,12 +82,15 @@ def omit_topics(selection: TopicSelection, absent_ids: Set[Uuid]) -> TopicSelect
 
 
 def use_original_names(selection: TopicSelection) -> TopicSelection:
-    """*selection* has at most one topic of each name."""
+    """Give each selected topic its original name. *selection* has at most one topic of each name."""
     return replace(selection, topics=[replace(topic, name=topic.original_name) for topic in selection.topics])
 
 
 def _is_requested(request: RestoreRequest, topic: ArchivedTopic) -> bool:
-    """With `--live-only`, a name refers to whichever topic had it at the cut."""
+    """Return whether *request* selects *topic*.
+
+    With `--live-only`, a name refers to whichever topic had it at the cut.
+    """
     names = (topic.name, topic.original_name) if request.live_only else (topic.name,)
     return any(map(request.wants, names)) and not any(map(request.excludes, names))
 

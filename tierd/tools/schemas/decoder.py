@@ -89,7 +89,7 @@ class RecordDecoder:
         return self.failures
 
     def _decode_one(self, field: Field, data: bytes, headers: Headers, time_ms: int, block_bytes: int) -> _Result:
-        """*block_bytes* is the size of the results for the earlier records."""
+        """Decode one key or value. *block_bytes* is the size of the results for the earlier records."""
         result = self._apply_schema(field, data, headers, time_ms, block_bytes)
         if self._unconverted:
             detail = f"it has an unexpected {min(self._unconverted)}"

@@ -49,7 +49,7 @@ class DecodingReport:
                 self._examples[caveat] = f"; the first is offset {offset} of {self._topic}-{partition}: {detail}"
 
     def print_older_record(self, schema_id: SchemaId) -> None:
-        """Only the first is printed."""
+        """Print a note that a record is older than its schema, but only for the first such record."""
         if not self._has_noted_age:
             self._has_noted_age = True
             self._report(
@@ -59,7 +59,7 @@ class DecodingReport:
             )
 
     def print_failure(self, partition: int, offset: int, field: Field, failure: Undecodable) -> None:
-        """Only the first failures are printed."""
+        """Print why a key or value cannot be decoded, but only for the first failures."""
         if self._reported[failure.schema_id] < _MAX_REPORTS_PER_SCHEMA and self._reported.total() < _MAX_REPORTS:
             self._reported[failure.schema_id] += 1
             where = f"{self._topic}-{partition}: offset {offset}"

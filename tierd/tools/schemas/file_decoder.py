@@ -39,7 +39,7 @@ class _Fit(NamedTuple):
 
 
 class FileDecoder:
-    """For one field of one topic. Use it from one thread."""
+    """A decoder that uses a schema file, for one field of one topic. Use it from one thread."""
 
     def __init__(self, file: SchemaFile, options: FormatOptions, embedded: EmbeddedSchemas, field: Field) -> None:
         self.is_protobuf = file.is_protobuf

@@ -17,7 +17,10 @@ def inflate_zlib(data: bytes) -> bytes:
 
 
 def inflate_avro_block(codec: str, data: bytes) -> bytes:
-    """`bz2` and `lzma` are imported on demand, because some builds of Python lack them."""
+    """Decompress a block of an Avro container file.
+
+    `bz2` and `lzma` are imported on demand, because some builds of Python lack them.
+    """
     if codec == "null":
         return data
     if codec == "deflate":

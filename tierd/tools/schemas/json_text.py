@@ -42,7 +42,7 @@ def compact(data: bytes) -> str:
 
 
 def convert(text: str, plan: Plan) -> str:
-    """*text* is a result of `compact`."""
+    """Convert the values that *plan* selects in *text*, which is a result of `compact`."""
     return text if plan is None else _convert_value(text, 0, plan)[0]
 
 

@@ -111,7 +111,10 @@ def _keep_unknown(value: object) -> object:
 
 
 def _name_infinity(value: object) -> object:
-    """With `time.precision.mode=isostring`, Debezium writes the infinite values with a year that no database has."""
+    """Return "infinity" or "-infinity" for a time that stands for it, and any other value as it is.
+
+    With `time.precision.mode=isostring`, Debezium writes the infinite values with a year that no database has.
+    """
     match = _LONG_YEAR.match(value) if isinstance(value, str) else None
     if match is None or abs(int(match[0])) <= _MAX_DATABASE_YEAR:
         return value
@@ -127,7 +130,10 @@ def convert_decimal_struct(struct: Any) -> object:
 
 
 def convert_numeric_decimal(convert_base64: Conversion, value: object) -> object:
-    """With `decimal.format=NUMERIC`, Connect's JsonConverter writes a number."""
+    """Convert a decimal that may be a number instead of Base64.
+
+    With `decimal.format=NUMERIC`, Connect's JsonConverter writes a number.
+    """
     if type(value) is int:
         return str(value)
     if isinstance(value, Decimal) and abs(value.adjusted()) <= MAX_SCALE:

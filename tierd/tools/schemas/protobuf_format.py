@@ -29,7 +29,10 @@ class ProtobufFormat:
         self._find_names = lru_cache(maxsize=256)(partial(_resolve_indexes, files[-1], has_implicit_entries))
 
     def decode(self, data: bytes) -> list[Reading]:
-        """*data* starts with the message indexes. Return a reading for each type that they can mean and that fits."""
+        """Return a reading for each type that the message indexes can mean and that fits.
+
+        *data* starts with the indexes.
+        """
         indexes, payload = split_indexes(data)
         if not (names := self._find_names(indexes)):
             raise ValueError(f"the schema has no message with the indexes {list(indexes)}")

@@ -15,6 +15,8 @@ _VARINT = 0
 
 
 class MessageTypes:
+    """The message types of a compiled Protobuf schema."""
+
     def __init__(self, files: Sequence[Any]) -> None:
         """*files* are FileDescriptorProtos, each after its imports. Raises ValueError."""
         self.pool = descriptor_pool.DescriptorPool()

@@ -39,7 +39,7 @@ class _AmbiguousData(DecodeError):
 
 
 class RegistryDecoder:
-    """For one field of one topic. Use it from one thread."""
+    """A decoder that uses the schemas of a schema registry, for one field of one topic. Use it from one thread."""
 
     def __init__(
         self,
@@ -108,7 +108,10 @@ class RegistryDecoder:
 
 
 def _read(found: _Candidates, data: bytes) -> Reading:
-    """If the id has had several schemas, all that fit the data must give the same JSON. Raises DecodeError."""
+    """Decode *data* with the schemas of its id.
+
+    If the id has had several schemas, all that fit the data must give the same JSON. Raises DecodeError.
+    """
     readings: list[Reading] = []
     problem = ""
     for schema in found.formats:

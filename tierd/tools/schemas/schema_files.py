@@ -24,7 +24,7 @@ _JSON_START = re.compile(rf'(?>\s++|{COMMENT})*+[{{\["]', re.DOTALL)
 
 
 def load_schema_file(option: str, argument: str) -> SchemaFile:
-    """*argument* is FILE or FILE:TYPE. Raises UsageError."""
+    """Load the schema file that an option names. *argument* is FILE or FILE:TYPE. Raises UsageError."""
     name, _, wanted = argument.rpartition(":")
     if not name or lexists(argument) or "/" in wanted:
         name = argument

@@ -17,7 +17,7 @@ class SchemaTooLarge(DecodeError):
 
 
 class TokenBudget:
-    """For one schema with its imports. Methods raise SchemaTooLarge."""
+    """A limit on the number of tokens in one schema with its imports. Methods raise SchemaTooLarge."""
 
     def __init__(self) -> None:
         self._remaining = MAX_TOKENS
@@ -28,5 +28,5 @@ class TokenBudget:
             raise SchemaTooLarge
 
     def spend_on(self, text: str) -> None:
-        """*text* is JSON or a .proto file."""
+        """Spend the tokens of *text*, which is JSON or a .proto file."""
         self.spend(sum(1 for _ in islice(_TOKEN.finditer(text), self._remaining + 1)))

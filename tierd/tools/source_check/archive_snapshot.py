@@ -137,7 +137,10 @@ class ArchiveSnapshot:
         return read_later_commits(self._inventory.bucket, coverages, snapshot_ms)
 
     def _find_expected_start(self, part: PartitionId) -> int | None:
-        """Only a head records that archiving began after offset 0, and a recovery point that no head was needed."""
+        """Return the offset from which the archive should have the partition's records, or None if that is unknown.
+
+        Only a head records that archiving began after offset 0, and a recovery point that no head was needed.
+        """
         is_untouched = bool(self.summary.selections) and part not in self._points
         if part in self._inventory.heads or is_untouched:
             return 0

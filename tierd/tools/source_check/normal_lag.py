@@ -12,7 +12,10 @@ from tierd.tools.source_check.results import GroupResult, SourceFinding, State, 
 
 @dataclass(frozen=True, slots=True)
 class NormalLag:
-    """Without a current node report, no lag is normal, because nothing shows that the archive will catch up."""
+    """The lag that the archive's settings allow, and that is therefore no warning.
+
+    Without a current node report, no lag is normal, because nothing shows that the archive will catch up.
+    """
 
     now_ms: int
     max_record_lag_ms: int | None

@@ -42,7 +42,10 @@ class Suspicion:
     if_empty: SourceFinding | None = None
 
     def resolve(self, topic: SourceTopic, first_offset: int | ReadFailure | None) -> SourceFinding | None:
-        """*first_offset* is that of the first committed record in the range, or None if it is proven to have none."""
+        """Return the finding for this range, now that the source has been read.
+
+        *first_offset* is that of the first committed record in the range, or None if it is proven to have none.
+        """
         if first_offset is None:
             return self.if_empty
         if not isinstance(first_offset, ReadFailure):

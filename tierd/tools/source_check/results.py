@@ -86,7 +86,7 @@ class PartitionResult(_Result):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicResult(_Result):
-    """Its own `findings` are those that concern no single partition."""
+    """The result of checking one topic. Its own `findings` are those that concern no single partition."""
 
     topic: str
     topic_id: Uuid | None

@@ -244,7 +244,10 @@ class _SourceCheck:
                 partition.findings += filter(None, [suspicion.resolve(source, first_offset)])
 
     def prepare_record_checks(self) -> Iterator[PartitionCheck]:
-        """Without `deep`, only the segments that have fewer records than offsets for no known reason are compared."""
+        """Yield the comparison of records for each partition that needs one.
+
+        Without `deep`, only the segments that have fewer records than offsets for no known reason are compared.
+        """
         for topic in self.topics:
             archived = self._find_archived(topic)
             if archived is None or (topic.source.may_be_compacted and not self.request.deep):

@@ -118,7 +118,10 @@ class SourceCluster:
         }
 
     def _list_non_classic_groups(self, errors: list[str]) -> set[str]:
-        """Only the deprecated `list_groups` includes the groups of the Streams and share protocols."""
+        """List the groups that do not use the classic protocol.
+
+        Only the deprecated `list_groups` includes the groups of the Streams and share protocols.
+        """
         try:
             with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                 groups = self.admin.open().list_groups(timeout=self.admin.timeout_s)

@@ -302,7 +302,9 @@ def to_columns(messages: Sequence[Message]) -> RecordColumns:
 
 
 def _list_headers(messages: Sequence[Message]) -> list[Headers]:
-    """For a name that is not UTF-8, `Message.headers` sets an exception but also returns a list with a NULL in it.
+    """Return the headers of each message.
+
+    For a name that is not UTF-8, `Message.headers` sets an exception but also returns a list with a NULL in it.
 
     A call through `map` turns that into SystemError. A direct or a second call can crash the interpreter.
     """

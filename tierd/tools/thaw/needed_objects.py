@@ -43,7 +43,10 @@ Rehearsal = Callable[[NeededObjects], object]
 
 
 def run_rehearsal(bucket: Bucket, rehearse: Rehearsal) -> NeededObjects:
-    """*rehearse* must read through *bucket*, a read-only one from `open_bucket`. Raises what the command would."""
+    """Rehearse a command, and return the objects that it needs.
+
+    *rehearse* must read through *bucket*, a read-only one from `open_bucket`. Raises what the command would.
+    """
     needed = NeededObjects()
     try:
         rehearse(needed)

@@ -355,7 +355,10 @@ def _select_topics(time: ConsistentTime, logs: RestorePlan, live: RestorePlan) -
 
 
 def _move_back(time: ConsistentTime, earlier_ms: int, lacking: str) -> ConsistentTime:
-    """*lacking* names what the archive does not have at *time*, for the report."""
+    """Return *time* moved back to *earlier_ms*.
+
+    *lacking* names what the archive does not have at *time*, for the report.
+    """
     return replace(time, time_ms=earlier_ms, partition=None, moved_for=lacking)
 
 

@@ -146,7 +146,10 @@ class _OffsetChoice:
         return self.polled if self.polled is not None and self.polled.commit_ms <= self.cut.offsets_ms else None
 
     def choose(self, versions: Sequence[_Version], complete_ms: int | None) -> _Result:
-        """*complete_ms* is the time through which all partitions of `__consumer_offsets` have a history, if they do."""
+        """Choose the group's offset at the cut from the commit history or the snapshot.
+
+        *complete_ms* is the time through which all partitions of `__consumer_offsets` have a history, if they do.
+        """
         undecided = _Result(self.polled, InexactReason.NO_HISTORY)
         polled = self._polled_before_cut
         if versions:

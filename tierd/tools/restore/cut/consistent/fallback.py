@@ -33,7 +33,10 @@ from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, TopicPla
 
 
 class Fallback:
-    """*reports* must have been read before the segments were listed. Unless it *is_allowed*, the time stays."""
+    """The step that moves a consistent cut back to a point for which the bucket has every segment.
+
+    *reports* must have been read before the segments were listed. Unless it *is_allowed*, the time stays.
+    """
 
     def __init__(
         self,

@@ -98,7 +98,10 @@ class LogScanner:
         return largest_ms if largest_ms < self._until_ms else prefix.segment.append_ms
 
     def read_window(self, log: ScannedLog) -> None:
-        """If timestamps must place the end, read the segments at both ends of the window, where wrong ones show."""
+        """Read the segments at both ends of the window, if timestamps must place the end.
+
+        Wrong timestamps show there.
+        """
         if log.window.start >= log.window.stop or not log.unproven_segments:
             return
         has_moved_back = log.until_ms != self._until_ms

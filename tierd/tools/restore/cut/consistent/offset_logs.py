@@ -82,7 +82,10 @@ class OffsetLogs:
         return replace(self, logs={number: log for number, log in self.logs.items() if log.complete_ms >= time_ms})
 
     def select_usable(self, time_ms: int, *, has_transactions: bool) -> "OffsetLogs":
-        """Without recent transactions, snapshots can supply the rest of a history that ends shortly before the cut."""
+        """Return the logs that a cut at *time_ms* can use.
+
+        Without recent transactions, snapshots can supply the rest of a history that ends shortly before the cut.
+        """
         return self.reaching(time_ms) if has_transactions else self
 
     @property

@@ -31,7 +31,10 @@ def find_needed_ranges(
     cut: ConsistentTime,
     read_offsets: Callable[[], GroupFile | None],
 ) -> Iterator[NeededRange]:
-    """*plans* are not truncated, and *read_offsets* returns the groups' offsets at the *cut*."""
+    """Yield the purged ranges whose records a group may still need at the *cut*.
+
+    *plans* are not truncated, and *read_offsets* returns the groups' offsets at the *cut*.
+    """
     # What was purged before the time of the group offsets had been consumed by then.
     recent = [(plan, gap) for plan in plans for gap in plan.purged if (gap.accepted_ms or 0) > cut.offsets_ms]
     if not recent:

@@ -323,7 +323,10 @@ def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
 
 
 def _has_time_before(prefix: SegmentPrefix, time_ms: int) -> bool:
-    """Only tierd records the smallest timestamp of a segment."""
+    """Return whether the segment is known to have a timestamp before *time_ms*.
+
+    Only tierd records the smallest timestamp of a segment.
+    """
     bounds_ms = prefix.segment.smallest_timestamp_ms, prefix.segment.largest_timestamp_ms
     return any(bound_ms is not None and 0 < bound_ms < time_ms for bound_ms in bounds_ms)
 

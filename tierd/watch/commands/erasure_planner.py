@@ -227,7 +227,10 @@ class ErasurePlanner:
         return load_head(self.bucket.store, self.bucket.keys, key, on_corrupt)[0]
 
     def _describe_other_copies(self, cluster: _ClusterState, states: set[TopicLiveness]) -> list[Remainder]:
-        """*states* are those of the erased topics."""
+        """Describe the copies that the erasure leaves in Kafka and on other nodes.
+
+        *states* are those of the erased topics.
+        """
         if states == {TopicLiveness.DISPLACED}:
             return []
         is_absent = cluster.error is None and cluster.lookup.topic_ids[self.topic] is None

@@ -37,7 +37,7 @@ _KEYS_PER_LIST = 1_000
 
 @dataclass(frozen=True, slots=True)
 class _Schedule:
-    """When retention must be applied to a partition again. Times are on the bucket's clock."""
+    """The time at which retention must be applied to a partition again. Times are on the bucket's clock."""
 
     settings: TopicSettings
     head: HeadVersion
@@ -230,7 +230,7 @@ class DeletedTopicRetention:
         return deleted
 
     def _require_archived_cluster(self, cluster_id: str) -> None:
-        """Blocking."""
+        """Raise TierdError unless the archive belongs to this Kafka cluster. Blocking."""
         bucket = self._context.bucket
         archive = read_archive(bucket.store, bucket.keys)
         if archive is None or archive.kafka_cluster is None:

@@ -166,7 +166,7 @@ class RemovedReplicas:
         self._has_failed = False
 
     def _read_log(self, replica: Replica, state: _LastState | None) -> FinalLog:
-        """Blocking. Raises OSError."""
+        """Describe the final log of a removed replica. Blocking. Raises OSError."""
         pins = self.pin_manager.pins
         stop = read_log_end(replica.directory, replica.bases[-1])
         pinned = pins.segments(replica.id)

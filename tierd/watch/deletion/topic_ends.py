@@ -84,7 +84,10 @@ class TopicEnds:
         await self._attempt(self._record_final_logs, accept_pins, self._mark_first_uploads, self._check_heads)
 
     async def accept_pins_now(self) -> None:
-        """For `tierd copy`, which does not wait for the last leader's node."""
+        """Accept the remaining pins of deleted topics now.
+
+        This is for `tierd copy`, which does not wait for the last leader's node.
+        """
         await self._attempt(partial(self.removed.deleted_pins.accept_remaining, waits=False))
 
     async def _attempt(self, *steps: Callable[[], Awaitable[None]]) -> None:
@@ -163,7 +166,10 @@ class TopicEnds:
             self.context.unverified.store_now(offsets)
 
     def _check_history(self, head: Head, final: FinalLog) -> None:
-        """No leader will compare the archive with the log after an election since the head was written."""
+        """Record an unverified range if the final log may not continue the archive.
+
+        No leader will compare the archive with the log after an election since the head was written.
+        """
         last = describe_expired_end(head) or find_last_record(head.entries)
         if last is None or not final.epochs or final.epochs[-1].epoch <= max(head.epoch, last.epoch):
             return

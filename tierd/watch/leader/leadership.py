@@ -470,7 +470,10 @@ class LeadershipManager:
             self.rearranged.set()
 
     def _set_first_log_start(self, replica: Replica, *, is_vacant: bool) -> None:
-        """Blocking. If the partition is not vacant, its head was lost, and retention may have removed its start."""
+        """Set the partition's first log start offset in the catalog.
+
+        Blocking. If the partition is not vacant, its head was lost, and retention may have removed its start.
+        """
         start = self._first_offset(replica)
         if is_vacant:
             start = self.scope.choose_log_start(replica.name, replica.id, start)
@@ -570,7 +573,10 @@ def earliest_append_ms(replica: Replica, leader_epoch: int) -> int:
 
 
 def _created_ms(replica: Replica, now_ms: int) -> int:
-    """When Kafka created the partition's directory. Without `partition.metadata`, when it was first archived."""
+    """Return when Kafka created the partition's directory.
+
+    Without `partition.metadata`, return when it was first archived.
+    """
     try:
         return os.stat(replica.directory / file_names.PARTITION_METADATA).st_mtime_ns // 1_000_000
     except FileNotFoundError:

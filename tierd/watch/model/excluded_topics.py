@@ -81,7 +81,7 @@ class ExclusionLog:
     _logged: frozenset[ExcludedTopic] = field(default_factory=frozenset)
 
     def update(self, topics: Iterable[ExcludedTopic]) -> None:
-        """*topics* are all the topics that are excluded now."""
+        """Log the topics that are newly excluded. *topics* are all the topics that are excluded now."""
         before, self._logged = self._logged, frozenset(topics)
         for line in summarize_exclusions(sorted(self._logged - before, key=lambda excluded: excluded.topic)):
             log.info("%s", line)

@@ -115,7 +115,7 @@ def find_reused_start(head: Head | HeadSummary, epochs: Sequence[EpochStart]) ->
 
 
 def describe_expired_end(head: Head) -> LastRecord | None:
-    """If all segments have expired, return the archive's last offset with the last epoch that was compared with it."""
+    """Return the archive's last offset with the last epoch that was compared with it, if all segments have expired."""
     has_segments = bool(head.entries) and head.entries[-1].next_base > head.log_start
     if has_segments or not head.log_start or not head.lineage:
         return None

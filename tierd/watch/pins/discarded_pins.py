@@ -15,7 +15,10 @@ from tierd.remote.metadata.topic_histories import hash_id
 
 
 def discarded_id(origin: PartitionId, last: tuple[int, int]) -> PartitionId:
-    """*last* is the offset and leader epoch of the last discarded record, which identify the history before it."""
+    """Return the partition id under which discarded pins are kept.
+
+    *last* is the offset and leader epoch of the last discarded record, which identify the history before it.
+    """
     offset, epoch = last
     return PartitionId(hash_id(origin.topic_id.raw + f"discarded {offset} {epoch}".encode()), origin.partition)
 

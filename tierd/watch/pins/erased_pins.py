@@ -63,7 +63,7 @@ class ErasedPins:
         self._saved = {part: ErasedRecords(**fields) for part, fields in saved.items()}
 
     def record(self, heads: Mapping[PartitionId, HeadFields]) -> None:
-        """Blocking. Raises DiskFull."""
+        """Save the erasures in *heads* that are later than the saved ones. Blocking. Raises DiskFull."""
         found = {str(part): ErasedRecords.of(head) for part, head in heads.items()}
         later = {part: new for part, new in found.items() if part not in self._saved or new > self._saved[part]}
         if later:

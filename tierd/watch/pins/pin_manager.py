@@ -334,7 +334,10 @@ class PinManager:
         return divergence_start(head, self._restored[replica.id][1])
 
     def _find_archived_copies(self, part: PartitionId) -> dict[PartitionId, Span]:
-        """If *part* keeps discarded pins, return the archived partitions that have all their records, with offsets."""
+        """Return the archived partitions that have all records of *part*, with offsets.
+
+        There are none unless *part* keeps discarded pins.
+        """
         origin, pinned, last = self.pins.origin_of(part), self.pins.segments(part), self.pins.last_record(part)
         if origin is None or pinned is None or last is None or (head := self.durable_ranges(origin)[0]) is None:
             return {}

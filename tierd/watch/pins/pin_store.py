@@ -304,7 +304,7 @@ class PinStore:
         return restore_trimmed_epochs(checkpoint, self.list_before(part, checkpoint[0].start)) if checkpoint else []
 
     def origin_of(self, part: PartitionId) -> PartitionId | None:
-        """If *part* keeps the pins that an election discarded, return the partition whose log had them."""
+        """Return the partition whose log had the pins, if *part* keeps pins that an election discarded."""
         pinned = self._parts.get(part)
         return None if pinned is None or pinned.origin is None else PartitionId(pinned.origin, part.partition)
 

@@ -13,7 +13,10 @@ _MAX_WAIT_S = 0.02
 
 
 class PinTurns:
-    """Thread-safe. Turns affect only the speed, so nothing may rely on them for mutual exclusion."""
+    """Turns that let the threads which pin segments run one at a time, except for their fsyncs.
+
+    Thread-safe. Turns affect only the speed, so nothing may rely on them for mutual exclusion.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

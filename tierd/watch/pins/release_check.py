@@ -102,7 +102,7 @@ class PinReleaseCheck:
             log.warning("cannot confirm uploaded segments yet, so their pins stay: %s", error)
 
     def _find_fault(self, part: PartitionId, span: Span, head: HeadSummary) -> str | None:
-        """Blocking."""
+        """Return why an archived object of *span* is damaged, or None. Blocking."""
         bucket = self.context.bucket
         rows = self._load_rows(part, span, head)
         etags = {info.key: info.etag for info in list_pages(bucket, rows)}

@@ -43,7 +43,7 @@ class StrandedPins:
     _grace_ended_ms: int = -1
 
     def refresh(self) -> None:
-        """Blocking. Raises OSError."""
+        """Find the stranded pins again, and note since when each partition's are at risk. Blocking. Raises OSError."""
         self.records = list(self._find())
         now_ms = self.context.clock.monotonic_ms()
         at_risk = (item.part for item in self.records if self._is_at_risk(item))
@@ -113,7 +113,10 @@ class StrandedPins:
                 yield self._describe(records, "an unclean election may separate them from the archived records")
 
     def _describe(self, records: StrandedRecords, cause: str) -> Failure:
-        """If a later topic has the name, the failure concerns the earlier one, which readers call `NAME.TOPIC_ID`."""
+        """Describe stranded records as a failure.
+
+        If a later topic has the name, the failure concerns the earlier one, which readers call `NAME.TOPIC_ID`.
+        """
         topic = records.topic
         topic_id = (self.pins.origin_of(records.part) or records.part).topic_id
         current_ids = {part.topic_id for part in self.broker.last_scan.replicas.by_topic.get(topic, ())}

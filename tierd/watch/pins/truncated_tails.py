@@ -24,7 +24,10 @@ from tierd.watch.pins.pinned_epochs import read_replacing_epochs
 
 @dataclass(slots=True)
 class TruncatedTails:
-    """Thread-safe for different partitions."""
+    """A detector of confirmed records that Kafka has truncated before they were archived.
+
+    Thread-safe for different partitions.
+    """
 
     pins: PinStore
     durable_ranges: Callable[[PartitionId], tuple[HeadSummary | None, Sequence[Span]]]
@@ -57,7 +60,10 @@ class TruncatedTails:
         self._confirmed.pop(part, None)
 
     def _read_epochs(self, replica: Replica, last: LastRecord) -> Sequence[EpochStart]:
-        """If retention has passed the record *last*, only the pinned batches can show that others have replaced it."""
+        """Read the replica's leader epochs.
+
+        If retention has passed the record *last*, only the pinned batches can show that others have replaced it.
+        """
         checkpoint = read_epochs(replica.directory)
         pinned = self.pins.list_before(replica.id, last.offset + 1) if begins_after(checkpoint, last) else None
         return checkpoint if pinned is None else read_replacing_epochs(pinned, last)

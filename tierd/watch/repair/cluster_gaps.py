@@ -144,7 +144,10 @@ class ClusterGaps(GapManager):
         return tuple(replace(row, held_by=index.find(part, row.start, row.stop)) for part, row in rows)
 
     def _unled_heads(self, topic: str | None = None) -> Iterator[tuple[PartitionId, HeadSummary]]:
-        """*topic* may be `NAME.TOPIC_ID`, which is how `tierd status` names an earlier topic."""
+        """Yield the heads of the partitions that this node does not own.
+
+        *topic* may be `NAME.TOPIC_ID`, which is how `tierd status` names an earlier topic.
+        """
         for part, head in self._inventory.heads.items():
             is_selected = topic in (None, head.topic, f"{head.topic}.{part.topic_id}")
             if is_selected and not self._context.ownership.owns(part):

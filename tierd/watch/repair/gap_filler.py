@@ -519,7 +519,7 @@ class GapFillScheduler:
         return found
 
     def _fill(self, filler: GapFiller, pinned: PinnedSegments, *, beyond_end: bool) -> None:
-        """Blocking."""
+        """Fill the partition's gaps from *pinned*, and record what was left out. Blocking."""
         filler = replace(filler, discarded=self.pins.list_discarded(filler.part))
         left_out, head = filler.fill(pinned, beyond_end=beyond_end), self.inventory.heads.get(filler.part)
         passed_to = ALL_OFFSETS if not beyond_end else 0 if head is None else head.end_offset

@@ -35,7 +35,10 @@ class Destination:
 
 @dataclass(frozen=True, slots=True)
 class PinDestinations:
-    """*name* and *part* are those of the origin, and *epochs* those of the pinned log. Methods raise TierdError."""
+    """The displaced topics for pinned records that the partition's own folder cannot take.
+
+    *name* and *part* are those of the origin, and *epochs* those of the pinned log. Methods raise TierdError.
+    """
 
     bucket: Bucket
     name: TopicPartition

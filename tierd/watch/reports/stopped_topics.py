@@ -39,7 +39,10 @@ class StoppedTopicTracker:
         return reasons | {item.topic: item.detail for item in self.exclusions.refresh() if item.remedy is not None}
 
     def collect(self, points: Iterable[RecoveryPoint], now_ms: int) -> tuple[StoppedTopic, ...]:
-        """*points* name the topics whose first uploads the last bucket scan may have missed."""
+        """Return the archived topics that are no longer archived.
+
+        *points* name the topics whose first uploads the last bucket scan may have missed.
+        """
         reasons, broker = self._find_reasons(), self.pipeline.broker
         if not reasons and not self._known:
             return ()

@@ -63,7 +63,7 @@ class Application:
         report = replace(read_node(archive.store, archive.keys, 1), commit_history=self.coverage)
         put_node(archive.store, archive.keys, report)
 
-    def recover(self, until_ms=None, before_resume=lambda: None):
+    def recover(self, until_ms=None, before_resume=lambda: None, **cut_changes):
         """Return the offsets by group, as a run that resumes from the journal gets them."""
         request = RestoreRequest(url=self.archive.url, consistent=True, until_ms=until_ms)
         with open_archive(self.archive.url) as opened:
@@ -71,7 +71,7 @@ class Application:
             first = CutPlanner(inventory.bucket, request).plan(make_plan(inventory, request))
             cut = JOURNAL.parse(JOURNAL.encode(RestoreJournal(asked=request, consistent=first.time)), "").consistent
             before_resume()
-            resumed = CutPlanner(inventory.bucket, request).plan(first.plan, resumed=cut)
+            resumed = CutPlanner(inventory.bucket, request).plan(first.plan, resumed=replace(cut, **cut_changes))
         self.cut = resumed.time
         self.ends = {part.name.topic: part.log_end for part in resumed.plan.partitions}
         self.inexact = {item.group: (item.reason, item.age_ms) for item in self.cut.inexact_groups}
@@ -174,6 +174,15 @@ def test_plain_commits_and_deletions_apply_until_the_cut(app):
     app.topic.commit("plain", "source", 2)
     app.report()
     assert (app.recover(until_ms), app.inexact) == ({"plain": 1}, {})
+
+
+def test_plain_commit_that_a_failed_poll_has_missed_applies_if_timestamps_place_the_end(app):
+    app.topic.commit("plain", "source", 1)
+    app.topic.time_ms += 1000
+    app.poll()  # it lacks this group
+    app.topic.commit("plain", "source", 2)
+    app.report()
+    assert (app.recover(by_timestamps=("source-0",))["plain"], app.inexact) == (1, {})
 
 
 def test_snapshot_that_the_history_does_not_explain_wins(app):

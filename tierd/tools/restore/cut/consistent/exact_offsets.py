@@ -6,7 +6,7 @@ so is reported. For each group and partition, the newest commit in the history t
 
 - A commit in a transaction applies if the cut keeps its marker, and therefore its output.
 - Any other applies if the snapshot has it, or if it precedes the end of the logs by more than the clock skew. If
-  timestamps placed that end or the cut is not ordered, it must instead precede the snapshot by a minute, unless it
+  timestamps placed that end or the cut is not ordered, it must instead precede the snapshot's poll, unless it
   deletes the offset. If an election may since have replaced the records below it, the snapshot's older offset is used.
 
 Where the history cannot decide, the snapshot's offset stays, and the group is named as inexact. `cut_finder.py` has
@@ -76,11 +76,12 @@ def find_exact_offsets(
     end_ms = cut.end_ms or cut.time_ms
     taken_ms = end_ms if snapshot is None else snapshot.taken_ms
     requested_ms = taken_ms if snapshot is None else snapshot.requested_ms or taken_ms
+    poll_start_ms = _find_poll_start_ms(snapshot, cut)
     complete_ms = min(log.complete_ms for log in logs.logs.values()) if logs.has_all_partitions else None
     inexact: dict[str, InexactGroup] = {}
     for key in sorted(polled.keys() | versions.keys()):
         group, partition = key
-        choice = _OffsetChoice(cut, end_ms, plans_by_id[partition], polled.get(key))
+        choice = _OffsetChoice(cut, end_ms, poll_start_ms, plans_by_id[partition], polled.get(key))
         if partition in unambiguous:
             result = choice.choose(versions.get(key, ()), complete_ms)
         else:
@@ -95,6 +96,14 @@ def find_exact_offsets(
     groups = tuple(GroupOffsets(name, tuple(sorted(by_group[name], key=_by_partition))) for name in sorted(by_group))
     offsets = GroupFile(taken_ms, groups) if groups or snapshot is not None else None
     return offsets, tuple(inexact.values())
+
+
+def _find_poll_start_ms(snapshot: GroupFile | None, cut: ConsistentTime) -> int:
+    """Return a time before which the snapshot has every commit, except those of a group whose request failed."""
+    earliest_ms = cut.offsets_ms - _MAX_POLL_MS
+    if snapshot is None or snapshot.requested_ms is None or snapshot.taken_ms > cut.offsets_ms:
+        return earliest_ms
+    return max(earliest_ms, snapshot.requested_ms - MAX_CLOCK_SKEW_MS)
 
 
 def _split_snapshot(
@@ -137,6 +146,8 @@ class _OffsetChoice:
     cut: ConsistentTime
     end_ms: int
     """The time before which the logs lack nothing."""
+    poll_start_ms: int
+    """An earlier commit is as safe as the snapshot's offsets, even if the snapshot lacks it."""
     plan: PartitionRestorePlan
     polled: GroupOffset | None
     """The snapshot's offset. It may be from after the cut, and `clamp_offset` then resets it."""
@@ -199,7 +210,7 @@ class _OffsetChoice:
         is_deletion = version.value.offset is None
         if is_end_proven or is_deletion:
             return version.time_ms < self.end_ms - MAX_CLOCK_SKEW_MS
-        return version.time_ms < cut.offsets_ms - _MAX_POLL_MS
+        return version.time_ms < self.poll_start_ms
 
     def _is_polled(self, version: _Version) -> bool:
         polled = self._polled_before_cut

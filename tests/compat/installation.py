@@ -38,12 +38,16 @@ from kit.servers.watch_daemon import WatchDaemon
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.ids import Uuid
 from tierd.daemon.claim_identity import new_identity
+from tierd.daemon.startup.power_failure import read_boot_id
 
 RELEASES = Path(__file__).with_name("releases")
 WRITTEN_AT = Path("/tmp/tierd-release")
 """The directory in which the installations were written. State directories record absolute paths."""
 
 USER, PASSWORD, GROUP = "alice", "alice's test password", "readers"
+APPLICATION = "app"
+"""The transactional id in the fixtures of recoveries."""
+SECOND_DISK = "second-data"
 LOGIN = {
     "security.protocol": "SASL_PLAINTEXT",
     "sasl.mechanism": "SCRAM-SHA-256",
@@ -72,6 +76,11 @@ _DECODING = " ".join(DECODING_OPTIONS)
 EXPORT_DECODED = f"export avro --format jsonl {_DECODING} --to ROOT/progress/decoded REMOTE"
 REPLAY_DECODED = f"replay avro --to-topic decoded --where value.key=='a' {_DECODING} BOOTSTRAP REMOTE"
 REPLAY_GAP = "replay gap --to-topic copy BOOTSTRAP REMOTE"
+REPLAY_LIVE = "replay --all --consistent --live-only BOOTSTRAP REMOTE"
+RESTORE_LIVE = "restore --consistent --live-only --to ROOT/progress/restored REMOTE"
+EXPORT_MOVED = "export moved --format jsonl --latest-per-key --to ROOT/progress/moved REMOTE"
+REPLAY_MOVED = "replay moved --to-topic state --latest-per-key BOOTSTRAP REMOTE"
+REPLAY_HISTORY = "replay history --to-topic history-copy BOOTSTRAP REMOTE"
 """The same for the scenarios."""
 
 
@@ -158,11 +167,11 @@ class Installation:
         shutil.rmtree(self.root / "state")
 
     def watch(self, *sets):
+        return _running(self.watch_daemon(*sets))
+
+    def watch_daemon(self, *sets):
         extra, properties = [*self.config, *_set(*sets)], self.root / "kafka" / "server.properties"
-        watcher = WatchDaemon(
-            self.root / "watch", self.url, self.root / "state", extra, self.env, kafka_config=properties
-        )
-        return _running(watcher)
+        return WatchDaemon(self.root / "watch", self.url, self.root / "state", extra, self.env, kafka_config=properties)
 
     def source(self):
         return self.broker("source")
@@ -228,6 +237,29 @@ def corrupted(paths):
         path.write_bytes(content)
 
 
+@contextmanager
+def unreachable_bucket(installation):
+    """Make listings of the claims fail for a while, so that a daemon starts as in an outage of its bucket."""
+    folder = installation.root / "bucket" / "tierd" / "owner"
+    moved = folder.rename(installation.root / "moved-claims")
+    folder.symlink_to(folder.name)
+    yield
+    folder.unlink()
+    moved.rename(folder)
+
+
+def read_registry(state):
+    """Return the keys and values in the registry of a state directory whose daemon is stopped."""
+    with closing(sqlite3.connect(state / "registry.sqlite")) as registry:
+        return dict(registry.execute("SELECT key, value FROM meta"))
+
+
+def write_registry(state, key, value):
+    """Replace the value of a key, if the registry has it."""
+    with closing(sqlite3.connect(state / "registry.sqlite")) as registry, registry:
+        registry.execute("UPDATE meta SET value = ? WHERE key = ?", (value, key))
+
+
 def check_out(release, root):
     """Extract a release from git, and return the environment in which `python -m tierd` runs it."""
     archive = subprocess.run(["git", "-C", RELEASES.parents[2], "archive", release], capture_output=True, check=False)
@@ -242,9 +274,9 @@ def check_out(release, root):
 def unpack(release, mode, root, capsys=None, checkout=None):
     """Unpack an installation so that it looks as if it had been stopped just now, in *root* on this machine.
 
-    tierd treats a copied data directory as a second owner of the bucket, and a long downtime as a clock jump. An
-    upgrade happens in place and at once, so the recorded paths, inode, machine id and last trusted time are replaced.
-    Nothing else is changed.
+    tierd treats a copied data directory as a second owner of the bucket, a long downtime as a clock jump, and a
+    reboot after a crash as a power failure. An upgrade happens in place and at once, so the recorded paths, inode,
+    machine id, boot id and last trusted time are replaced. Nothing else is changed.
     """
     with tarfile.open(RELEASES / release / f"{mode}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)
@@ -253,6 +285,7 @@ def unpack(release, mode, root, capsys=None, checkout=None):
     for path in root.glob("**/registry.sqlite"):
         with closing(sqlite3.connect(path)) as registry, registry:
             registry.execute("UPDATE meta SET value = replace(value, ?, ?)", (str(WRITTEN_AT / mode), str(root)))
+        write_registry(path.parent, "boot.id", read_boot_id())
     for path in (*root.glob("progress/verify.json"), *root.glob("progress/*/restore.json")):
         path.write_text(path.read_text().replace(str(WRITTEN_AT / mode), str(root)))
     for path in root.glob("**/clock.json"):

@@ -39,7 +39,9 @@ def test_uploaded_directory_is_repaired_and_can_be_evicted(installation):
 
 
 def test_restore_of_its_archive_has_the_markers(installation):
-    installation.run_checked("restore REMOTE --to ROOT/again --zookeeper-broker 1", code=1)  # the gaps are not accepted
+    """Up to 0.3.0, a restore did not record its gaps, so they are not accepted in the new bucket."""
+    has_accepted_gaps = any(installation.root.glob("unopened/data/*/tierd-gaps-*.json"))
+    installation.run_checked("restore REMOTE --to ROOT/again --zookeeper-broker 1", code=0 if has_accepted_gaps else 1)
     assert read_files(installation.root / "again", installation.ledger) == installation.ledger
 
 

@@ -30,10 +30,13 @@ from compat.writers import (
     mirror,
     old_versions,
     own,
+    recoveries,
     restored_gaps,
+    resumed_reads,
     selections,
     source_ids,
     tools,
+    unproven_end,
     wal,
     watch,
 )
@@ -57,6 +60,17 @@ SCENARIOS = {
     "source-ids": source_ids.write_source_ids,
     "displaced-pins": displaced_pins.write_displaced_pins,
     "old-versions": old_versions.write_old_versions,
+    "finished-recovery": recoveries.write_finished,
+    "interrupted-recovery": recoveries.write_interrupted,
+    "recovery-without-bucket": recoveries.write_without_bucket,
+    "offline-coordinator": recoveries.write_offline_coordinator,
+    "power-failure": recoveries.write_power_failure,
+    "unconfirmed-claim": recoveries.write_unconfirmed_claim,
+    "reused-offsets": recoveries.write_reused_offsets,
+    "no-bucket": recoveries.write_no_bucket,
+    "live-only": resumed_reads.write_live_only,
+    "keys-and-history": resumed_reads.write_keys_and_history,
+    "unproven-end": unproven_end.write_unproven_end,
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {
@@ -130,6 +144,7 @@ def main(commit, *scenarios):
     WRITTEN_AT.mkdir()
     try:
         with tempfile.TemporaryDirectory() as scratch:
+            os.environ["RUNTIME_DIRECTORY"] = tempfile.mkdtemp(dir=scratch)
             if not scenarios:
                 _write_modes(commit, Path(scratch))
             _write_scenarios(commit, Path(scratch), scenarios or SCENARIOS)

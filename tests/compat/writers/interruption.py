@@ -5,12 +5,13 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from compat.installation import WRITTEN_AT
-from kit.fault_injection.kill_point import BROKER, KILL_POINT_ENV, MODULE, KillPoint, hit_file
+from kit.fault_injection.kill_point import BROKER, KILL_POINT_ENV, MODULE, TIERER, KillPoint, hit_file
 from kit.harnesses.daemon_ops import state_dir_of, until
+from kit.servers.daemon import StartupFailed
 
 _FILE = WRITTEN_AT / "kill-point.json"
 
@@ -24,15 +25,31 @@ def _arm(role, step):
     KillPoint(role=role, step=step, nth=1, after=True, victims=(role,)).arm(_FILE)
 
 
+def _instrument(installation, daemon):
+    return replace(daemon, program=("-m", MODULE), env=_environment(installation))
+
+
 @contextmanager
 def serve_until_killed(installation, role, step):
     """Run own mode, which must reach *step*, a regular expression, in the process *role*, and is killed there."""
-    daemon = replace(installation.own_daemon(), program=("-m", MODULE), env=_environment(installation))
+    daemon = _instrument(installation, installation.own_daemon())
     try:
         daemon.start()
         _arm(role, step)
         yield daemon
         until("the kill point is reached", hit_file(_FILE).exists)
+    finally:
+        kill(daemon)
+
+
+def start_until_killed(installation, daemon, role, step, *, after=True):
+    """Start a daemon, and kill both of its processes when *role* reaches *step*, even before the ready line."""
+    daemon = _instrument(installation, daemon)
+    KillPoint(role=role, step=step, nth=1, after=after, victims=(BROKER, TIERER)).arm(_FILE)
+    try:
+        with suppress(StartupFailed):
+            daemon.start()
+        until("the kill point is reached", hit_file(_FILE).exists, timeout_s=300)
     finally:
         kill(daemon)
 

@@ -92,7 +92,8 @@ def write_own_wal(name, checkout):
         _wait_until_logged(installation, daemon, topics)
         workload.write("plain", 10)
         _wait_until_logged(installation, daemon, topics)
-        mark_time()  # the idle writer updates the WAL record
+        mark_time()  # the writer becomes idle
+        until("the WAL record names the last object", lambda: (wal := read_wal(installation)).record.last == wal.last)
     finally:
         kill(daemon)
     _verify_part_of_wal(installation)

@@ -18,6 +18,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
 from kit.paths import REPOSITORY
 from kit.servers.daemon import StartupFailed, running
+from tierd.base.grace_period import GRACE_MS
 from tierd.config.load import CommandLineOptions
 from tierd.config.serving import load_for_serving
 from tierd.native import DISABLING_VARIABLE
@@ -71,8 +72,12 @@ def test_build_fails_without_the_c_module():
 
 
 def wait_for_reasons(pod, *texts):
-    """Every probe until then must succeed."""
-    until(f"/health reports {texts}", lambda: all(text in str(pod.probe()["reasons"]) for text in texts))
+    """Every probe until then must succeed. An unreachable source is reported only after the grace period."""
+
+    def has_reasons():
+        return all(text in str(pod.probe()["reasons"]) for text in texts)
+
+    until(f"/health reports {texts}", has_reasons, timeout_s=GRACE_MS / 1000 + 60)
 
 
 @pytest.mark.s3

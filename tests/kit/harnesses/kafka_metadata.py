@@ -5,13 +5,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from kit.harnesses.bucket import in_folder
+from kit.harnesses.daemon_ops import until
 from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
 from tierd.remote.store_factory import Bucket
+
+_COORDINATOR_IS_STARTING = (KafkaError.NOT_COORDINATOR, KafkaError.COORDINATOR_LOAD_IN_PROGRESS)
 
 
 @dataclass(frozen=True)
@@ -49,8 +52,17 @@ class ArchivedMetadata:
 def commit(address: str, group: str, offsets: Mapping[str, int]) -> None:
     """Commit an offset in partition 0 of each topic, without joining the group."""
     consumer = Consumer({"bootstrap.servers": address, "group.id": group})
+    partitions = [TopicPartition(topic, 0, offset) for topic, offset in offsets.items()]
+
+    def try_commit():
+        try:
+            return consumer.commit(offsets=partitions, asynchronous=False)
+        except KafkaException as error:
+            if error.args[0].code() not in _COORDINATOR_IS_STARTING:
+                raise
+            return None
+
     try:
-        partitions = [TopicPartition(topic, 0, offset) for topic, offset in offsets.items()]
-        assert not any(partition.error for partition in consumer.commit(offsets=partitions, asynchronous=False))
+        assert not any(partition.error for partition in until("the coordinator accepts the commit", try_commit))
     finally:
         consumer.close()

@@ -26,9 +26,10 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_help_groups_the_commands_with_the_everyday_ones_first(capsys: pytest.CaptureFixture[str]) -> None:
     sections = [text.splitlines() for text in tierd(capsys, "--help").out.split("\n\n")]
-    listed = {heading[:-1]: [line.split()[0] for line in lines] for heading, *lines in sections[3:-2]}
+    first = [lines[0] for lines in sections].index("Options:") + 1
+    listed = {heading[:-1]: [line.split()[0] for line in lines] for heading, *lines in sections[first:-2]}
     assert listed == {heading: list(commands) for heading, commands in COMMAND_GROUPS.items()}, "one line for each"
-    assert sections[3][0] == "Everyday commands:"
+    assert sections[first][0] == "Everyday commands:"
     assert sum(map(len, listed.values())) == len(COMMANDS)
 
 

@@ -143,7 +143,8 @@ class RecoveryHost:
     def read(self, topic):
         self.cut()
         if any(row["kind"] == "lost" and row["topic"] == topic for row in self.daemon.status()["problems"]):
-            self.daemon.run_command("gaps", "accept", topic, "--why", "lost")
+            accept = ("gaps", "accept", topic, "--why", "lost")  # refused until the earlier offsets are uploaded
+            until("the gap is accepted", lambda: self.daemon.run_command(*accept, expect=None).returncode == 0)
         return transactions.values(self.address, topic)
 
     def list_reports(self):

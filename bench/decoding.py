@@ -1,4 +1,4 @@
-"""`python -m bench.decoding [ROW...]`: the CPU time of decoding and searching, beside that of a plain `cat --json`.
+"""`python -m bench.decoding [ROW...]`: the CPU time of decoding and searching, relative to a plain `cat --json`.
 
 The commands of one topic read a directory bucket in turns. A figure is the lowest time of a command, less that of a run
 that reads no record.

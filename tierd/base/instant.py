@@ -20,7 +20,7 @@ class Instant(NamedTuple):
         return cls(clock.monotonic_ms(), clock.now_ms())
 
     def to_wall_ms(self, clock: Clock) -> int:
-        """Return the earlier of the two times."""
+        """Return the recorded wall clock time, or the one that follows from the monotonic clock if that is earlier."""
         return min(self.wall_ms, clock.now_ms() - (clock.monotonic_ms() - self.monotonic_ms))
 
 

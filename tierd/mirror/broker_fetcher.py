@@ -245,9 +245,8 @@ class BrokerFetcher:
                 if size_bytes:
                     await self._limits.wait_for_disk(self._data_dirs)
                 if size_bytes < min(_SMALL_RESPONSE_BYTES, request.max_bytes // 2) or not self._has_backlog:
-                    await asyncio.sleep(
-                        (request.sent_at.monotonic_ms + _MIN_INTERVAL_MS - self._clock.monotonic_ms()) / 1000
-                    )
+                    next_request_ms = request.sent_at.monotonic_ms + _MIN_INTERVAL_MS
+                    await asyncio.sleep((next_request_ms - self._clock.monotonic_ms()) / 1000)
 
     async def _fetch(self) -> tuple[_Request, FetchResult]:
         limits, clock = self._limits, self._clock

@@ -60,7 +60,7 @@ class OwnerClaim:
     wal_last: WalPosition | None = None
     """The last WAL object that the run has found, or `WAL_START`. None in a fence, and from release 0.2.0."""
     writes_wal: bool | None = None
-    """Whether the run may write WAL objects, so that its successor must fence it first. None from release 0.2.0."""
+    """Whether the run may write WAL objects. None from release 0.2.0."""
 
     @property
     def is_fence(self) -> bool:

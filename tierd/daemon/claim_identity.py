@@ -10,8 +10,8 @@ holder, and a copy of the data directory, which could run beside the original, m
     The disk is moved to another machine                      same           same        differs
     Clone of the whole machine, with its /etc/machine-id      same           same        same
 
-The last case is indistinguishable from a restart. The clone claims the next epoch, which stops the original. Without a
-write-ahead log, no fence precedes that claim, so it can hide a segment that the original uploads at that moment.
+The last case is indistinguishable from a restart after a crash, so every such restart fences the run before it. The
+clone thus stops the original, and continues after everything that the original has uploaded.
 
 The *incarnation* is random, and tells the runs of one holder apart.
 """

@@ -23,6 +23,7 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import CommandProgress, CommandResult
+from tierd.tiering.model.host_state import HostState
 from tierd.tiering.model.mirror_options import MirrorOptions
 from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolicy, Role, RunIdentity, TiererOptions
 
@@ -80,6 +81,7 @@ class TiererHarness:
         only_if_owner_idle: bool = False,
         registry_epoch: int | None = None,
         promotes: bool = False,
+        is_clean: bool = False,
     ) -> OpenReport:
         role = Role.PROMOTION if promotes else Role.BROKER
         takeover = OtherOwnerPolicy.TAKE_OVER_IF_IDLE if only_if_owner_idle else OtherOwnerPolicy.TAKE_OVER
@@ -94,6 +96,7 @@ class TiererHarness:
                 claimed=claimed,
                 lost_host=lost_host,
                 registry_epoch=registry_epoch,
+                host=HostState(is_clean=is_clean),
             )
         )
 

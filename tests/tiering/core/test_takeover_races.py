@@ -151,3 +151,36 @@ def test_every_race_leaves_one_history_on_a_real_store(tmp_path: Path, remote_bu
     rng = Random(2)
     for name in map(str, range(100)):
         asyncio.run(race(tmp_path / name, rng, remote_bucket.with_prefix(name).bucket))
+
+
+def test_clone_of_a_running_host_hides_no_segment_that_the_original_has_uploaded(tmp_path: Path) -> None:
+    async def run() -> None:
+        clock = FakeClock()
+        store = MemoryStore(clock)
+        original, clone = (TiererHarness(tmp_path, store, clock, state) for state in ("original", "clone"))
+        clone.tierer.context.options = replace(clone.options, startup_timeout_ms=DAY_MS)
+        later = original.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
+        empty = replace(later, closed=(), log_end=0, last_stable=0, recovery_point=0, active_base=0, active_bytes=0)
+        original.local.views[later.id] = clone.local.views[later.id] = empty
+        await original.open(run_identity())
+        loop = asyncio.get_running_loop()
+
+        async def upload() -> None:
+            original.local.views[later.id] = later
+            original.tierer.partition_changed(later)
+            await original.copy_only()
+
+        def upload_after_the_listing(operation: str, key: str) -> None:
+            if operation == "put" and "/owner/" in key:
+                store.before = lambda operation, key: None
+                asyncio.run_coroutine_threadsafe(upload(), loop).result()
+
+        store.before = upload_after_the_listing
+        report = await clone.open(run_identity())
+        await original.close()
+        await clone.close()
+        uploaded_end = later.closed[-1].next_base
+        assert read_newest_claim(store, KEYS).first_append(later.id) == uploaded_end
+        assert report.remotes[later.id].copied_to == uploaded_end
+
+    asyncio.run(run())

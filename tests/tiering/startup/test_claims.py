@@ -51,7 +51,7 @@ def test_each_run_claims_a_higher_epoch_with_its_first_appends(tmp_path: Path) -
         again = TiererHarness(tmp_path, store, clock)
         again.local.views[view.id] = replace(view, closed=(), log_end=0, local_start=0)  # the disk fell behind
         report = await again.open(run_identity(), local_epoch=-1)
-        assert (report.claim.state, report.claim.epoch) == (ClaimState.HELD, 6)
+        assert (report.claim.state, report.claim.epoch) == (ClaimState.HELD, 7), "6 is the fence"
         claim = read_newest_claim(store, KEYS)
         assert claim is not None
         assert claim.first_append(view.id) == view.log_end, "the first claim shows that these offsets were assigned"

@@ -88,7 +88,7 @@ def test_longer_retention_also_wins_after_a_start_without_the_bucket(tmp_path, m
     """A client's change in the meantime is later than both, so it applies."""
 
     async def stay_pending(acquirer):
-        run = new_run(acquirer._reconciler.catalog, acquirer._request, ())
+        run = new_run(acquirer._reconciler.catalog, acquirer._request, (), reserves_fence=True)
         save_run(acquirer._reconciler.catalog, run)
         return ClaimResult(Claim(state=ClaimState.PENDING, epoch=run.epoch), run, None)
 

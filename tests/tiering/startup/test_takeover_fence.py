@@ -45,12 +45,13 @@ def fail_after_fence(store):
     store.before = fail
 
 
-def test_restart_writes_one_claim_and_a_takeover_two(tmp_path):
+def test_only_a_start_after_a_clean_shutdown_writes_no_fence(tmp_path):
     async def work(store, start):
-        await start("state", "d")
+        await start("state", "d", local_epoch=5, is_clean=True)
+        await start("state", "d", local_epoch=6)
         await start("taker", "x", recover=True)
-        await start("taker", "x", recover=True)
-        assert has_topics(store) == {5: True, 6: True, 7: False, 8: True, 9: True}
+        await start("taker", "x", recover=True, local_epoch=10, is_clean=True)
+        assert has_topics(store) == {5: True, 6: True, 7: False, 8: True, 9: False, 10: True, 11: True}
 
     with_owner(tmp_path, work)
 

@@ -34,10 +34,11 @@ A startup reads the claims and lists the segments. If the newest claim has anoth
 the operator has asked for a takeover. Otherwise it claims the next epoch. Each first append is the end of the local log
 or of the bucket's, whichever is higher, so the claim hides nothing that the listing has found.
 
-After a normal restart, nothing else can have uploaded during that listing, because the data directory is locked. In a
+After a clean shutdown, nothing else can have uploaded during that listing, because the data directory is locked. In a
 takeover, the old owner may have. So the new one writes a fence, and waits 1.5 s, because the old one may rely on a
 check of its claim for 1 s. It then lists again, and only then writes its claim. A restart fences too if its epoch does
-not directly follow the newest claim, or if the write-ahead log needs recovery or may still have a writer.
+not directly follow the newest claim, if the write-ahead log needs recovery, or after a crash, because a clone of a
+running host looks like one that has crashed.
 
 Remaining the owner
 -------------------

@@ -173,6 +173,7 @@ class OwnStartup:
         self._acquirer = ClaimAcquirer(
             reconciler,
             request,
+            context.views,
             timer=timer,
             timeout_ms=context.options.startup_timeout_ms,
             retry_ms=context.options.retry_ms,

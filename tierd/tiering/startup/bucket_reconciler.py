@@ -550,8 +550,8 @@ class BucketReconciler:
     ) -> bool:
         """Return whether this catalog made the bucket's latest writes. That is not so for a stale copy or backup."""
         held, newest = self.catalog.get(HELD_EPOCH), claims[-1] if claims else None
-        has_fenced_wal = len(claims) > 1 and claims[-2].writes_wal and is_own_fence(claims[-1], request)
-        if has_fenced_wal and self.recovered is None:
+        has_fenced_last_run = len(claims) > 1 and is_own_fence(claims[-1], request)
+        if has_fenced_last_run and self.recovered is None:
             newest = claims[-2]
         if held is None or newest is None or newest.epoch != int(held):
             return False

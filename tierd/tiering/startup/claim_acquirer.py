@@ -8,12 +8,12 @@ claim hides that segment because the listing missed it. Each attempt therefore h
    and list the segments.
 2. Choose the epoch and the first appends, and save them in the catalog (`run_record.py`).
 3. If another writer may have been active during the listing, the epoch skips unclaimed ones, or the write-ahead log
-   (WAL) needs it, write a fence and return to step 1, which leads to the next epoch (`claim_policy.py` decides).
+   (WAL) needs recovery, write a fence and return to step 1, which leads to the next epoch (`claim_policy.py` decides).
    Records that only the WAL has are uploaded under the fence's epoch.
 4. Otherwise write the claim. If another run has taken the epoch, return to step 1.
 
-A normal restart passes these steps once, and a takeover twice. If the process dies between a fence and its claim, the
-fence has hidden nothing, and the next startup writes another.
+A start after a clean shutdown passes these steps once, and any other twice. If the process dies between a fence and its
+claim, the fence has hidden nothing, and the next startup writes another if it needs one.
 
 If the bucket stays unavailable (`claim_retries.py`), a takeover or recovery fails. Any other run starts with a
 *pending* claim and serves clients. Its epoch and first appends are then fixed, because its logs have records with them.
@@ -32,7 +32,7 @@ The startup is repeated because an outdated host must be repaired before clients
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -57,6 +57,7 @@ from tierd.remote.status.failures import BUCKET_ERRORS, is_unavailability
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.record import WAL_RECORD, WalRecord
+from tierd.storage.view import PartitionView
 from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair
 from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation
@@ -65,7 +66,7 @@ from tierd.tiering.startup.claim_policy import (
     find_epoch_still_owned,
     find_late_repair,
     needs_fence,
-    needs_wal_fence,
+    needs_restart_fence,
     skips_epochs,
 )
 from tierd.tiering.startup.claim_retries import ClaimRetries, OnClaimError, pending_detail
@@ -118,6 +119,7 @@ class ClaimAcquirer:
         self,
         reconciler: BucketReconciler,
         request: OpenRequest,
+        views: Mapping[PartitionId, PartitionView],
         *,
         timer: ResponseTimer,
         timeout_ms: int,
@@ -129,11 +131,15 @@ class ClaimAcquirer:
         on_result: Callable[[ClaimResult], None],
         on_error: OnClaimError,
     ) -> None:
-        """*blocking* runs a function in a thread. *recover_wal* uploads what only the WAL has as segments."""
+        """*views* are the local logs, which change while a claim is pending. *blocking* runs a function in a thread.
+
+        *recover_wal* uploads what only the WAL has as segments.
+        """
         self._reconciler = reconciler
         self._bucket = reconciler.bucket
         self._catalog = reconciler.catalog
         self._request = request
+        self._views = views
         self._retries = ClaimRetries(
             timer, timeout_ms=timeout_ms, retry_ms=retry_ms, blocking=blocking, on_error=on_error
         )
@@ -177,7 +183,7 @@ class ClaimAcquirer:
 
         run = new_run(self._catalog, self._request, found.claims, repairs=found.repairs)
         may_have_other_writer = needs_fence(run.epoch, found.claims, self._request)
-        is_fence = may_have_other_writer or needs_wal_fence(found, self._catalog, self._request)
+        is_fence = may_have_other_writer or needs_restart_fence(found, self._catalog, self._request)
 
         write = self._write_fence if is_fence else self._write_claim
         writing = self._spawn(write(run, found))
@@ -186,7 +192,7 @@ class ClaimAcquirer:
             writing.cancel()  # its request may still take effect
             self._local_repairs = self._reconciler.compare_locally(self._request)
             # The broker gets only the local repairs with a pending claim, so the first appends must need no others.
-            can_keep_run = not is_fence and find_late_repair(found, applied=self._local_repairs) is None
+            can_keep_run = not is_fence and find_late_repair(found, self._views, applied=self._local_repairs) is None
             if can_keep_run:
                 return self._return_pending(run, self._start_deciding(run, reconciling))
             return await self._start_without_bucket(self._start_reconciling())
@@ -264,7 +270,7 @@ class ClaimAcquirer:
             claims=(),
             waiting=sorted(waiting),
             repairs=self._local_repairs,
-            reserves_fence=had_wal,
+            reserves_fence=not self._request.host.is_clean,
         )
         return self._return_pending(run, self._start_deciding(run, reconciling))
 
@@ -356,12 +362,12 @@ class ClaimAcquirer:
         """Return why the daemon must repeat its startup before it can claim the bucket, or None."""
         if found.wal.needs_recovery:
             return "the write-ahead log has later records than this host"
-        late_repair = find_late_repair(found, applied=self._local_repairs, waiting=run.waiting)
+        late_repair = find_late_repair(found, self._views, applied=self._local_repairs, waiting=run.waiting)
         if late_repair is not None:
             return f"the bucket has later state of {late_repair.topic or 'the ACLs and quotas'}"
         has_epoch_for_fence = found.newest is None or skips_epochs(run.epoch, found.newest)
-        if not has_epoch_for_fence and needs_wal_fence(found, self._catalog, self._request):
-            return "a run that this host does not know has written a write-ahead log"
+        if not has_epoch_for_fence and needs_restart_fence(found, self._catalog, self._request):
+            return "a run that this host does not know may still be writing"
         return None
 
     # --- writing ------------------------------------------------------------------------------------------------------

@@ -4,12 +4,13 @@
 request. They judge a `Reconciliation`, which is what one pass over the bucket has found, and the catalog after it.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.base.ids import PartitionId
 from tierd.remote.metadata.claims import OwnerClaim, is_foreign
+from tierd.storage.view import PartitionView
 from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import RULES, Deadline, Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import Reconciliation
@@ -48,16 +49,16 @@ def needs_fence(epoch: int, claims: Sequence[OwnerClaim], request: OpenRequest) 
     return is_foreign(last_owner, holder) or is_foreign(newest, holder)
 
 
-def needs_wal_fence(found: Reconciliation, catalog: Catalog, request: OpenRequest) -> bool:
-    """Return whether the write-ahead log needs a fence: to be recovered, or because its writer may still acknowledge.
+def needs_restart_fence(found: Reconciliation, catalog: Catalog, request: OpenRequest) -> bool:
+    """Return whether a restart needs a fence: to recover the write-ahead log, or because the last run may be alive.
 
-    After an unclean shutdown, that writer may be running on the host from which this one was cloned. Such a clone is
-    the same holder, so `needs_fence` does not notice it.
+    Unless that run has shut down cleanly here, it may be running on the host from which this one was cloned. Such a
+    clone is the same holder, so `needs_fence` does not notice it.
     """
     newest = found.newest
     if found.wal.needs_recovery:
         return not is_own_fence(newest, request)
-    if newest is None or not newest.writes_wal:
+    if newest is None or newest.is_fence:
         return False
     if newest.incarnation == request.identity.incarnation:
         return False
@@ -92,11 +93,16 @@ def find_claim_conflict(run: Run, found: Reconciliation, catalog: Catalog, reque
 
 
 def find_late_repair(
-    found: Reconciliation, *, applied: Collection[Repair], waiting: Collection[PartitionId] = ()
+    found: Reconciliation,
+    views: Mapping[PartitionId, PartitionView],
+    *,
+    applied: Collection[Repair],
+    waiting: Collection[PartitionId] = (),
 ) -> Repair | None:
     """Return a repair that the broker cannot apply once it serves clients, or None.
 
-    It has *applied* those that needed no bucket, and has accepted no appends to the *waiting* partitions.
+    It has *applied* those that needed no bucket, and has accepted no appends to the *waiting* partitions. *views* are
+    its logs as they are now, whereas *found* was compared with those at startup.
     """
     applied_without_state = {replace(repair, state=None) for repair in applied}
     waiting_partitions = set(waiting)
@@ -108,8 +114,17 @@ def find_late_repair(
             continue
         if deadline is Deadline.BEFORE_APPENDS and repair.part in waiting_partitions:
             continue
+        if _is_log_start_raised(repair, views):  # by this run, as when retention frees a full bucket
+            continue
         return repair
     return None
+
+
+def _is_log_start_raised(repair: Repair, views: Mapping[PartitionId, PartitionView]) -> bool:
+    if repair.kind is not RepairKind.RAISE_LOG_START:
+        return False
+    view = views.get(repair.part)
+    return view is not None and view.log_start >= repair.stop
 
 
 def find_epoch_still_owned(found: Reconciliation, catalog: Catalog, request: OpenRequest) -> int | None:

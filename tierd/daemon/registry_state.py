@@ -62,7 +62,7 @@ def require_mode(registry: Registry, mode: str, state_dir: Path) -> None:
     """The part of `check_mode` that changes nothing."""
     known = stored_mode(registry)
     was_mirror = describe_mode(known).mirrors_cluster
-    if registry.get(_PROMOTION) and was_mirror:
+    if is_promoting(registry):
         raise WrongStartOptions(f"the promotion of {state_dir} is unfinished. To complete it", ["--promote"])
     if known in (None, mode):
         return
@@ -106,6 +106,11 @@ def needs_promotion(registry: Registry, state_dir: Path, *, recover: bool) -> bo
 def begin_promotion(registry: Registry) -> None:
     """Make mirror mode refuse the directory from now on."""
     registry.put(_PROMOTION, MIRROR)
+
+
+def is_promoting(registry: Registry) -> bool:
+    """Return whether a promotion has begun, and is not complete."""
+    return bool(registry.get(_PROMOTION)) and describe_mode(stored_mode(registry)).mirrors_cluster
 
 
 def has_promoted_groups(registry: Registry) -> bool:

@@ -160,8 +160,9 @@ class ConditionalReads:
 
 
 def record_etag(recorder: EtagRecorder | None, segment: RemoteSegment, kind: ObjectKind, etag: str) -> None:
-    """Log and store the new ETag of an unchanged object. A full disk is ignored: the check is then repeated later."""
-    log.info("object has a new ETag and unchanged content", extra={"object": segment.stem + kind})
+    """Store the ETag of an unchanged object. A full disk is ignored: the check is then repeated later."""
+    if RecordedObject.of(segment, kind).etag is not None:  # otherwise, this is only the first time that it is seen
+        log.info("object has a new ETag and unchanged content", extra={"object": segment.stem + kind})
     if recorder is not None:
         with suppress(DiskFull):
             recorder.record_etag(segment, kind, etag)

@@ -15,6 +15,7 @@ from tierd.broker.disaster_recovery import restore_partitions, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.topics.replication import accept_cluster_factors
+from tierd.daemon import registry_state
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.archived_groups import restore_archived_groups
 from tierd.daemon.startup.kafka_access import read_kafka_access
@@ -114,6 +115,9 @@ def begin_recovery(
     """
     unfinished = is_unfinished(registry)
     if not requested and not unfinished:
+        return None
+    only_promotion_remains = registry.get(_MARKER) == _DONE and registry_state.is_promoting(registry)
+    if only_promotion_remains:  # `--promote --recover` was interrupted between its two parts, and is repeated
         return None
     if url is None:
         raise StartRefused("an unfinished recovery must complete before clients are served: start with --remote")

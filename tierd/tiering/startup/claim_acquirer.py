@@ -15,9 +15,9 @@ claim hides that segment because the listing missed it. Each attempt therefore h
 A start after a clean shutdown passes these steps once, and any other twice. If the process dies between a fence and its
 claim, the fence has hidden nothing, and the next startup writes another if it needs one.
 
-If the bucket stays unavailable (`claim_retries.py`), a takeover or recovery fails. Any other run starts with a
-*pending* claim and serves clients. Its epoch and first appends are then fixed, because its logs have records with them.
-The exception is the *waiting* partitions, which reject writes until the bucket shows where they end. The attempts
+If the bucket stays unavailable (`claim_retries.py`), a takeover, recovery or promotion fails. Any other run starts with
+a *pending* claim and serves clients. Its epoch and first appends are then fixed, because its logs have records with
+them. The exception is the *waiting* partitions, which reject writes until the bucket shows where they end. The attempts
 continue in the background until one of these applies:
 
     The bucket turns out to have                         The claim is        The daemon
@@ -160,7 +160,7 @@ class ClaimAcquirer:
     async def acquire(self) -> ClaimResult:
         """Claim the bucket, or return a pending claim if it stays unavailable. Raises StartRefused.
 
-        A takeover or recovery cannot proceed without reading the bucket, so it raises RemoteUnavailable instead.
+        A takeover, recovery or promotion cannot proceed without the bucket, so it raises RemoteUnavailable instead.
         """
         if self._request.claimed is not None:
             return await self._resume(self._request.claimed)
@@ -251,13 +251,15 @@ class ClaimAcquirer:
         await asyncio.sleep(self._fence_wait_ms / 1000)
 
     async def _start_without_bucket(self, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
-        """Begin a run from the local state alone. Raise RemoteUnavailable for a takeover or recovery."""
-        if self._request.continues_from_bucket:
+        """Begin a run from the local state alone. Raise RemoteUnavailable if it could not serve clients."""
+        is_promotion = self._request.role is Role.PROMOTION
+        if self._request.continues_from_bucket or is_promotion:
             reconciling.cancel()
             await asyncio.gather(reconciling, return_exceptions=True)
             error = self._retries.last_error
             cause = "" if error is None else f": {printable(str(error))}"
-            raise RemoteUnavailable(f"cannot take over {self._bucket.url}: the bucket is unreachable{cause}")
+            action = "promote the mirror of" if is_promotion else "take over"
+            raise RemoteUnavailable(f"cannot {action} {self._bucket.url}: the bucket is unreachable{cause}")
 
         self._local_repairs = self._reconciler.compare_locally(self._request)
         waiting = set(partitions_with_unknown_end(self._catalog, self._request))

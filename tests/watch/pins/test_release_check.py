@@ -1,6 +1,7 @@
 """A pin that is the last local copy is released only once the bucket's objects are confirmed."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -8,6 +9,7 @@ from kit.harnesses.verify import flip, replaced
 from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, with_watched_replica
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
+from tierd.remote.metadata.heads import HEAD
 from tierd.storage.format import file_names
 
 DAMAGE = {
@@ -91,6 +93,39 @@ def test_follower_keeps_and_reports_the_last_good_copy(tmp_path, suffix):
             is_pinned = file_names.log_file(0) in [path.name for path in follower.pinned_logs]
             assert is_pinned == (suffix is not None)
             assert any("the bucket's copy is damaged" in failure for failure in follower.failures) == is_pinned
+        finally:
+            await follower.stop()
+
+    asyncio.run(main())
+
+
+def test_segment_that_expires_during_the_check_is_not_taken_for_damage(tmp_path, caplog):
+    async def main():
+        leader, follower = nodes = create_fleet(tmp_path, 2)
+        for node in nodes:
+            node.replica.append(3)
+            node.replica.roll()
+            node.report_ends()
+        await follower.start()
+        await leader.start()
+        await leader.stop()
+        store = follower.store
+        (segment,) = follower.segments
+
+        def expire(operation, key):
+            if key.startswith(segment.stem) and operation != "list":
+                store.before = lambda operation, key: None
+                head_key = follower.tierer.context.bucket.keys.head(segment.topic, segment.part.topic_id, 0)
+                head, _ = HEAD.get(store, head_key)
+                HEAD.put(store, head_key, replace(head, log_start=segment.next_base, entries=()))
+                store.delete([info.key for info in store.list(segment.stem)])
+
+        try:
+            delete_first_segment(follower.replica)
+            store.before = expire
+            await follower.cycle()
+            assert list(store.list(segment.stem)) == []
+            assert "damaged" not in caplog.text
         finally:
             await follower.stop()
 

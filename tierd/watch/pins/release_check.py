@@ -18,6 +18,7 @@ from tierd.archive.listing.known_segments import list_pages
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.heads import HEAD
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.repair.object_check import check_object, find_unconfirmed_kinds
@@ -108,9 +109,17 @@ class PinReleaseCheck:
         etags = {info.key: info.etag for info in list_pages(bucket, rows)}
         for row in rows:
             for kind in find_unconfirmed_kinds(row, etags, is_evicting=True):
-                if (why := check_object(bucket, None, row, kind)) is not None:
+                why = check_object(bucket, None, row, kind)
+                if why is not None and not self._has_expired(row):
                     return why
         return None
+
+    def _has_expired(self, row: CatalogSegment) -> bool:
+        """Read the head again: any node may have released the segment and deleted its objects since. Blocking."""
+        bucket, segment = self.context.bucket, row.remote
+        key = bucket.keys.head(segment.topic, segment.part.topic_id, segment.part.partition)
+        head, _ = HEAD.now(bucket.store, key, on_rotten=None)
+        return head is not None and segment.next_base <= head.released_to
 
     def _load_rows(self, part: PartitionId, span: Span, head: HeadSummary) -> Sequence[CatalogSegment]:
         """Return the head's segments in *span*. This instance's catalog has the ETags of those that it uploaded."""

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from kit.harnesses import daemon_ops
 from kit.paths import REPOSITORY
 from kit.ports import free_ports
 from kit.servers import debian
@@ -178,3 +179,24 @@ def test_package_takes_over_a_pip_installation(host):
     assert host.service("FragmentPath") == "/lib/systemd/system/tierd.service"
     assert host.service("UnitFileState") == "enabled"
     assert host.consume() == list(range(1, 2 * RECORDS + 1))
+
+
+@pytest.mark.kafka
+def test_watch_unit_archives_a_broker_and_is_restarted_by_an_upgrade(packages, broker, tmp_path):
+    with debian.booted(tmp_path, packages, broker.data.parent) as systemd:
+        host = Host(systemd)
+        host.run(f"useradd --uid {broker.data.stat().st_uid} --user-group kafka; apt install ./tierd_*.deb")
+        options = f"--mode watch --kafka-config {broker.configuration} --remote file:/srv/bucket {host.ports}"
+        steps = json.loads(host.run(f"tierd init --json {options}"))["steps"]
+        for line in (line for step in steps for line in step["commands"]):
+            host.run(line)
+        assert host.service("FragmentPath", "tierd-watch") == "/lib/systemd/system/tierd-watch.service"
+        daemon_ops.create(broker, "orders")
+        host.run(f"seq {RECORDS} | kcat -P -b {broker.address} -t orders; tierd copy --wait --roll")
+
+        before = host.service("MainPID", "tierd-watch")
+        host.run("apt install ./later/tierd_*.deb")
+        assert host.service("MainPID", "tierd-watch") not in ("0", before)
+        assert host.service("ActiveState") == "inactive"
+        assert host.consume() == list(range(1, RECORDS + 1))
+        host.run("tierd verify --deep")

@@ -3,11 +3,9 @@
 import json
 import os
 import shlex
-import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -17,10 +15,8 @@ from kit.harnesses import daemon_ops
 from kit.ports import free_ports
 from kit.servers import kafka, systemd
 from kit.servers.systemd import Systemd
-from kit.servers.watch_daemon import as_another_user
 
 ODD = "a b%n$HOME"
-KAFKA_UID = 4242
 MESSAGES = 50
 
 pytestmark = [
@@ -31,14 +27,6 @@ pytestmark = [
         systemd.unavailable_reason() is not None, reason=f"a systemd of our own {systemd.unavailable_reason()}"
     ),
 ]
-
-
-@pytest.fixture
-def shared() -> Iterator[Path]:
-    """A directory that Kafka's user can enter, unlike those of pytest."""
-    with TemporaryDirectory(prefix="tierd-systemd-") as directory:
-        os.chmod(directory, 0o755)
-        yield Path(directory)
 
 
 @pytest.fixture
@@ -124,24 +112,11 @@ def test_own_mode(host: Systemd, minio_server, source: str, venv: str, options: 
     assert traffic.consume_confluent(address, "kept", 0, MESSAGES) == sent
 
 
-@pytest.fixture
-def broker(shared: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[kafka.Kafka]:
-    """A Kafka that runs as an unprivileged user."""
-    kafka.jars()
-    (shared / "java").write_text(f'#!/bin/sh\nexec {shlex.join(as_another_user())} {shutil.which("java")} "$@"\n')
-    (shared / "java").chmod(0o755)
-    monkeypatch.setenv("PATH", f"{shared}{os.pathsep}{os.environ['PATH']}")
-    (shared / "kafka").mkdir()
-    os.chown(shared / "kafka", KAFKA_UID, KAFKA_UID)
-    with kafka.running(shared / "kafka") as running:
-        yield running
-
-
 @pytest.mark.kafka
 def test_watch_mode_from_a_wheel(host: Systemd, broker: kafka.Kafka, minio_server) -> None:
     parent = "/home/kafka"  # the unit must bind it as one mount
     install(host, "wheel", "/var/lib/venv")
-    host.call("useradd", "--uid", str(KAFKA_UID), "--user-group", "--no-create-home", "broker")
+    host.call("useradd", "--uid", str(broker.data.stat().st_uid), "--user-group", "--no-create-home", "broker")
     host.call("mount", "--mkdir", "--bind", f"{systemd.SHARED}/kafka", parent)
     program = "/var/lib/tierd-link"  # as pipx creates it
     host.call("ln", "-s", "/var/lib/venv/bin/tierd", program)

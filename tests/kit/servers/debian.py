@@ -61,8 +61,11 @@ def read_package_settings():
 
 
 @contextmanager
-def booted(folder, shared):
-    """Boot a copy of Debian 12 in *folder*. It uses the host's network, and can read *shared* at SHARED."""
+def booted(folder, shared, *writable):
+    """Boot a copy of Debian 12 in *folder*. It uses the host's network, and can read *shared* at SHARED.
+
+    The *writable* directories appear under their own paths.
+    """
     root = folder / "root"
     output_of("cp", "--archive", bootstrap("bookworm", "systemd", "systemd-sysv"), root)
     for target, text in (read_package_settings() | {"/etc/hosts": Path("/etc/hosts").read_text()}).items():
@@ -70,6 +73,7 @@ def booted(folder, shared):
     # Without these two options, nspawn would need a systemd on the host.
     command = ["systemd-nspawn", "--register=no", "--keep-unit", "--boot", "--console=pipe", f"--directory={root}"]
     options = ["--machine=storage-1", "--resolv-conf=copy-host", f"--bind-ro={shared}:{SHARED}"]
+    options += [f"--bind={path}" for path in writable]
     with (folder / "console.log").open("w") as log:
         nspawn = subprocess.Popen([*command, *options], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:

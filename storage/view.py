@@ -117,6 +117,7 @@ class FollowedPartition:
     """Set if tierd assigned the topic id. Kafka's directory is then recognized by this, not by `partition.metadata`."""
     log_start: int = 0
     """Kafka had deleted the records below this offset when tierd first saw the partition."""
+    may_be_compacted: bool = False
 
 
 class FileSpan(NamedTuple):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.storage.external.kafka_segments import require_in_place
 from tierd.storage.format.batch_header import HEADER_BYTES, LENGTH_END, MAGIC, MAGIC_AT, MIN_BATCH_BYTES, parse_header
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
@@ -60,6 +61,7 @@ class ActiveSegmentTail:
         finally:
             segment.handle.release()
         self._load_aborted(stop)
+        require_in_place(segment)
 
     def _skip_ahead(self, fd: int, file_bytes: int, stop: int) -> None:
         """Skip ahead to the last batch below *stop* that Kafka's offset index points to."""

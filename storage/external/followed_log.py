@@ -22,6 +22,7 @@ from tierd.storage.external.kafka_segments import (
     list_kafka_segments,
     make_read_only_context,
     measure_closed_segment,
+    require_in_place,
 )
 from tierd.storage.external.remote_only_log import placeholder_segment, placeholder_state
 from tierd.storage.format.checkpoint_files import EpochEntry
@@ -180,16 +181,31 @@ class FollowedLog(Log):
         return min([super().remote_end(offset, committed=committed), *stops])
 
     def _has_followed(self, first_offset: int) -> bool:
-        """Return whether the replica is known to have had the transaction that begins at *first_offset*.
+        """Return whether the replica is known to index an abort of the transaction that begins at *first_offset*.
 
-        One that was created after Kafka had deleted those records has the abort marker, but no index entry for it.
+        One that was created after Kafka had deleted those records has the abort marker, but no index entry for it. The
+        cleaner drops such an entry too.
         """
-        for directory in () if self._files is None else self._files.directories:
-            path = directory / snapshot_file(self.local_start)
-            with suppress(OSError, CorruptFile):
-                still_open = open_transactions(parse_snapshot(path.read_bytes(), str(path)))
-                return any(first <= first_offset for first, _ in still_open)
-        return False
+        if self._files is None or self._files.may_be_compacted:
+            return False
+        first_open = _find_first_open(self._files, self.local_start)
+        return first_open is not None and first_open <= first_offset
+
+    def _find_decided_end(self, offset: int) -> int:
+        """Return where a committed read of the open files from *offset* must stop, if that is in a pinned segment.
+
+        The cleaner drops the index entries of the transactions that began before Kafka's first segment. Their records
+        are read from the bucket later.
+        """
+        files = self._files
+        if files is None or not files.may_be_compacted:
+            return _NO_END
+        in_kafka = (segment.base for segment in self._segments.since(0) if segment.directory == files.directories[0])
+        kafka_start = next(in_kafka, None)
+        if kafka_start is None or offset >= kafka_start:
+            return _NO_END
+        first_open = _find_first_open(files, kafka_start)
+        return offset if first_open is None else first_open
 
     @property
     def may_lag(self) -> bool:
@@ -309,11 +325,25 @@ class FollowedLog(Log):
             return EMPTY_SLICE
 
         def read(end: ActiveSegmentTail) -> LogSlice:
-            if committed and end.offset < self.high_watermark:
-                return EMPTY_SLICE  # the replica lags, so it may lack the abort markers for its records
-            return self._reader.read(offset, max_bytes, min(stop, end.offset), end.offset, committed=committed)
+            if committed:
+                return self._read_committed(offset, max_bytes, end)
+            return self._reader.read(offset, max_bytes, min(stop, end.offset), end.offset, committed=False)
 
         return self._with_files(offset, read, EMPTY_SLICE)
+
+    def _read_committed(self, offset: int, max_bytes: int, end: ActiveSegmentTail) -> LogSlice:
+        if end.offset < self.high_watermark:
+            return EMPTY_SLICE  # the replica lags, so it may lack the abort markers for its records
+        stop = min(self.last_stable, end.offset, self._find_decided_end(offset))
+        batches = self._reader.read(offset, max_bytes, stop, end.offset, committed=True)
+        try:
+            for segment in self._segments.since(self._segments.find(offset)):
+                if segment.handle.busy:
+                    require_in_place(segment)
+        except OSError:
+            batches.release()
+            raise
+        return batches
 
     def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
         """Return the aborted transactions that overlap [start, stop). Raise ReadFailed if remote records depend on
@@ -385,6 +415,16 @@ class FollowedLog(Log):
         lineage.precede(self._bucket.epochs)
         self._epoch_cache = lineage
         self._epochs_known = True
+
+
+def _find_first_open(files: FollowedPartition, offset: int) -> int | None:
+    """Return the start of the first transaction that is open at *offset*, or _NO_END. None without a snapshot."""
+    for directory in files.directories:
+        path = directory / snapshot_file(offset)
+        with suppress(OSError, CorruptFile):
+            still_open = open_transactions(parse_snapshot(path.read_bytes(), str(path)))
+            return min((first for first, _ in still_open), default=_NO_END)
+    return None
 
 
 def _must_relist(before: FollowedPartition, now: FollowedPartition) -> bool:

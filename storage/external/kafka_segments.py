@@ -100,7 +100,19 @@ def detect_txn_index(segment: Segment) -> None:
     try:
         segment.has_txn_index = os.stat(segment.path(Suffix.TXN_INDEX)).st_size >= TXN_ENTRY_BYTES
     except FileNotFoundError:
+        require_in_place(segment)
         segment.has_txn_index = False
+
+
+def require_in_place(segment: Segment) -> None:
+    """Raise FileNotFoundError if Kafka has deleted the segment, or replaced the file that is open.
+
+    Open files stay readable, but transaction indexes are read by name. So call this after reading those: they list the
+    aborts of a segment only while it is in place, because Kafka removes segments in order, and each `.log` first.
+    """
+    current, opened = os.stat(segment.handle.path), segment.handle.stat_open_file()
+    if opened is not None and not os.path.samestat(current, opened):
+        raise FileNotFoundError(f"Kafka has replaced {segment.where}")
 
 
 class ExternalIndexCache(IndexCache):

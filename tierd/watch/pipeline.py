@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tierd.base.errors import DiskFull
@@ -232,9 +232,10 @@ class WatchPipeline:
         replica, ends = self.broker.replicas.get(part), self.poller.end_offsets.by_partition.get(part)
         if replica is None or ends is None or not self.broker.is_current(replica):
             return None
-        partitions = len(self.broker.topics[replica.name.topic].partitions)
-        pins = self.pin_manager.pins
-        return describe_replica(replica, pins.segments(part), ends, partitions, pins.first_starts.confirm(part, ends))
+        topic, pins = self.broker.topics[replica.name.topic], self.pin_manager.pins
+        first_start = pins.first_starts.confirm(part, ends)
+        described = describe_replica(replica, pins.segments(part), ends, len(topic.partitions), first_start)
+        return replace(described, may_be_compacted=topic.may_be_compacted)
 
     def health_problems(self) -> list[str]:
         """Problems that degrade health, apart from unarchived partitions."""

@@ -18,7 +18,7 @@ from tierd.storage.external.followed_log import RemoteLogState
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry
-from tierd.storage.format.file_names import PARTITION_METADATA, snapshot_file
+from tierd.storage.format.file_names import PARTITION_METADATA, Suffix, snapshot_file
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.log.log import Log
 from tierd.storage.view import EMPTY_SLICE
@@ -248,8 +248,7 @@ def test_replica_missing_an_abort_serves_no_committed_reads(pair: FollowedLogPai
 def test_replica_decides_only_the_transactions_that_it_has_followed(pair: FollowedLogPair, has_followed: bool) -> None:
     """One that was created after Kafka had deleted a transaction's records has its marker, but no index entry."""
     writer = pair.writer
-    writer.append(batch(2), now_ms=T0)
-    writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+    _begin_transaction(pair)
     writer.roll()
     writer.end_transaction(7, 0, 0, commit=False, now_ms=T0)
     snapshot = writer.directory / snapshot_file(4)
@@ -259,6 +258,73 @@ def test_replica_decides_only_the_transactions_that_it_has_followed(pair: Follow
     pair.log.follow(replace(pair.partition(), start=4))
     assert pair.log.remote_end(0, committed=False) == 4
     assert pair.log.remote_end(0, committed=True) == (4 if has_followed else 2)
+
+
+def _begin_transaction(pair: FollowedLogPair) -> None:
+    """Offsets 2 and 3 are in the transaction."""
+    pair.writer.append(batch(2), now_ms=T0)
+    pair.writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+
+
+def _abort_transaction(pair: FollowedLogPair) -> None:
+    pair.writer.end_transaction(7, 0, 0, commit=False, now_ms=T0)
+    pair.writer.roll()
+    pair.writer.settle_files()
+
+
+def _read_committed(pair: FollowedLogPair, offset: int) -> tuple[int, list[int]]:
+    """Return the number of bytes, and the first offsets of the aborted transactions."""
+    slice_ = pair.log.read(offset, 10_000, committed=True)
+    slice_.release()
+    return slice_.length, [aborted.first_offset for aborted in slice_.aborted]
+
+
+@pytest.mark.parametrize("is_marker_in_next_segment", [False, True])
+def test_open_file_that_kafka_has_removed_is_not_read_without_its_aborts(pair, is_marker_in_next_segment) -> None:
+    _begin_transaction(pair)
+    if is_marker_in_next_segment:
+        pair.writer.roll()
+    pair.catch_up()
+    assert slice_bytes(pair.log, 0, committed=True)
+    _abort_transaction(pair)
+    for path in (path for segment in pair.writer._segments.closed for path in segment.files()):
+        path.unlink(missing_ok=True)
+    pair.catch_up()
+    assert _read_committed(pair, 2) == (0, [])
+    assert pair.log.local_start == 5
+
+
+def test_open_file_that_the_cleaner_has_replaced_is_not_read_without_its_aborts(pair) -> None:
+    _begin_transaction(pair)
+    pair.writer.roll()
+    _abort_transaction(pair)
+    pair.catch_up()
+    assert slice_bytes(pair.log, 2)
+    records, marker = pair.writer._segments.closed
+    kept = records.handle.path.read_bytes()[: len(batch(2))]
+    records.handle.path.unlink()
+    records.handle.path.write_bytes(kept)
+    marker.path(Suffix.TXN_INDEX).write_bytes(b"")
+    assert _read_committed(pair, 2)[0] == marker.size_bytes
+
+
+def test_cleaned_replica_decides_no_transaction_that_began_before_its_first_segment(pair, tmp_path) -> None:
+    """The cleaner drops the index entry of a transaction whose records retention has deleted."""
+    _begin_transaction(pair)
+    pair.writer.roll()
+    _abort_transaction(pair)
+    (pins := tmp_path / "pins").mkdir()
+    pair.pins = (pins,)
+    records, marker = pair.writer._segments.closed
+    for path in filter(Path.exists, records.files()):
+        path.rename(pins / path.name)
+    marker.path(Suffix.TXN_INDEX).unlink()
+    pair.log.follow(replace(pair.partition(), may_be_compacted=True))
+    assert [_read_committed(pair, offset) for offset in (0, 2)] == [(len(batch(2)), []), (0, [])]
+
+    pair.log.archived(RemoteLogState(end=4, last_stable=2))
+    pair.log.follow(replace(pair.partition(), start=4, may_be_compacted=True))
+    assert pair.log.remote_end(0, committed=True) == 2
 
 
 @pytest.mark.parametrize(("elected_at", "last_stable"), [(0, 0), (2, 2)])

@@ -76,10 +76,11 @@ class SourceAudit:
         return is_reused and any(end.is_in(history, partition.number) for end in ends for history in histories)
 
     def _has(self, reading, history, partition, item):
-        offset, _, key, value = item.record
-        if value is None:
-            return reading.tombstones.get((history, partition.number, offset)) == key
-        return reading.records.get((history, partition.number, offset)) == self._ledger.identify(history, value)
+        offset, timestamp_ms, key, value = item.record
+        place = history, partition.number, offset
+        if value is None:  # after an unclean election, another tombstone can have the same offset and key
+            return place in reading.tombstones and reading.contents[place] == (key, timestamp_ms)
+        return reading.records.get(place) == self._ledger.identify(history, value)
 
     def _check_presence(self, partition, histories):
         ledger = self._ledger

@@ -172,7 +172,7 @@ def test_formerly_compacted_topic_is_archived_before_retention(kafka: Kafka, tmp
         topic.must_be_archived(watcher)
 
 
-def test_segments_closed_before_an_unobserved_deletion_need_confirmation(kafka: Kafka, tmp_path: Path) -> None:
+def test_segments_closed_before_an_unobserved_deletion_are_archived_as_unverified(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "deleted").fill()
     with watching(kafka, tmp_path, "watch.topics.include=deleted") as watcher:
         topic.must_be_archived(watcher)
@@ -185,13 +185,12 @@ def test_segments_closed_before_an_unobserved_deletion_need_confirmation(kafka: 
         with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.rescan.interval.ms=1s") as watcher:
             until("it is pinned", lambda: any(kafka.home.rglob(f"*.tierd-pins/deleted/*/{end:020}.snapshot")))
             os.kill(kafka.pid, signal.SIGCONT)
-            wait_for_status(watcher, "in watch.pin.vouched")
+            until("it is copied", lambda: copied(watcher).get("deleted") == len(topic.sent))
+            read = traffic.consume_confluent(watcher.address, "deleted", 0, len(topic.sent))
+            assert traffic.digest(read) == traffic.digest(topic.sent)
+            assert [row["reason"] for row in watcher.status()["unverified"]] == ["unknown end"]
     finally:
         os.kill(kafka.pid, signal.SIGCONT)
-    with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.pin.vouched=deleted") as watcher:
-        until("it is copied", lambda: copied(watcher).get("deleted") == len(topic.sent))
-        read = traffic.consume_confluent(watcher.address, "deleted", 0, len(topic.sent))
-        assert traffic.digest(read) == traffic.digest(topic.sent)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")

@@ -11,7 +11,7 @@ from uuid import uuid4
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.topic_names import KRAFT_LOG, is_repartition_topic
+from tierd.config.topic_names import KRAFT_LOG
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import KIB, MIB, TopicSettings
 from tierd.storage.format import file_names
@@ -41,7 +41,6 @@ from tierd.storage.segment.index_rebuild import RebuiltIndexes, stage_rebuilt_in
 from tierd.storage.segment.load_progress import LoadProgressMeter, OnProgress, no_progress
 from tierd.storage.segment.repair_queue import RepairQueue
 from tierd.storage.segment.segment import Segment
-from tierd.storage.state.fetched_outcomes import is_mirrored
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import GapFile
 from tierd.storage.state.quarantine import Quarantine
@@ -293,8 +292,7 @@ class LogDirectory:
                 extra=fields,
             )
         opened = Log(self.context, partition.name, partition.topic_id, partition.directory, partition.settings, loaded)
-        may_be_purged = is_repartition_topic(partition.name.topic) and is_mirrored(partition.directory)
-        for start, stop in opened.found_gaps if may_be_purged else opened.gaps:
+        for start, stop in opened.found_gaps:  # the status has the earlier ones, unless they were accepted
             log.error("offsets are lost", extra={"partition": str(partition.name), "start": start, "stop": stop})
         return opened
 

@@ -46,6 +46,15 @@ def get(address, path):
         return response.read().decode()
 
 
+def test_records_of_a_new_topic_are_at_risk_before_the_next_cut(tmp_path, capsys):
+    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--set", "remote.wal.interval.ms=1m") as daemon:
+        daemon_ops.until("the first cut", lambda: daemon.status()["wal"]["at_risk_ms"] == 0)
+        assert "Recovery point: none (no topic is archived)" in tierd(capsys, "status", *daemon.location_args).out
+        daemon_ops.fill(daemon, "orders", 1)
+        wal = daemon.status()["wal"]
+        assert wal["at_risk_ms"] > 0 or wal["last_cut_ms"] is not None
+
+
 def test_every_report_knows_the_wal(daemon, bucket, address, capsys):
     def run(*words):
         return tierd(capsys, *words, *daemon.location_args).out

@@ -65,7 +65,6 @@ def test_unit_requires_the_mounts_of_its_paths_and_only_waits_for_one_of_several
         found = dependencies(*mode, "--data", "/mnt/a/log", "--data", "/mnt/disk-2/log", "--state", "/ssd/state")
         assert {*required, "After=mnt.mount", "After=mnt-a-log.mount", r"After=mnt-disk\x2d2.mount"} <= set(found)
         assert not [line for line in found if line.startswith("RequiresMountsFor=/mnt")]
-    assert "RequiresMountsFor=/var/lib/tierd/data" in UNIT.read_text()
 
 
 def test_hidden_paths_are_bound_and_others_are_made_writable() -> None:

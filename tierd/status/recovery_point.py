@@ -93,6 +93,9 @@ class RecoveryText:
         return f"Recovery point: {self.figure} ({self.meaning})"
 
 
+NOTHING_ARCHIVED = RecoveryText("none", "no topic is archived")
+
+
 def describe_recovery(row: Row, lag_ms: int | None = None) -> RecoveryText:
     """Describe `recovery_point`. *lag_ms* is the largest archive lag, if that of every partition is known."""
     match row["state"]:
@@ -110,7 +113,7 @@ def describe_recovery(row: Row, lag_ms: int | None = None) -> RecoveryText:
             figure = "per partition" if lag_ms is None else f"up to {age(lag_ms)} ago"
             return RecoveryText(figure, "each partition returns to its last upload")
         case RecoveryState.EMPTY:
-            return RecoveryText("none", "no topic is archived")
+            return NOTHING_ARCHIVED
     return RecoveryText("unknown", row["error"], is_doubtful=True)
 
 

@@ -21,7 +21,7 @@ from tierd.status.findings import Cause, StatusFinding, add_finding
 from tierd.status.mirror_progress import FetchState
 from tierd.status.offset_ranges import Location, find_offset_ranges, is_gap_on_disk
 from tierd.status.older_documents import load_document
-from tierd.status.recovery_point import RecoveryText, describe_recovery
+from tierd.status.recovery_point import NOTHING_ARCHIVED, RecoveryState, RecoveryText, describe_recovery
 from tierd.status.text import describe_refusal, format_time, format_wait, size
 from tierd.status.wal import add_wal_details, describe_loss
 
@@ -202,6 +202,8 @@ class Summary:
         has_local_only_gap = any(is_gap_on_disk(part, self.mode) for part in self.document["partitions"])
         goes_by_lag = describe_mode(self.mode).accepts_writes and not has_local_only_gap
         wal = self.document["wal"]
+        if goes_by_lag and not self.totals.is_tiered and row["state"] == RecoveryState.PER_PARTITION:
+            return add_wal_details(NOTHING_ARCHIVED, wal)
         if goes_by_lag and self.totals.is_tiered and wal is not None and wal["at_risk_ms"] is not None:
             return add_wal_details(describe_loss(wal["at_risk_ms"]), wal)
         is_lag_known = goes_by_lag and not self.totals.has_unknown_lag

@@ -36,7 +36,7 @@ class WalStatus:
 def describe_loss(at_risk_ms: int) -> RecoveryText:
     """Describe the recovery point of own mode with a WAL."""
     if not at_risk_ms:
-        return RecoveryText("now", "the bucket has every record of the archived topics")
+        return RecoveryText("now", "nothing is waiting for upload")
     return RecoveryText(f"up to {age(at_risk_ms)} ago", "later records would be lost with the host")
 
 

@@ -268,6 +268,15 @@ def test_drop_in_adapts_the_unit_of_the_package(packaged_init, tmp_path, broker,
     assert mode == "watch" or unit.find_missing_directive(Path("/srv/logs")) is None
 
 
+@pytest.mark.parametrize(("others", "is_required"), [((), True), (("--data", "/srv/disk2"), False)])
+def test_default_data_directory_is_required_only_as_the_sole_one(packaged_init, tmp_path, others, is_required):
+    """A drop-in cannot remove a dependency of the package's unit."""
+    assert packaged_init("--user", "no-such-user", "--data", "/var/lib/tierd/data", *others).code == 0
+    files = [REPOSITORY / "systemd/tierd.service", tmp_path / "units/tierd.service.d/init.conf"]
+    lines = [line for file in files for line in file.read_text().splitlines()]
+    assert ("RequiresMountsFor=/var/lib/tierd/data" in lines) == is_required
+
+
 def test_unit_that_would_hide_that_of_the_package_is_reported(packaged_init, tmp_path):
     (tmp_path / "units").mkdir()
     (tmp_path / "units" / "tierd.service").touch()

@@ -90,7 +90,7 @@ def iter_unwritable_partitions(partitions: PartitionManager) -> Iterator[Problem
                 yield Problem.of_partition(ProblemKind.FAILED, name, f"rejects writes: {conflict}")
         for number, outage in topic.offline.items():
             name = TopicPartition(topic.name, number)
-            yield Problem.of_partition(ProblemKind.OFFLINE, name, f"is offline: {outage.reason}")
+            yield Problem.of_partition(ProblemKind.OFFLINE, name, f"the partition is offline: {outage.reason}")
     for part in partitions.waiting:
         if (partition := partitions.by_id(part)) is not None:
             detail = "rejects writes until the bucket is reachable"

@@ -65,7 +65,9 @@ class CursorTable:
 
     @property
     def has_changes(self) -> bool:
-        return bool(self._changed or self._unconfirmed)
+        """A partition that was created since the last cut does not report its changes yet."""
+        has_other_partitions = self._generation != self._partitions.generation
+        return bool(self._changed or self._unconfirmed) or has_other_partitions
 
     def find_logged_end(self, part: PartitionId) -> int:
         cursor = self._cursors.get(part)

@@ -77,8 +77,8 @@ def add(file: Path, as_json: bool) -> int:
         return 0
     click.echo(f"key {file.stem}: {file}")
     click.echo(
-        "back up the key outside the bucket, then add it to the existing keys in tierd.toml:\n"
-        f'  [remote.encryption]\n  key.files = [..., "{file}"]\n  key.active = "{file.stem}"\n'
+        "back up the key outside the bucket, then add it to tierd.toml:\n"
+        f'  [remote.encryption]\n  key.files = ["{file}"]  # and all earlier keys\n  key.active = "{file.stem}"\n'
         "restart tierd, and run `tierd keys rotate` to switch existing segments to the new key",
         err=True,
     )

@@ -129,12 +129,21 @@ def unit_name(*, is_watch: bool) -> str:
 
 
 def packaged_units() -> list[Unit]:
-    """Return the units of a system package."""
+    """Return the units of a system package.
+
+    The default data directory is optional there: a drop-in can add a dependency on its mount, but not remove one.
+    """
     command, directory = [str(PACKAGED_SCRIPT)], Path("/etc/tierd")
     data = [STATE_ROOT / "tierd" / "data"]
     return [
         Unit(
-            is_watch=False, command=command, config=directory / "tierd.toml", user="tierd", group="tierd", writable=data
+            is_watch=False,
+            command=command,
+            config=directory / "tierd.toml",
+            user="tierd",
+            group="tierd",
+            writable=data,
+            optional=data,
         ),
         Unit(is_watch=True, command=command, config=directory / "watch.toml", user="kafka", group="kafka"),
     ]

@@ -134,6 +134,8 @@ class Kernel:
         self.counts = Counter()
         """How often each operation has run."""
         self._clock_offsets_us = {}
+        self._clock_periods = []
+        """The times since which a host has had each offset."""
         self._timers = []
         self._readers = {}
         self._tasks = []  # an unreferenced greenlet would be resumed with GreenletExit
@@ -156,6 +158,13 @@ class Kernel:
         """Put the wall clock of *host* ahead of the true time, or behind it. Its monotonic clock is not affected."""
         self.record(host, f"its clock is off by {offset_s} s")
         self._clock_offsets_us[host] = offset_s * 10**6
+        self._clock_periods.append((self.now_ms, offset_s * 1000))
+
+    def to_true_ms(self, wall_ms):
+        """Return the last time at which the clock of the host showed *wall_ms*. At most one clock is wrong."""
+        periods = itertools.pairwise([(0, 0), *self._clock_periods, (self.now_ms, None)])
+        times = [wall_ms - offset for (start, offset), (end, _) in periods if start <= wall_ms - offset <= end]
+        return max(times, default=wall_ms)
 
     def format_time(self, at_us=None):
         return f"{((at_us or self.now_us) - START_US) / 1e6:.3f}"

@@ -318,7 +318,8 @@ class Scenario(MishapEvents, own_scenario.Scenario):
                 reports.add(*place, notice["start"], notice["stop"], "reused")
             elif notice["unverified"]["reason"] == "lost directory":
                 acknowledged = (entry for entry in self.ledger.of(*place) if entry.acknowledged_ms is not None)
-                earlier = [entry.offset for entry in acknowledged if entry.acknowledged_ms <= notice["noticed_ms"]]
+                noticed_ms = kernel.to_true_ms(notice["noticed_ms"])
+                earlier = [entry.offset for entry in acknowledged if entry.acknowledged_ms <= noticed_ms]
                 reports.add(*place, notice["start"], max(earlier, default=-1) + 1, "lost directory")
 
     def _check_ledger(self):

@@ -61,7 +61,8 @@ class OutcomeCheck:
         if any(loss.start < stop and entry.offset < loss.stop for loss in losses):
             return True
         ends = self._list_unverified("lost directory", entry.topic, entry.partition)
-        return any(row["start"] < stop and entry.transaction.began_ms <= row["noticed_ms"] for row in ends)
+        began_ms = entry.transaction.began_ms
+        return any(row["start"] < stop and began_ms <= kernel.to_true_ms(row["noticed_ms"]) for row in ends)
 
     def _check_results(self, application):
         """A transaction that is incomplete or lost has been checked by then."""

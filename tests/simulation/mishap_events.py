@@ -124,6 +124,10 @@ class MishapEvents(ABC):
         paths = (directory / f"{folder[:-23]}-{partition}" / f"{name[:20]}.log" for directory in node.data_dirs)
         return any(path.exists() and path.read_bytes() == self.bucket.store.get(f"{stem}.log") for path in paths)
 
+    def _is_quarantined(self, node, stem):
+        copies = (node.state / "set-aside").glob("*/*.log.*")
+        return any(path.read_bytes() == self.bucket.store.get(f"{stem}.log") for path in copies)
+
     def _require_repair(self, node, stem, entries):
         """Evict until the segment has an intact manifest. Its local copy must stay until then."""
         for _ in range(_EVICTION_ATTEMPTS):
@@ -135,6 +139,8 @@ class MishapEvents(ABC):
                     entry.damaged_by = None
                 return
             if all(map(self.ledger.is_removable_on_request, entries)) or f"{stem}.log" not in self.bucket.keys(".log"):
+                return
+            if self._is_quarantined(node, stem):  # its topic is retired, so no daemon uploads it again
                 return
             if not self._is_local(node, stem):
                 raise Violation(f"7: {stem} was evicted although its manifest is damaged")

@@ -11,6 +11,7 @@ from kit.fakes.metadata_client import Cluster
 from kit.harnesses.kafka_metadata import ArchivedMetadata
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from kit.harnesses.restore import RestoreHarness
+from kit.harnesses.verify import replaced
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.base.errors import RemoteUnavailable, StartRefused
@@ -30,6 +31,7 @@ from tierd.tierer.mirror_reporter import describe_source
 from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
 from tierd.tiering.model.command_results import CommandOutcome, CommandResult
 from tierd.tiering.model.mirror_options import MirrorOptions, SourceState
+from tierd.tiering.model.repairs import RepairKind, select_repairs
 from tierd.tools.restore.cut.consistent.recovery_point import choose_time
 from tierd.tools.restore.journal import RestoreRequest
 from tierd.tools.restore.topic_settings import plan_settings
@@ -276,6 +278,21 @@ def test_retired_topic_stays_restorable_but_is_not_recovered(run):
             assert (await mirror.restart(is_lost=True)).topics == ()
         assert mirror.harness.objects() == objects
         assert [part.log_end for part in mirror.plan().partitions] == [end]
+
+    run(work)
+
+
+@pytest.mark.parametrize("suffix", [None, ".log", ".rsm-manifest"])
+def test_outdated_disk_keeps_what_the_bucket_has_lost_of_a_retired_topic(run, suffix):
+    async def work(mirror):
+        await mirror.upload_all()
+        await mirror.tierer.retire_topic(mirror.part.topic_id)
+        second = mirror.harness.catalog.segments(mirror.part)[1].remote
+        if suffix is not None:
+            replaced(mirror.store, second.stem + suffix, lambda raw: b"x" + raw[1:])
+        report = await mirror.restart(is_mirror=False)
+        kept = select_repairs(report.repairs, RepairKind.KEEP_RETIRED_RECORDS)
+        assert [(repair.start, repair.stop) for repair in kept] == ([(second.base, second.next_base)] if suffix else [])
 
     run(work)
 

@@ -61,7 +61,11 @@ from tierd.daemon.startup.offline_ends import OfflineEnds
 from tierd.daemon.startup.promotion import Promotion
 from tierd.daemon.startup.recovery_journal import RecoveryJournal
 from tierd.daemon.startup.repair_reports import report_lost_host, report_missing_cut, report_notes, report_repairs
-from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
+from tierd.daemon.startup.repeated_deletions import (
+    journal_repeated_erasures,
+    keep_orphaned_records,
+    keep_retired_records,
+)
 from tierd.daemon.startup.runtime_ends import RuntimeEnds
 from tierd.daemon.startup.unconfirmed_commits import find_unconfirmed_commits
 from tierd.remote.status.unverified import UnverifiedOffsets
@@ -244,6 +248,7 @@ class Recovery:
             registry_state.record_archive_id(self._registry, report.archive_id)
 
     async def create_topics(self, repairs: Sequence[Repair]) -> None:
+        keep_retired_records(self.partitions, repairs)
         if self.tierer is None:
             return
         if self.lost_host is not None:

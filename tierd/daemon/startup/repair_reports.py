@@ -20,6 +20,9 @@ _NOTES = {
     RepairKind.REWRITE_TOPIC_FILE: "rewrote the missing or outdated topic file of {}",
     RepairKind.DELETE_TOPIC: "this host was outdated: repeated the deletion of {}",
     RepairKind.RETIRE_TOPIC: "this host was outdated: removed an ended history of {}, which stays in the bucket",
+    RepairKind.KEEP_RETIRED_RECORDS: (
+        "the bucket lacks an intact copy of records in an ended history of {}: the disk's copy is in set-aside/"
+    ),
     RepairKind.RESTORE_TOPIC: "this host was outdated: restored {} from the bucket",
     RepairKind.RESTORE_PARTITIONS: "this host was outdated: restored partitions of {} from the bucket",
     RepairKind.ADVANCE_LOG: "the disk was behind the bucket in {}: the uploaded records are read from there",

@@ -14,9 +14,8 @@ from tierd.storage.format.file_names import log_file
 from tierd.storage.log.log import Log
 from tierd.storage.log.remote_seed import quarantine_from
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.model.erasure import ErasedPartition, Erasure
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
 
 def keep_orphaned_records(
@@ -26,20 +25,27 @@ def keep_orphaned_records(
     topic_ids = set()
     for repair in repairs:
         if repair.kind is RepairKind.KEEP_ORPHANED_RECORDS and (partition := partitions.by_id(repair.part)):
-            directory = partitions.data_dirs.of(partition.log).directory
-            assert directory is not None
-            _quarantine_from(partition.log, repair.start, directory.set_aside)
+            _quarantine_from(partitions, partition.log, repair.start)
             topic_ids.add(repair.part.topic_id)
     for topic_id in sorted(topic_ids):
         delete_topic(topic_id)
 
 
-def _quarantine_from(local_log: Log, offset: int, quarantine: Quarantine) -> None:
-    """Copy the batches from *offset* on. Earlier ones were deleted on request, and may have been erased."""
+def keep_retired_records(partitions: PartitionManager, repairs: Iterable[Repair]) -> None:
+    """Quarantine the records of retired topics that the bucket lacks. Call this before those topics are removed."""
+    for repair in select_repairs(repairs, RepairKind.KEEP_RETIRED_RECORDS):
+        if (partition := partitions.by_id(repair.part)) is not None:
+            _quarantine_from(partitions, partition.log, repair.start)
+
+
+def _quarantine_from(partitions: PartitionManager, local_log: Log, offset: int) -> None:
+    """Copy the batches from *offset* on. Earlier ones may have been deleted on request, or erased."""
+    directory = partitions.data_dirs.of(local_log).directory
+    assert directory is not None
     for segment in filter(None, (*local_log.closed(), local_log.active_view())):
         if segment.next_base > offset:
             path = local_log.directory / log_file(segment.base)
-            quarantine_from(quarantine, local_log.name, path, segment.size_bytes, offset)
+            quarantine_from(directory.set_aside, local_log.name, path, segment.size_bytes, offset)
 
 
 def journal_repeated_erasures(journal: EraseJournal, repairs: Iterable[Repair]) -> None:

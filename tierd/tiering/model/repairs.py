@@ -21,6 +21,8 @@ class RepairKind(Enum):
     """A local topic has a tombstone."""
     RETIRE_TOPIC = auto()
     """A mirror has ended the history of a local topic. It is removed from the disk, and stays in the bucket."""
+    KEEP_RETIRED_RECORDS = auto()
+    """The bucket has no intact copy of these offsets of such a topic. The log is first quarantined from `start` on."""
     KEEP_ORPHANED_RECORDS = auto()
     """A run without the bucket appended the offsets to a topic that had been deleted. They are quarantined first."""
     RESTORE_TOPIC = auto()
@@ -173,6 +175,7 @@ RULES: Mapping[RepairKind, RepairRule] = {
     RepairKind.DELETE_TOPIC: RepairRule(Phase.TOPICS, lambda host: host.delete_topics),
     RepairKind.KEEP_ORPHANED_RECORDS: RepairRule(Phase.TOPICS, lambda host: host.delete_topics),
     RepairKind.RESTORE_ACCESS: RepairRule(Phase.TOPICS, lambda host: host.restore_registry),
+    RepairKind.KEEP_RETIRED_RECORDS: RepairRule(Phase.TOPICS, lambda host: host.create_topics),
     RepairKind.RETIRE_TOPIC: RepairRule(Phase.TOPICS, lambda host: host.create_topics),
     RepairKind.RESTORE_TOPIC: RepairRule(Phase.TOPICS, lambda host: host.create_topics),
     RepairKind.RESTORE_PARTITIONS: RepairRule(Phase.TOPICS, lambda host: host.create_topics),

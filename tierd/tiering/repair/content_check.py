@@ -21,7 +21,7 @@ from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.repair.object_check import check_object, find_unconfirmed_kinds
+from tierd.tiering.core.object_check import check_object, find_unconfirmed_kinds
 
 _RECHECK_MS = 3_600_000
 """A segment that was found intact is not read again for this long, however often it is reported."""

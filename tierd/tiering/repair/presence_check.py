@@ -21,11 +21,11 @@ from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.object_check import check_object
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.options import MAX_PROBED_TOPICS
 from tierd.tiering.repair.checker import IntegrityChecker
 from tierd.tiering.repair.listings import list_segments, live_segments
-from tierd.tiering.repair.object_check import check_object
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)

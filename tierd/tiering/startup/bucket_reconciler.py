@@ -68,6 +68,7 @@ from tierd.tiering.startup.log_divergence import (
 )
 from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
+from tierd.tiering.startup.retired_logs import find_sole_copies
 from tierd.tiering.startup.run_record import is_own_fence
 from tierd.tiering.startup.wal_comparison import WalComparison, compare_wal, list_late_segments
 from tierd.tiering.startup.witnesses import (
@@ -300,7 +301,8 @@ class BucketReconciler:
     def _list_repairs(self, request: OpenRequest, bucket: BucketWitness) -> tuple[Repair, ...]:
         compared = self._compare(request, bucket)
         corrected_heads = [_to_head_repair(stored) for stored in self._corrected_heads.values()]
-        return (*compared, *corrected_heads, *self._restored_objects)
+        sole_copies = find_sole_copies(self.bucket, self.catalog, request.views, compared)
+        return (*sole_copies, *compared, *corrected_heads, *self._restored_objects)
 
     def _is_wal_recovered(self, claims: Sequence[OwnerClaim]) -> bool:
         return self.recovered is not None and self.recovered.claims[-1:] == tuple(claims[-1:])

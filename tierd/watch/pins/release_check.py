@@ -21,7 +21,7 @@ from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import HEAD
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.repair.object_check import check_object, find_unconfirmed_kinds
+from tierd.tiering.core.object_check import check_object, find_unconfirmed_kinds
 
 log = logging.getLogger(__name__)
 

@@ -11,6 +11,7 @@ class Scenario(mirror_scenario.Scenario):
         self.ledger.follow_cluster()
         upgrade = Upgrade.prepare(self.cluster) if self.rng.random() < 0.5 else Upgrade()
         imitate_other_source(upgrade)
+        self.ledger.are_batches_split = True
         super()._start_first_mirror()
         while upgrade.old_brokers:
             self._upload_everything()

@@ -14,6 +14,7 @@ from simulation.ledger import Entry, Ledger
 from simulation.reports import Reports
 
 _CLOCK_LIMIT_MS = 300_000
+_BATCH_HEADER_BYTES = 61
 _MAX_GROWTH_BYTES = 60
 """Compaction can enlarge a batch, because its timestamps become relative to its delete horizon."""
 _REWINDING = "an unclean election, until the new leader's tierd has uploaded the valid part of its segment again"
@@ -56,6 +57,8 @@ class ClusterLedger(Ledger, ABC):
         """Whether tierd has caught up with the last election."""
         self.own_bytes = 0
         """How much tierd itself may have appended to a partition."""
+        self.are_batches_split = False
+        """Whether the source may send each record in a batch of its own."""
         self._limits = {}
         self._listed = set()
         self._heads = {}
@@ -82,12 +85,14 @@ class ClusterLedger(Ledger, ABC):
         topic = self.sources[entry.topic]
         if (limit := self._find_limit(topic, "bytes")) is not None:
             later = (batch for batch in topic.partitions[entry.partition].appended if batch.base > entry.offset)
-            if (
-                sum(len(batch.raw) + _MAX_GROWTH_BYTES * topic.is_compacted for batch in later)
-                >= limit - self.own_bytes
-            ):
+            if sum(self._find_largest_size(topic, batch) for batch in later) >= limit - self.own_bytes:
                 return True
         return super().has_expired(entry)
+
+    def _find_largest_size(self, topic, batch):
+        """Return the most bytes that the records of *batch* can take in tierd's log."""
+        added_headers = max(len(batch.records) - 1, 0) if self.are_batches_split else 0
+        return len(batch.raw) + _MAX_GROWTH_BYTES * topic.is_compacted + _BATCH_HEADER_BYTES * added_headers
 
     def is_removable(self, entry):
         return super().is_removable(entry) or entry.topic.partition(".")[0] in self.erasing

@@ -33,7 +33,7 @@ class CleanJob:
     index_bytes: int
     index_interval_bytes: int
     keep_deletes: bool
-    """Keep all markers and each key's latest tombstone, because the bucket has older data or the clock is in doubt."""
+    """Keep all markers and each key's latest tombstone, because older records exist or the clock is in doubt."""
     aborted: tuple[AbortedEntry, ...]
     """All aborted transactions that overlap the sources."""
     last_batches: tuple[LastBatch, ...]

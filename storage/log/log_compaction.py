@@ -86,6 +86,7 @@ class LogCompaction:
             for segment, next_base in self._segments.ranges()
             if plan.start <= segment.base < plan.stop
         )
+        skips_segments = plan.start > self._segments[0].base
         return CleanJob(
             directory=self._log.directory,
             sources=sources,
@@ -96,7 +97,7 @@ class LogCompaction:
             segment_bytes=settings.roll_bytes,
             index_bytes=settings.segment_index_bytes,
             index_interval_bytes=settings.index_interval_bytes,
-            keep_deletes=keep_deletes,
+            keep_deletes=keep_deletes or skips_segments,
             aborted=self._aborted(plan.start, plan.stop),
             last_batches=self._last_batches(),
             memory_bytes=memory_bytes,

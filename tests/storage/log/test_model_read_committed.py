@@ -83,6 +83,7 @@ class Transactional(LogStateMachine):
 
     @precondition(lambda self: not self.unsure and self.model.stable > self.log.local_start)
     @rule(part=st.floats(0, 1, exclude_max=True), max_bytes=st.integers(1, 5000))
+    @reboot_on_power_cut
     def read_committed(self, part: float, max_bytes: int) -> None:
         start, stop = self.log.local_start, self.log.last_stable
         offset = start + int((stop - start) * part)
@@ -97,6 +98,7 @@ class Transactional(LogStateMachine):
 
     @precondition(lambda self: not self.unsure and not self.log.settings.compacted)
     @rule(part=PART, length=st.integers(0, 40))
+    @reboot_on_power_cut
     def list_aborted(self, part: float, length: int) -> None:
         start = max(int(self.model.end * part), self.log.local_start)
         stop = start + length
@@ -138,6 +140,20 @@ def test_power_cut_after_compaction_does_not_reopen_an_aborted_transaction() -> 
         state.schedule_power_cut(how=NOTHING, seed=0, steps=1)
         state.purge()
         assert (state.epoch, state.log.last_stable) == (1, 3)
+    finally:
+        state.teardown()
+
+
+def test_compaction_that_skips_a_segment_keeps_the_aborts_of_its_records() -> None:
+    state = TransactionalCompacted()
+    try:
+        state.write_in_a_transaction(codec=0, keys=[0, 0], producer=8, size=0)
+        state.delete_records(part=0.5)
+        state.roll()
+        state.end_a_transaction(commit=False, which=0)
+        state.roll()
+        state.clean()
+        assert state.log.aborted(0, 2) == (AbortedTxn(8, 0),)
     finally:
         state.teardown()
 

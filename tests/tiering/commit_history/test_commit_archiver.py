@@ -61,6 +61,17 @@ def test_transactions_follow_kafkas_rules_across_restarts(bucket, topic, followe
     assert topic.read_from == [0, 6]
 
 
+def test_successor_continues_a_checkpoint_that_has_no_point(bucket, topic, follower):
+    topic.commit("other", "t", 1)
+    topic.commit("g", "t", 1)
+    topic.is_isolated = True
+    assert archive(bucket, follower) is None
+    topic.is_isolated = False
+    topic.commit("g", "t", 2)
+    assert archive(bucket, Follower(bucket, topic, node=2)) == {"other": 1, "g": 2}
+    assert topic.read_from == [0, 1]
+
+
 def test_repeated_commits_of_an_idle_consumer_write_no_file(bucket, topic, follower):
     for _ in range(3):
         topic.commit("g", "t", 5)

@@ -95,12 +95,23 @@ class StoredHistory:
 
     def assemble(self, point: CommitPoint) -> PartitionHistory:
         """Return the longest history that includes *point*, which is one of `list_points`."""
-        by_stop = self._link(point.partition)
-        ranges = [by_stop[point.position]]
+        return self._assemble(point.partition, point.position)
+
+    def assemble_latest(self, partition: int) -> PartitionHistory:
+        """Return the history to continue: that of the last point, or else the one that reaches furthest.
+
+        A file has no point for a partition whose leader could not be confirmed when it was written.
+        """
+        points = self.list_points(partition)
+        return self._assemble(partition, points[-1].position if points else max(self._link(partition)))
+
+    def _assemble(self, partition: int, position: Position) -> PartitionHistory:
+        by_stop = self._link(partition)
+        ranges = [by_stop[position]]
         while (start := ranges[-1].start) is not None:
             ranges.append(by_stop[start])
         ranges.reverse()
-        by_start = {item.start: item for item in self._ranges[point.partition]}
+        by_start = {item.start: item for item in self._ranges[partition]}
         while (following := by_start.get(ranges[-1].stop)) is not None:
             ranges.append(following)
         entries = [entry for item in ranges for entry in item.entries]

@@ -190,11 +190,7 @@ class CommitArchiver:
         now_ms = self._context.clock.now_ms()
         stored = StoredHistory(self._context.bucket)
         stored.load(now_ms, now_ms, later_files=1)
-        resumed = {}
-        for number in numbers:
-            points = stored.list_points(number)
-            resumed[number] = FollowedPartition(number, selection, stored.assemble(points[-1]) if points else None)
-        return resumed
+        return {number: FollowedPartition(number, selection, stored.assemble_latest(number)) for number in numbers}
 
     async def _read(self, source: OffsetsTopicSource, ends: Mapping[int, LogEnd]) -> tuple[set[int], int]:
         """Read once, the shortest backlog first. Return the partitions that have advanced, and the decoding time."""

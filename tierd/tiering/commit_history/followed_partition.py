@@ -51,14 +51,14 @@ class CommitFilter:
 class FollowedPartition:
     """Use it from one thread at a time."""
 
-    def __init__(self, number: int, selection: CommitFilter, archived: PartitionHistory | None = None) -> None:
+    def __init__(self, number: int, selection: CommitFilter, archived: PartitionHistory) -> None:
         self.number = number
         self.selection = selection
         self._where = f"{OFFSETS_TOPIC}-{number}"
         self._patterns = json.dumps([selection.include, selection.exclude]).encode()
         self._verified_end: LogEnd | None = None
         """The last end whose leader is known to have the batch before `position`."""
-        self._reset(archived or PartitionHistory((), 0, LOG_START))
+        self._reset(archived)
 
     def _reset(self, history: PartitionHistory) -> None:
         self.position = history.stop

@@ -18,7 +18,7 @@ ENV PATH=/opt/tierd/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:
 ENV TIERD_DATA=/var/lib/tierd/data TIERD_STATE=/var/lib/tierd/state
 USER 10001:10001
 # pip succeeds even if the C module does not compile.
-RUN python -c 'import sys; from tierd import native; sys.exit(native.unavailable_reason or native.load_codecs() or 0)'
+RUN python -m tierd.native
 # As PID 1, tierd would miss a SIGTERM while Python starts, and would not reap the children of a crashed tierer.
 ENTRYPOINT ["tini", "--", "tierd"]
 CMD ["serve"]

@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource
 from kit.checkers.kafka_responses import LATEST, KafkaConnection, check
 from kit.golden import golden
 from kit.harnesses.daemon_ops import until
+from kit.harnesses.kafka_metadata import ask_coordinator
 from kit.servers import kafka
 from kit.servers.archive_daemon import aiven_bucket, tree
 from kit.servers.daemon import run_tierd, running
@@ -123,17 +124,8 @@ def position(address: str, group: str, *topics: str) -> dict[str, int]:
     """Return the group's committed offsets, retrying while its coordinator is loading."""
     consumer = confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": group})
     parts = [confluent_kafka.TopicPartition(topic, 0) for topic in topics]
-
-    def look() -> list[confluent_kafka.TopicPartition] | None:
-        try:
-            return list(consumer.committed(parts, timeout=30))
-        except confluent_kafka.KafkaException as error:
-            if error.args[0].code() in (KafkaError.NOT_COORDINATOR, KafkaError.COORDINATOR_LOAD_IN_PROGRESS):
-                return None
-            raise
-
     try:
-        return {item.topic: item.offset for item in until("the coordinator", look)}
+        return {item.topic: item.offset for item in ask_coordinator(lambda: consumer.committed(parts, timeout=30))}
     finally:
         consumer.close()
 

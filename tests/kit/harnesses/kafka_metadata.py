@@ -49,20 +49,26 @@ class ArchivedMetadata:
         return self.files()
 
 
-def commit(address: str, group: str, offsets: Mapping[str, int]) -> None:
-    """Commit an offset in partition 0 of each topic, without joining the group."""
-    consumer = Consumer({"bootstrap.servers": address, "group.id": group})
-    partitions = [TopicPartition(topic, 0, offset) for topic, offset in offsets.items()]
+def ask_coordinator(request):
+    """Return the result of *request*, which is repeated while the group's coordinator is starting."""
 
-    def try_commit():
+    def attempt():
         try:
-            return consumer.commit(offsets=partitions, asynchronous=False)
+            return request()
         except KafkaException as error:
             if error.args[0].code() not in _COORDINATOR_IS_STARTING:
                 raise
             return None
 
+    return until("the coordinator responds", attempt)
+
+
+def commit(address: str, group: str, offsets: Mapping[str, int]) -> None:
+    """Commit an offset in partition 0 of each topic, without joining the group."""
+    consumer = Consumer({"bootstrap.servers": address, "group.id": group})
+    partitions = [TopicPartition(topic, 0, offset) for topic, offset in offsets.items()]
     try:
-        assert not any(partition.error for partition in until("the coordinator accepts the commit", try_commit))
+        results = ask_coordinator(lambda: consumer.commit(offsets=partitions, asynchronous=False))
+        assert not any(partition.error for partition in results)
     finally:
         consumer.close()

@@ -8,4 +8,4 @@ import sys
 from tierd import native
 
 if __name__ == "__main__":
-    sys.exit(native.unavailable_reason or native.load_codecs() or 0)
+    sys.exit(native.unavailable_reason or ", ".join(native.load_codecs()) or 0)

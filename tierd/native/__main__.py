@@ -8,4 +8,6 @@ import sys
 from tierd import native
 
 if __name__ == "__main__":
-    sys.exit(native.unavailable_reason or ", ".join(native.load_codecs()) or 0)
+    missing_codecs = native.load_codecs()
+    problem = f"no library for {', '.join(missing_codecs)}" if missing_codecs else None
+    sys.exit(native.unavailable_reason or problem)

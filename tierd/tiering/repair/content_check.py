@@ -12,6 +12,7 @@ from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict
+from tierd.archive.verify.object_check import check_object, find_unconfirmed_kinds
 from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.segment_check import check_segment
 from tierd.base.ids import PartitionId, Uuid
@@ -21,7 +22,6 @@ from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.object_check import check_object, find_unconfirmed_kinds
 
 _RECHECK_MS = 3_600_000
 """A segment that was found intact is not read again for this long, however often it is reported."""

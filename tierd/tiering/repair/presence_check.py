@@ -11,6 +11,7 @@ from functools import partial
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.verify.object_check import check_object
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.base.shell_command import format_topic_command
@@ -21,7 +22,6 @@ from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.object_check import check_object
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.options import MAX_PROBED_TOPICS
 from tierd.tiering.repair.checker import IntegrityChecker

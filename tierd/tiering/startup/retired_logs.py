@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.verify.object_check import check_object, find_unconfirmed_kinds
 from tierd.base.offset_ranges import uncovered
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
-from tierd.tiering.core.object_check import check_object, find_unconfirmed_kinds
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
 

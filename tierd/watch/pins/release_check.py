@@ -15,13 +15,13 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.listing.known_segments import list_pages
+from tierd.archive.verify.object_check import check_object, find_unconfirmed_kinds
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import HEAD
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.object_check import check_object, find_unconfirmed_kinds
 
 log = logging.getLogger(__name__)
 

@@ -65,9 +65,9 @@ def test_image_has_every_extra_that_is_not_for_tests():
 
 
 def test_build_fails_without_the_c_module():
-    check = re.search(r"^RUN python -c '(.*)'$", DOCKERFILE, re.MULTILINE)[1]
+    module = re.search(r"^RUN python -m (tierd\S*)$", DOCKERFILE, re.MULTILINE)[1]
     env = os.environ | {DISABLING_VARIABLE: "1"}
-    done = subprocess.run([sys.executable, "-c", check], env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run([sys.executable, "-m", module], env=env, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (1, f"{DISABLING_VARIABLE} is set\n")
 
 

@@ -43,13 +43,14 @@ def head_of(harness: TiererHarness, view: PartitionView) -> Head:
     return stored.head
 
 
-async def restart(harness: TiererHarness, directory_id: str = "d") -> TiererHarness:
+async def restart(harness: TiererHarness, directory_id: str = "d", *, is_clean: bool = False) -> TiererHarness:
     """Start another run on the same state directory. The previous one writes nothing more."""
     again = TiererHarness(harness.root, harness.store, harness.clock)
     again.local.views = dict(harness.local.views)
     harness.tierer.context.stopping = True
     harness.catalog.close()
-    await again.open(run_identity(directory_id), recover=directory_id != "d")
+    epoch = harness.tierer.context.claim.epoch
+    await again.open(run_identity(directory_id), recover=directory_id != "d", local_epoch=epoch, is_clean=is_clean)
     return again
 
 
@@ -131,10 +132,10 @@ def test_restart_leaves_unchanged_heads_alone_and_remembers_their_etags(tmp_path
         await harness.open(run_identity())
         await harness.copy()
         requests = record_requests(harness, KEYS.topic_folder(view.name.topic, view.id.topic_id))
-        again = await restart(harness)
+        again = await restart(harness, is_clean=True)
         assert requests == ["list"], "a topic with few segments is listed at once"
         requests = record_requests(harness)
-        again = await restart(again)
+        again = await restart(again, is_clean=True)
         await again.tierer.publisher.tick()
         assert requests == ["list"]
         again.local.set(view.id, log_start=10)
@@ -209,7 +210,7 @@ def test_idle_head_stays_within_a_few_claims_of_the_newest(tmp_path: Path, monke
         await harness.copy()
         first = head_of(harness, view).epoch
         for _ in range(4):
-            harness = await restart(harness)
+            harness = await restart(harness, is_clean=True)
             await harness.tierer.publisher.tick()
             epochs.append(head_of(harness, view).epoch - first)
         assert epochs == [0, 2, 2, 4]

@@ -508,11 +508,19 @@ class BucketReconciler:
 
     def _find_latest_starts(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> dict[PartitionId, int]:
         """Return the log start offsets of the logs that the bucket's last run has closed cleanly."""
-        if not claims or not request.host.is_clean or request.claimed is not None:
+        last_run = self._find_last_run(claims, request)
+        if last_run is None or not request.host.is_clean or request.claimed is not None:
             return {}
-        if is_foreign(claims[-1], request.identity.holder) or unclaimed_first_appends(self.catalog):
+        if is_foreign(last_run, request.identity.holder) or unclaimed_first_appends(self.catalog):
             return {}
-        return {view.id: view.log_start for view in request.views if view.leader_epoch == claims[-1].epoch}
+        return {view.id: view.log_start for view in request.views if view.leader_epoch == last_run.epoch}
+
+    def _find_last_run(self, claims: Sequence[OwnerClaim], request: OpenRequest) -> OwnerClaim | None:
+        """Return the newest claim that can have written. This run's fence has not, unless it has recovered the WAL."""
+        has_fenced_last_run = len(claims) > 1 and is_own_fence(claims[-1], request)
+        if has_fenced_last_run and self.recovered is None:
+            return claims[-2]
+        return claims[-1] if claims else None
 
     def _check_head(
         self, written: Mapping[PartitionId, StoredHead], latest_starts: Mapping[PartitionId, int], head: Head
@@ -551,13 +559,10 @@ class BucketReconciler:
         unchanged: Mapping[PartitionId, StoredHead],
     ) -> bool:
         """Return whether this catalog made the bucket's latest writes. That is not so for a stale copy or backup."""
-        held, newest = self.catalog.get(HELD_EPOCH), claims[-1] if claims else None
-        has_fenced_last_run = len(claims) > 1 and is_own_fence(claims[-1], request)
-        if has_fenced_last_run and self.recovered is None:
-            newest = claims[-2]
-        if held is None or newest is None or newest.epoch != int(held):
+        held, last_run = self.catalog.get(HELD_EPOCH), self._find_last_run(claims, request)
+        if held is None or last_run is None or last_run.epoch != int(held):
             return False
-        if is_foreign(newest, request.identity.holder):
+        if is_foreign(last_run, request.identity.holder):
             return False
         others = (key for key in listing.heads if PartitionId(key.topic_id, key.partition) not in unchanged)
         latest = heapq.nlargest(_LATEST_HEADS, others, key=lambda key: listing.heads[key].modified_ms)

@@ -6,6 +6,7 @@ from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from tierd.base.futures import consume_exception
 from tierd.kafka_client.cluster_connections import ClusterConnections
 from tierd.kafka_client.produce_codec import Batches, ProduceResult, build_produce_request, decode_produce_response
 from tierd.kafka_client.source_cluster import RequestFailed
@@ -42,7 +43,7 @@ class ProducerClient(ClusterConnections):
         """Update the metadata. Concurrent calls share a request. Requests are BACKOFF_S apart, which paces retries."""
         if self._refresh is None or self._refresh.done():
             self._refresh = asyncio.create_task(self._refresh_when_due())
-            self._refresh.add_done_callback(lambda task: task.cancelled() or task.exception())  # callers may be gone
+            self._refresh.add_done_callback(consume_exception)
         await asyncio.shield(self._refresh)
 
     async def _refresh_when_due(self) -> None:

@@ -1,6 +1,7 @@
 """Claiming the bucket: epochs, other owners, fencing, a lost catalog and the wrong bucket."""
 
 import asyncio
+import gc
 import shutil
 import threading
 from dataclasses import replace
@@ -18,7 +19,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.errors import WrongBucket
+from tierd.remote.errors import EpochTaken, WrongBucket
 from tierd.remote.file.store import FileStore
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import read_archive
@@ -267,6 +268,38 @@ def test_idle_owner_detects_a_takeover(tmp_path: Path) -> None:
         await new.close()
 
     (tmp_path / "other").mkdir()
+    asyncio.run(run())
+
+
+def test_claim_that_fails_after_a_cancelled_startup_is_not_an_unexpected_error(tmp_path: Path) -> None:
+    async def run() -> None:
+        unexpected = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: unexpected.append(context))
+        clock = FakeClock()
+        store = MemoryStore(clock)
+        harness = TiererHarness(tmp_path, store, clock)
+        harness.adopt("codec-none-0")
+        is_writing, is_cancelled = threading.Event(), threading.Event()
+
+        def lose_the_claim(operation: str, key: str) -> None:
+            if operation == "put" and "/owner/" in key:
+                is_writing.set()
+                assert is_cancelled.wait(10)
+                raise EpochTaken(5, "another host")
+
+        store.before = lose_the_claim
+        opening = asyncio.create_task(harness.open(run_identity()))
+        assert await asyncio.to_thread(is_writing.wait, 10)
+        opening.cancel()
+        await asyncio.gather(opening, return_exceptions=True)
+        is_cancelled.set()
+        await asyncio.wait([task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_write_claim"])
+        await harness.close()
+        del opening
+        await asyncio.sleep(0)
+        gc.collect()
+        assert unexpected == []
+
     asyncio.run(run())
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tierd.base.futures import consume_exception
 from tierd.broker.common.counters import Counters
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.errors import FlushDeferred, StorageFailed
@@ -76,7 +77,7 @@ class _DirectoryFlusher:
     def wait(self, partition: Partition) -> "asyncio.Future[None]":
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
-        waiter.add_done_callback(_consume_exception)
+        waiter.add_done_callback(consume_exception)  # flush errors are logged
         self._waiting.setdefault(partition, []).append((partition.log.log_end, waiter))
         if self._task is None or self._task.done():
             self._task = loop.create_task(self._run())
@@ -107,7 +108,7 @@ class _DirectoryFlusher:
         running = [None if job is None else loop.run_in_executor(self._thread, job.run) for _, job in jobs]
         for flushing in running:
             if flushing is not None:
-                flushing.add_done_callback(_consume_exception)
+                flushing.add_done_callback(consume_exception)
         complete = True
         for (partition, job), flushing in zip(jobs, running, strict=True):
             if job is not None and flushing is not None:
@@ -141,9 +142,3 @@ class _DirectoryFlusher:
                 self._counters.committed_requests += 1
             else:
                 waiter.set_exception(StorageFailed(local_log.failed or f"{local_log.directory}: flush failed"))
-
-
-def _consume_exception(done: "asyncio.Future[None]") -> None:
-    """Suppress asyncio's "never retrieved" warning. Flush errors are logged, and callers need not await the result."""
-    if not done.cancelled():
-        done.exception()

@@ -40,6 +40,7 @@ from typing import Any, TypeVar
 
 from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
+from tierd.base.futures import consume_exception
 from tierd.base.ids import PartitionId
 from tierd.base.text import printable
 from tierd.remote.errors import (
@@ -436,6 +437,7 @@ class ClaimAcquirer:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(consume_exception)  # a startup that is cancelled does not read the result
         return task
 
     async def close(self) -> None:

@@ -60,7 +60,8 @@ def needs_restart_fence(found: Reconciliation, catalog: Catalog, request: OpenRe
         return not is_own_fence(newest, request)
     if newest is None or newest.is_fence:
         return False
-    if newest.incarnation == request.identity.incarnation:
+    is_restart = newest.incarnation != request.identity.incarnation and not is_foreign(newest, request.identity.holder)
+    if not is_restart:
         return False
     has_run_here = _was_held_by_catalog(newest, catalog) and request.local_epoch == newest.epoch
     has_stopped_here = has_run_here and request.host.is_clean

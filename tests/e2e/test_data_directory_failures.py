@@ -52,7 +52,8 @@ def test_disk_failure_takes_only_its_partitions_offline(tmp_path: Path) -> None:
             "degraded",
             1 + len(bad),
         )  # the directory and its partitions
-        assert all(any(reason.startswith(f"t-{number}: is offline") for reason in report["reasons"]) for number in bad)
+        for number in bad:
+            assert any(reason.startswith(f"t-{number}: the partition is offline") for reason in report["reasons"])
         assert 'tierd_archiving_failures{operation="archive"} 2.0' in metrics
         assert "the partition is offline" in daemon.run_command("copy", "--wait", expect=3).stderr
         with connect(daemon) as client:

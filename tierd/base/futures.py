@@ -1,10 +1,15 @@
-"""Helpers for asyncio's futures."""
+"""A done callback for futures whose callers may be gone."""
 
-import asyncio
-from typing import Any
+from typing import Protocol
 
 
-def consume_exception(done: "asyncio.Future[Any]") -> None:
-    """A done callback for a future whose callers may be gone, so that its error is not reported as never retrieved."""
+class Future(Protocol):
+    def cancelled(self) -> bool: ...
+
+    def exception(self) -> BaseException | None: ...
+
+
+def consume_exception(done: Future) -> None:
+    """Keep asyncio from reporting the error of *done* as never retrieved. A caller that awaits it still gets it."""
     if not done.cancelled():
         done.exception()

@@ -592,12 +592,15 @@ def _recover_from_an_incomplete_copy(rng, root, *, has_ends):
     assert readers.verify(bucket)["verdict"] == "OK"
 
 
-def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None):
-    """The snapshot has topic `t`, which the source then creates again. The source has expired the new records."""
-    case = Case(rng, root)
+def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None, is_damaged=False):
+    """The snapshot has topic `t`, which the source then creates again. The source has expired the new records.
+
+    If *is_damaged*, the bucket has lost the first topic's last segment, so the snapshot has its only copy.
+    """
+    case = Case(rng, root, settings={"defaults.local.retention.ms": 3_600_000})
     node = case.mirror
     case.produce("abcde")
-    case.wait_for_mirror()
+    old_id = case.wait_for_mirror()["topic_id"]
     node.stop()
     snapshot = Snapshot(getattr(node, directory) if directory else node.data.parent)
     case.start()
@@ -609,6 +612,14 @@ def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None):
     new_id = case.wait_for_mirror()["topic_id"]
     node.stop()
     case.cluster.delete_records(case.partition, 2)
+    lost = []
+    if is_damaged:
+        last_key = max(key for key in case.bucket.keys(".log") if old_id in key)
+        lost.append(case.bucket.read_log(last_key))
+        for entry in case.ledger.read_segment(last_key):
+            entry.damaged_by = "a deleted object"
+        case.ledger.damaged_objects.add(last_key)
+        case.bucket.store.delete([last_key])
     snapshot.restore()
     if flags is None:
         node.start_mirror()
@@ -618,8 +629,10 @@ def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None):
     kernel.sleep(30)
     status = node.command("status")[1]
     (row,) = (row for row in status["partitions"] if row["topic"] == "t")
-    assert (row["topic_id"], row["log_start"], row["log_end"], status["problems"]) == (new_id, 0, 3, [])
+    assert (row["topic_id"], row["log_start"], row["log_end"]) == (new_id, 0, 3)
+    assert is_damaged or status["problems"] == []
     assert [record.key for record in kafka_client.fetch_committed(node, "t", 0, 0)[0]][:1] == [b"x"]
+    assert [path.read_bytes() for path in (node.state / "set-aside").glob("t-0/*.log.*")] == lost
 
 
 def mirror_does_not_know_a_new_partition(rng, root):
@@ -712,6 +725,8 @@ CASES = {
     "mirror_recovers_from_an_incomplete_copy_without_ends": partial(_recover_from_an_incomplete_copy, has_ends=False),
     "mirror_host_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory=None),
     "mirror_data_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="data"),
+    "mirror_data_has_the_only_copy": partial(_roll_back_across_a_new_topic, directory="data", is_damaged=True),
+    "mirror_host_has_the_only_copy": partial(_roll_back_across_a_new_topic, directory=None, is_damaged=True),
     "mirror_state_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="state"),
     "promoted_host_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory=None, flags=["--promote"]),
     "mirror_loses_an_abort_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=False),

@@ -48,6 +48,7 @@ _FULL_CASES = (
     "watch_purge_has_another_reader",
     "watch_purge_may_be_retention",
     "mirror_data_has_an_earlier_topic",
+    "mirror_host_has_the_only_copy",
     "mirror_state_has_an_earlier_topic",
     "mirror_short_gap_reaches_the_remote_status",
     "pending_claim_that_skips_epochs_is_delayed",

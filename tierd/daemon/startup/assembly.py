@@ -66,6 +66,7 @@ from tierd.tiering.model.host_state import HostState
 from tierd.tiering.model.mirror_options import mirror_options
 from tierd.tiering.model.options import OpenRequest, OtherOwnerPolicy, Role, TiererOptions
 from tierd.tiering.model.watch_options import watch_options
+from tierd.tiering.startup.retired_logs import find_sole_copies_without_catalog
 from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
 
 log = logging.getLogger(__name__)
@@ -171,9 +172,13 @@ class LocalStorage:
         """Do what must precede loading the partitions: that needs one id per name, and creates missing directories."""
         remote = self.settings.remote
         open_remote = None if remote.url is None else partial(open_bucket, remote.url, remote, self.disk, self.clock)
-        lookup = partial(find_deletion, self.settings.state_dir / CATALOG, open_remote)
         delete_replaced_topics(
-            self.registry, self.directories, lookup, partial(is_retired, open_remote), self.clock.now_ms()
+            self.registry,
+            self.directories,
+            partial(find_deletion, self.settings.state_dir / CATALOG, open_remote),
+            partial(is_retired, open_remote),
+            partial(find_sole_copies_without_catalog, open_remote, self.clock),
+            self.clock.now_ms(),
         )
         self.log_bounds.add_missing_directories(self.directories)
 

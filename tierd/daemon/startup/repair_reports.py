@@ -21,7 +21,7 @@ _NOTES = {
     RepairKind.DELETE_TOPIC: "this host was outdated: repeated the deletion of {}",
     RepairKind.RETIRE_TOPIC: "this host was outdated: removed an ended history of {}, which stays in the bucket",
     RepairKind.KEEP_RETIRED_RECORDS: (
-        "the bucket lacks an intact copy of records in an ended history of {}: the disk's copy is in set-aside/"
+        "found no intact remote copy of records in an ended history of {}: the disk's copy is in set-aside/"
     ),
     RepairKind.RESTORE_TOPIC: "this host was outdated: restored {} from the bucket",
     RepairKind.RESTORE_PARTITIONS: "this host was outdated: restored partitions of {} from the bucket",

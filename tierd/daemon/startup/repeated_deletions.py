@@ -14,6 +14,7 @@ from tierd.storage.format.file_names import log_file
 from tierd.storage.log.log import Log
 from tierd.storage.log.remote_seed import quarantine_from
 from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.view import PartitionView
 from tierd.tiering.model.erasure import ErasedPartition, Erasure
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
@@ -39,9 +40,13 @@ def keep_retired_records(partitions: PartitionManager, repairs: Iterable[Repair]
 
 
 def _quarantine_from(partitions: PartitionManager, local_log: Log, offset: int) -> None:
-    """Copy the batches from *offset* on. Earlier ones may have been deleted on request, or erased."""
     directory = partitions.data_dirs.of(local_log).directory
     assert directory is not None
+    _quarantine_batches(directory, local_log, offset)
+
+
+def _quarantine_batches(directory: LogDirectory, local_log: Log, offset: int) -> None:
+    """Copy the batches from *offset* on. Earlier ones may have been deleted on request, or erased."""
     for segment in filter(None, (*local_log.closed(), local_log.active_view())):
         if segment.next_base > offset:
             path = local_log.directory / log_file(segment.base)
@@ -70,12 +75,14 @@ def delete_replaced_topics(
     directories: Sequence[LogDirectory],
     find_deletion: Callable[[str, Uuid], int | None],
     is_retired: Callable[[str, Uuid], bool],
+    find_sole_copies: Callable[[Sequence[PartitionView]], Sequence[Repair]],
     now_ms: int,
 ) -> None:
     """Where a name has several ids in the registry and the directories, mark those with a tombstone as deleted, and
     remove those that a mirror has retired.
 
-    *find_deletion* returns the time in a topic's tombstone. Blocking; any thread.
+    *find_deletion* returns the time in a topic's tombstone. *find_sole_copies* returns what to quarantine of a retired
+    topic's logs. Blocking; any thread.
     """
     rows = {row.id: row for row in registry.topics()}
     deleted = {row.id for row in registry.deleted()}
@@ -83,12 +90,12 @@ def delete_replaced_topics(
     for directory in directories:
         for name, local_log in directory.logs.items():
             ids.setdefault(name.topic, set()).add(local_log.topic_id)
-    repairs = []
+    repairs: list[Repair] = []
     for topic, candidates in ids.items():
         for topic_id in sorted(candidates - deleted) if len(candidates - deleted) > 1 else ():
             if (deleted_ms := find_deletion(topic, topic_id)) is None:
                 if topic_id in SavedState(registry).retired - rows.keys() or is_retired(topic, topic_id):
-                    _remove_retired(registry, directories, topic_id)
+                    repairs += _remove_retired(registry, directories, topic_id, find_sole_copies)
                     repairs.append(Repair(RepairKind.RETIRE_TOPIC, topic, topic_id))
                 continue
             if topic_id in rows:
@@ -99,8 +106,22 @@ def delete_replaced_topics(
     report_repairs(RepairLog(registry), repairs, now_ms)
 
 
-def _remove_retired(registry: Registry, directories: Sequence[LogDirectory], topic_id: Uuid) -> None:
+def _remove_retired(
+    registry: Registry,
+    directories: Sequence[LogDirectory],
+    topic_id: Uuid,
+    find_sole_copies: Callable[[Sequence[PartitionView]], Sequence[Repair]],
+) -> list[Repair]:
+    """Remove the topic and its logs. Return the repairs that have quarantined records."""
+    kept: list[Repair] = []
     for directory in directories:
-        for name in [name for name, local_log in directory.logs.items() if local_log.topic_id == topic_id]:
-            directory.remove(name)
+        logs = {name.partition: found for name, found in directory.logs.items() if found.topic_id == topic_id}
+        if not logs:
+            continue
+        for repair in find_sole_copies([local_log.view() for local_log in logs.values()]):
+            _quarantine_batches(directory, logs[repair.part.partition], repair.start)
+            kept.append(repair)
+        for local_log in logs.values():
+            directory.remove(local_log.name)
     registry.remove(topic_id)
+    return kept

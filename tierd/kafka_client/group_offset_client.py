@@ -12,10 +12,12 @@ import ctypes
 import json
 import logging
 import os
+import select
 import signal
 import socket
 import subprocess
 import sys
+import threading
 import weakref
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -183,6 +185,14 @@ def _discard_native_output() -> None:
         os.dup2(null.fileno(), native_stderr)
 
 
+def _exit_with_parent() -> None:
+    """Exit once the parent's socket is closed. librdkafka can block forever in a request, or when it is destroyed."""
+    hangup = select.poll()
+    hangup.register(sys.stdin.fileno(), select.POLLRDHUP)
+    hangup.poll()
+    os._exit(0)
+
+
 def _serve() -> None:
     # A core dump would contain the Kafka credentials. RLIMIT_CORE does not apply to one that is piped to a program.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
@@ -190,6 +200,7 @@ def _serve() -> None:
     logging.disable()  # the parent logs the same warnings about certificates, in the configured format
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the parent handles them
         signal.signal(number, signal.SIG_IGN)
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     with socket.socket(fileno=0) as parent, suppress(ConnectionError), parent.makefile("rb") as lines:
         messages = (json.loads(line) for line in lines if line.endswith(b"\n"))
         if (first := next(messages, None)) is not None:

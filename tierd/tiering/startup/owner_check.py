@@ -132,7 +132,7 @@ def _explain_refusal(
     if request.lost_host:
         return WrongStartOptions(
             f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: remove the state "
-            "directory to start over. To continue it once that host is stopped",
+            "directory to start over. To continue it once that daemon is stopped",
             _choose_recovery_flags(bucket, server_ms),
         )
     if request.role is Role.IMPORT:
@@ -155,12 +155,12 @@ def foreign_claim_error(
     if is_same_directory:
         return WrongStartOptions(
             f"{bucket.url} is claimed by this data directory, but its host has changed: {newest.describe()}; keep "
-            "that host's name (or its /etc/machine-id, if it had one). To continue here once that tierd is stopped",
+            "that host's name (or its /etc/machine-id, if it had one). To continue here once that daemon is stopped",
             flags,
         )
     problem = f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one"
     if not has_partitions:
-        return WrongStartOptions(f"{problem}. If that host is stopped and its disks are lost", flags)
+        return WrongStartOptions(f"{problem}. If that daemon is stopped and its disks are lost", flags)
     return WrongStartOptions(
         f"{problem} (renaming a data directory within its file system keeps its identity). If this directory was "
         "restored without --keep-ids, use a new prefix in --remote. To take over the archive, after which the other "
@@ -179,7 +179,7 @@ def refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], 
     if idle_ms < ALIVE_MS:
         raise WrongStartOptions(
             f"{bucket.url} was written to {max(0, idle_ms) // 1000} s ago and is claimed by {newest.describe()}. Stop "
-            f"that host and try again in {ALIVE_MS // 60_000} minutes. If you know that it is lost",
+            f"that daemon and try again in {ALIVE_MS // 60_000} minutes. If you know that it is lost",
             ["--recover", "--take-over"],
         )
 

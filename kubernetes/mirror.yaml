@@ -48,7 +48,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: tierd
-          image: registry.example.com/tierd:0.3.0
+          image: registry.example.com/tierd:0.4.0
           args: [serve]
           env:
             - {name: TIERD_MODE, value: mirror}

@@ -7,7 +7,7 @@ from tierd import moved_names
 if TYPE_CHECKING:
     from tierd.api import open_archive as open_archive
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 moved_names.install()
 

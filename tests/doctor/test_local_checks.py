@@ -16,6 +16,7 @@ import pytest
 from kit.fault_injection.mounts import small_disk
 from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor
+from kit.ports import free_ports
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.control_client import Reply
 from tierd.config.load import CommandLineOptions, load
@@ -48,6 +49,13 @@ def make(path, owner, mode=0o755):
 
 def own_mode(home):
     return "--data", home / "data", "--remote", f"file:{home / 'bucket'}"
+
+
+def init(capsys, home, user):
+    """Write an installation with free ports, because the default ones may be in use on this host."""
+    listen, http = (f"127.0.0.1:{port}" for port in free_ports(2))
+    ports = "--listen", listen, "--set", f"http.address={http}"
+    assert tierd(capsys, "init", "--dir", home / "etc", "--user", user, *own_mode(home), *ports).code == 0
 
 
 def test_first_run_prints_a_line_per_check_and_creates_nothing(capsys, home):
@@ -198,7 +206,7 @@ def test_state_directory_of_the_unit_need_not_exist(capsys, install_unit):
 def test_installation_written_by_init_passes(capsys, home):
     for name in ("data", "data.tierd", "bucket"):
         make(home / name, USER)
-    assert tierd(capsys, "init", "--dir", home / "etc", "--user", str(USER), *own_mode(home)).code == 0
+    init(capsys, home, str(USER))
     config = home / "etc" / "tierd.toml"
     os.chown(config, 0, USER)
     found = doctor(capsys, "-c", config)
@@ -209,7 +217,7 @@ def test_installation_written_by_init_passes(capsys, home):
 
 
 def test_unit_that_is_not_installed_and_has_no_user_yet_is_ignored(capsys, home):
-    assert tierd(capsys, "init", "--dir", home / "etc", "--user", "no-such-user", *own_mode(home)).code == 0
+    init(capsys, home, "no-such-user")
     found = doctor(capsys, "-c", home / "etc" / "tierd.toml")
     assert set(found.problems.values()) <= {"warn"}
     assert "tierd.service is not installed" in found.text("service user")

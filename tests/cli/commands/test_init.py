@@ -302,6 +302,18 @@ def test_unit_only_describes_the_existing_configuration_and_changes_nothing_else
     assert [path.name for path in tmp_path.iterdir()] == ["etc"]
 
 
+def test_second_init_advises_only_what_works(init, tmp_path):
+    assert init("--data", "a").code == 0
+    again = init("--data", "a")
+    assert (again.code, "--unit-only" in again.err, "the existing service" in again.err) == (2, False, True)
+    (tmp_path / "etc" / "tierd.service").unlink()
+    assert "--unit-only" in init("--data", "a").err
+    assert init("--unit-only").code == 0
+    for name in ("tierd.toml", "tierd.env"):
+        (tmp_path / "etc" / name).unlink()
+    assert "tierd.service: remove it first" in init("--data", "a").err
+
+
 def test_unit_only_needs_a_configuration(init, tmp_path):
     result = init("--unit-only")
     assert (result.code, "tierd.toml" in result.err, list(tmp_path.iterdir())) == (2, True, [])

@@ -11,7 +11,7 @@ from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import printable
 from tierd.cli.commands.init.files import create_installation
-from tierd.cli.commands.init.plan import make_plan, make_unit_plan
+from tierd.cli.commands.init.plan import Plan, make_plan, make_unit_plan
 from tierd.cli.commands.init.program import find_program
 from tierd.cli.commands.init.steps import remaining_steps
 from tierd.cli.common.options import (
@@ -84,7 +84,7 @@ def init(user: str | None, directory: Path | None, unit_only: bool, dry_run: boo
     else:
         raise UsageError("--unit-only takes the settings from the configuration file: pass only --dir or --user")
     if existing := [str(file.path) for file in plan.files if os.path.lexists(file.path)]:
-        remedy = "remove it first" if unit_only else "pass --dir DIR, or --unit-only to keep the configuration"
+        remedy = _advise_on_existing_files(plan)
         raise UsageError(f"nothing was written, because init never overwrites {', '.join(existing)}: {remedy}")
     directories = [] if plan.owner is None else plan.list_missing_directories()
     if not dry_run:
@@ -113,3 +113,11 @@ def _print_report(document: dict[str, Any]) -> None:
     click.echo("\nRemaining steps:")
     for number, step in enumerate(document["steps"], 1):
         click.echo("\n".join(["", f"# {number}. {step['description']}", *step["commands"]]))
+
+
+def _advise_on_existing_files(plan: Plan) -> str:
+    if not any(os.path.lexists(file.path) for file in plan.config_files):
+        return "remove it first"
+    if not os.path.lexists(plan.unit_file.path):
+        return "pass --dir DIR, or --unit-only to keep the configuration"
+    return "pass --dir DIR, or enable and start the existing service"

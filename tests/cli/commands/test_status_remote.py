@@ -66,6 +66,11 @@ def write_bucket(root: Path, *reports: NodeReport, cluster: str | None = "c1") -
     return f"file:{root}"
 
 
+def test_bucket_without_reports_is_not_taken_for_one_of_watch_mode(capsys, tmp_path):
+    url = write_bucket(tmp_path, cluster=None)
+    assert tierd(capsys, "status", "--remote", url).out.startswith(f"{url}: no mirror or watch mode node\n")
+
+
 def test_all_nodes_are_shown_without_writing(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     now_ms = SystemClock().now_ms()
     url = write_bucket(

@@ -104,7 +104,8 @@ def print_remote_status(document: Mapping[str, Any]) -> None:
     nodes, cluster = len(document["fleet"]) + len(document["unreadable_nodes"]), document["kafka_cluster"]
     source = "" if cluster is None else f" of Kafka cluster {printable(cluster)}"
     kind = "mirror" if any(node["mirror"] for node in document["fleet"]) else "watch mode node"
-    click.echo(f"{document['url']}: {counted(nodes, kind)}{source}")
+    writers = counted(nodes, kind) if nodes else "no mirror or watch mode node"
+    click.echo(f"{document['url']}: {writers}{source}")
     recovery = add_wal_details(describe_recovery(document["recovery_point"]), document["wal"])
     for line in format_recovery(recovery):
         click.echo(line)

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _STATUS_INTERVAL_S = 5.0
+_AFTER_RECOVERY = "later starts need no --recover or --lost; if tierd is a service, press Ctrl-C and start the service"
 _STDERR = 2
 _SWITCH_INTERVAL_S = 0.0005
 """After each system call, the event loop may wait this long for a thread that encodes a checkpoint or a response."""
@@ -198,6 +199,8 @@ class _Daemon:
                 "ready",
                 extra={"listening": f"{address[0]}:{address[1]}", "advertised": f"{advertised[0]}:{advertised[1]}"},
             )
+            if self._storage.flags.recover or self._storage.flags.lost:
+                log.info(_AFTER_RECOVERY)
             print(f"tierd ready on {address[0]}:{address[1]}", flush=True)
             self._notifier.ready(monitor.summary())
             await self._until_stopped(broker, tierer, monitor, reloader, erase, clock_monitor)

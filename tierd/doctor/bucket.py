@@ -160,7 +160,7 @@ def check_owner(bucket: Bucket, state: StoredState, *, cluster_id: str | None, h
             else:
                 require_source_cluster(bucket.url, found.kafka_cluster or cluster_id, cluster_id)
     except StartRefused as error:
-        return failed(str(error), "correct remote.url; each installation needs a prefix of its own")
+        return failed(str(error), "if this is another installation's archive, correct remote.url")
     if found is not None:
         owner = "belongs to this installation" if mode_of(settings).writes_bucket else "can be served"
         return passed(f"archive {found.archive_id} in {bucket.url} {owner}")

@@ -13,9 +13,13 @@ from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.archive.inventory.wal_status import add_logged_ends, build_stopped_row, list_tail_problems, read_current_tail
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.broker.partitions.registry import Registry
 from tierd.config.model import Settings
 from tierd.config.modes import Mode, describe_mode
+from tierd.config.state_files import REGISTRY
+from tierd.daemon import registry_state
 from tierd.daemon.remote_binding import with_stored_remote
+from tierd.remote.metadata.archive_id import read_archive
 from tierd.status.document import TIERER_WAIT_S, StatusDocument
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
 from tierd.status.recovery_problem import find_recovery_problem
@@ -32,12 +36,33 @@ def add_bucket_status(document: StatusDocument, settings: Settings, clock: Clock
     def add_deleted_records(inventory: BucketInventory) -> None:
         document["deleted_records"] = list(map(asdict, list_from_scan(inventory)))
 
-    recovery = read_offline_recovery(settings, describe_mode(document["mode"]), clock, add_deleted_records)
+    mode = describe_mode(document["mode"])
+    recovery = read_offline_recovery(settings, mode, clock, add_deleted_records)
+    if recovery.state is RecoveryState.PER_PARTITION and not document["partitions"]:
+        recovery = _check_empty_directory(settings, clock) or recovery
     document["recovery_point"] = recovery.row(clock.now_ms())
-    is_judged = describe_mode(document["mode"]).has_source and recovery.state is not RecoveryState.UNKNOWN
+    is_judged = mode.has_source and recovery.state is not RecoveryState.UNKNOWN
     if is_judged and (problem := find_recovery_problem(recovery, clock.now_ms())) is not None:
         document["problems"].append(problem.row())
     add_wal_status(document, settings, clock)
+
+
+def _check_empty_directory(settings: Settings, clock: Clock) -> RecoveryStatus | None:
+    """Own mode's recovery point follows from its directories, unless they are new and the bucket has an archive."""
+    settings = with_stored_remote(settings)
+    with Registry.open_read_only(settings.state_dir / REGISTRY) as registry:
+        knows_archive = registry is not None and registry_state.archive_id(registry) is not None
+    if knows_archive or settings.remote.url is None:
+        return None
+    try:
+        with open_with_deadline(settings, settings.remote.url, clock) as inventory:
+            archive = read_archive(inventory.bucket.store, inventory.bucket.keys)
+    except TierdError as error:
+        return RecoveryStatus(state=RecoveryState.UNKNOWN, error=str(error))
+    if archive is None:
+        return None
+    reason = f"{inventory.bucket.url} holds an archive, but the data directory is empty; run `tierd doctor`"
+    return RecoveryStatus(state=RecoveryState.UNKNOWN, error=reason)
 
 
 def add_wal_status(document: StatusDocument, settings: Settings, clock: Clock) -> None:

@@ -161,7 +161,7 @@ def check_tools(host):
     host.run("mv /var/tmp/*.log $(cat /tmp/path); tierd verify --deep --heal")
 
 
-def test_package_takes_over_a_pip_installation(host):
+def test_package_takes_over_a_pip_installation_and_returns_it(host):
     host.run("cp -r old /tmp/source; apt install python3-venv; python3 -m venv /opt/tierd")
     host.run("/opt/tierd/bin/pip install -c constraints.txt .", "/tmp/source")
     host.run("ln -s /opt/tierd/bin/tierd /usr/local/bin/tierd")
@@ -175,10 +175,18 @@ def test_package_takes_over_a_pip_installation(host):
     assert "to switch to the package" in host.run("apt install ./tierd_*.deb 2>&1")
     status = host.follow("operate/upgrading.md", "Switching from pip to the package")
     assert status.startswith(f"OK: tierd {__version__}")
+    host.run(f"seq {2 * RECORDS + 1} {3 * RECORDS} | kcat -P -b {host.address} -t orders; tierd copy --wait --roll")
+    host.run(f"tierd evict; seq {3 * RECORDS + 1} {4 * RECORDS} | kcat -P -b {host.address} -t orders")
+
+    assert host.follow("operate/upgrading.md", "Downgrading").startswith("OK: tierd 0.3.0")
+    assert host.consume() == list(range(1, 4 * RECORDS + 1))
+    host.run("tierd verify --deep; apt install ./tierd_*.deb")
+
+    assert host.follow("operate/upgrading.md", "Switching from pip to the package").startswith("OK")
     host.run("rm -r /opt/tierd /etc/tierd/old.service; systemctl restart tierd; tierd verify --deep")
     assert host.service("FragmentPath") == "/lib/systemd/system/tierd.service"
     assert host.service("UnitFileState") == "enabled"
-    assert host.consume() == list(range(1, 2 * RECORDS + 1))
+    assert host.consume() == list(range(1, 4 * RECORDS + 1))
 
 
 @pytest.mark.kafka

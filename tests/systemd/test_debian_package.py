@@ -178,7 +178,8 @@ def test_package_takes_over_a_pip_installation_and_returns_it(host):
     host.run(f"seq {2 * RECORDS + 1} {3 * RECORDS} | kcat -P -b {host.address} -t orders; tierd copy --wait --roll")
     host.run(f"tierd evict; seq {3 * RECORDS + 1} {4 * RECORDS} | kcat -P -b {host.address} -t orders")
 
-    assert host.follow("operate/upgrading.md", "Downgrading").startswith("OK: tierd 0.3.0")
+    status = host.follow("operate/upgrading.md", "Switching from the package back to pip")
+    assert status.startswith("OK: tierd 0.3.0")
     assert host.consume() == list(range(1, 4 * RECORDS + 1))
     host.run("tierd verify --deep; apt install ./tierd_*.deb")
 

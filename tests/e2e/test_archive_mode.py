@@ -1,5 +1,6 @@
 """`tierd archive` serves real clients from a bucket that tierd filled with Kafka's files."""
 
+import json
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -11,7 +12,9 @@ import pytest
 
 from kit.checkers.kafka_responses import check
 from kit.golden import golden
+from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import BucketFixture, in_folder
+from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.servers.archive_daemon import ArchiveDaemon, tree
 from kit.servers.daemon import running
@@ -129,3 +132,18 @@ def test_producer_is_rejected(archived: Archived) -> None:
     (error,) = errors
     assert error is not None
     assert error.code() == confluent_kafka.KafkaError.TOPIC_AUTHORIZATION_FAILED
+
+
+def test_stopped_daemon_without_topics_is_not_taken_for_a_lost_host(tmp_path, capsys):
+    remote = f"file:{tmp_path / 'bucket'}"
+    with running(tmp_path / "data", remote) as owner:
+        daemon = ArchiveDaemon(tmp_path / "archive", remote, tmp_path / "archive-state")
+        try:
+            assert daemon.start().stop() == 0
+        finally:
+            daemon.kill()
+        daemon_ops.fill(owner, "orders", 1)
+        daemon_ops.copy(owner, roll=True)
+
+    status = json.loads(tierd(capsys, "status", *daemon.location_args, "--json").out)
+    assert (status["partitions"], status["recovery_point"]["state"]) == ([], "per partition")

@@ -37,9 +37,10 @@ def add_bucket_status(document: StatusDocument, settings: Settings, clock: Clock
         document["deleted_records"] = list(map(asdict, list_from_scan(inventory)))
 
     mode = describe_mode(document["mode"])
-    recovery = read_offline_recovery(settings, mode, clock, add_deleted_records)
-    if recovery.state is RecoveryState.PER_PARTITION and not document["partitions"]:
-        recovery = _check_empty_directory(settings, clock) or recovery
+    if mode.accepts_writes:
+        recovery = _read_own_recovery(settings, clock, has_partitions=bool(document["partitions"]))
+    else:
+        recovery = read_offline_recovery(settings, mode, clock, add_deleted_records)
     document["recovery_point"] = recovery.row(clock.now_ms())
     is_judged = mode.has_source and recovery.state is not RecoveryState.UNKNOWN
     if is_judged and (problem := find_recovery_problem(recovery, clock.now_ms())) is not None:
@@ -47,22 +48,27 @@ def add_bucket_status(document: StatusDocument, settings: Settings, clock: Clock
     add_wal_status(document, settings, clock)
 
 
-def _check_empty_directory(settings: Settings, clock: Clock) -> RecoveryStatus | None:
+def _read_own_recovery(settings: Settings, clock: Clock, *, has_partitions: bool) -> RecoveryStatus:
     """Own mode's recovery point follows from its directories, unless they are new and the bucket has an archive."""
     settings = with_stored_remote(settings)
-    with Registry.open_read_only(settings.state_dir / REGISTRY) as registry:
-        knows_archive = registry is not None and registry_state.archive_id(registry) is not None
-    if knows_archive or settings.remote.url is None:
-        return None
+    if settings.remote.url is None:
+        return RecoveryStatus(state=RecoveryState.EMPTY)
+    if has_partitions or _has_archive_id(settings):
+        return RecoveryStatus(state=RecoveryState.PER_PARTITION)
     try:
         with open_with_deadline(settings, settings.remote.url, clock) as inventory:
             archive = read_archive(inventory.bucket.store, inventory.bucket.keys)
     except TierdError as error:
         return RecoveryStatus(state=RecoveryState.UNKNOWN, error=str(error))
     if archive is None:
-        return None
+        return RecoveryStatus(state=RecoveryState.PER_PARTITION)
     reason = f"{inventory.bucket.url} holds an archive, but the data directory is empty; run `tierd doctor`"
     return RecoveryStatus(state=RecoveryState.UNKNOWN, error=reason)
+
+
+def _has_archive_id(settings: Settings) -> bool:
+    with Registry.open_read_only(settings.state_dir / REGISTRY) as registry:
+        return registry is not None and registry_state.archive_id(registry) is not None
 
 
 def add_wal_status(document: StatusDocument, settings: Settings, clock: Clock) -> None:
@@ -87,10 +93,8 @@ def add_wal_status(document: StatusDocument, settings: Settings, clock: Clock) -
 def read_offline_recovery(
     settings: Settings, mode: Mode, clock: Clock, on_scan: _OnScan = lambda _: None
 ) -> RecoveryStatus:
-    """Blocks for a few seconds at most. The state is UNKNOWN if the bucket cannot be read."""
+    """For all but own mode. Blocks for a few seconds at most. The state is UNKNOWN if the bucket cannot be read."""
     settings = with_stored_remote(settings)
-    if mode.accepts_writes:
-        return RecoveryStatus(state=RecoveryState.EMPTY if settings.remote.url is None else RecoveryState.PER_PARTITION)
     if settings.remote.url is None:
         return RecoveryStatus(state=RecoveryState.UNKNOWN, error="no bucket is given; use --config or --remote")
     try:

@@ -199,7 +199,7 @@ class _Daemon:
                 "ready",
                 extra={"listening": f"{address[0]}:{address[1]}", "advertised": f"{advertised[0]}:{advertised[1]}"},
             )
-            if self._storage.flags.recover or self._storage.flags.lost:
+            if self._storage.flags.is_recovery:
                 log.info(_AFTER_RECOVERY)
             print(f"tierd ready on {address[0]}:{address[1]}", flush=True)
             self._notifier.ready(monitor.summary())

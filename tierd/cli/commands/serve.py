@@ -117,7 +117,7 @@ def load_and_configure_logging(options: CommandLineOptions) -> SettingsReport:
 def run_until_stopped(report: SettingsReport, options: CommandLineOptions, flags: StartFlags = NO_FLAGS) -> int:
     """Log a summary of the settings, run the daemon, and return its exit code. A reload reads *options* again."""
     settings = report.require_settings()
-    act_as_daemon_user(settings, options.config, is_recovery=flags.recover or bool(flags.lost))
+    act_as_daemon_user(settings, options.config, is_recovery=flags.is_recovery)
     for line in explain(settings):
         log.info("%s", line)
     if variables := list_variables(report.sources.values()):

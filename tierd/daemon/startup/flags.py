@@ -19,5 +19,10 @@ class StartFlags:
     other_options: tuple[str, ...] = ()
     """The words of the command line that the next startup needs too."""
 
+    @property
+    def is_recovery(self) -> bool:
+        """Whether the start replaces a lost host or lost data directories."""
+        return self.recover or bool(self.lost)
+
 
 NO_FLAGS = StartFlags()

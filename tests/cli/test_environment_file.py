@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from kit.harnesses.cli import tierd
+from kit.marks import needs_root
 from tierd.cli.common.environment_file import MAX_BYTES, parse_environment_file, select_variables
 
 
@@ -52,7 +53,7 @@ def test_oversized_file_is_ignored(show, tmp_path, monkeypatch):
     assert "larger than the limit" in show().err
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs_root
 def test_file_of_another_user_is_ignored(show, tmp_path, monkeypatch):
     monkeypatch.delenv("INVOCATION_ID", raising=False)
     os.chown(tmp_path / "tierd.env", 4242, 4242)

@@ -15,13 +15,14 @@ from kit.builders.kafka_log_dirs import write_partition
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.harnesses.command_tree import commands_with_option
+from kit.marks import needs_root
 from kit.servers.daemon import running
 from tierd.cli.common import file_ownership
 from tierd.daemon import process_identity
 from tierd.remote.s3.credential_reloader import CredentialReloader
 
 USER = 4242
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = needs_root
 
 
 @pytest.fixture(autouse=True)

@@ -16,6 +16,7 @@ import pytest
 from kit.fault_injection.mounts import small_disk
 from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor
+from kit.marks import needs_root
 from kit.ports import free_ports
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.control_client import Reply
@@ -29,7 +30,6 @@ from tierd.doctor.runner import Runner
 from tierd.doctor.service import acting_as, find_service
 
 USER, OTHER = 4242, 4343
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_registry_is_read_without_writing(capsys, home):
     assert doctor(capsys, *own_mode(home)).problems["state"] == "fail"
 
 
-@as_root
+@needs_root
 def test_root_checks_access_as_the_owner_of_the_directories(capsys, home):
     assert "cannot create it" in doctor(capsys, *own_mode(home), "--user", str(USER)).text("ownership")
     for name in ("data", "data.tierd", "bucket", "data/orders-0"):
@@ -131,7 +131,7 @@ def test_root_checks_access_as_the_owner_of_the_directories(capsys, home):
     assert os.geteuid() == os.getegid() == 0
 
 
-@as_root
+@needs_root
 def test_other_user_is_not_advised_to_take_the_files_of_a_daemon_that_runs_as_root(home):
     state = make(home / "data.tierd", 0, 0o700)
     Registry.open(state / "registry.sqlite").close()
@@ -144,7 +144,7 @@ def test_other_user_is_not_advised_to_take_the_files_of_a_daemon_that_runs_as_ro
     assert find_service(settings, None, None).source == f"the owner of {state}/registry.sqlite"
 
 
-@as_root
+@needs_root
 def test_full_disk_fails(capsys, home):
     with small_disk(home / "disk", 8 * MIB) as disk:
         assert doctor(capsys, *own_mode(disk)).problems["free space"] == "fail"
@@ -177,7 +177,7 @@ def install_unit(home, monkeypatch):
     return install
 
 
-@as_root
+@needs_root
 def test_unit_gives_user_limit_and_environment_before_the_first_start(capsys, home, install_unit):
     data, environment = make(home / "lib", USER) / "data", home / "tierd.env"
     environment.write_text(f'# TIERD_MODE=watch\nTIERD_REMOTE_URL="file:{make(home / "bucket", USER)}"\n')
@@ -196,13 +196,13 @@ def test_unit_gives_user_limit_and_environment_before_the_first_start(capsys, ho
     assert (found.problems["service user"], found.problems["ownership"]) == ("fail", "unchecked")
 
 
-@as_root
+@needs_root
 def test_state_directory_of_the_unit_need_not_exist(capsys, install_unit):
     words = install_unit('data = "/var/lib/tierd-absent/data"', f"User={USER}", "StateDirectory=tierd-absent")
     assert "ownership" not in doctor(capsys, *words, "--dry-run").problems
 
 
-@as_root
+@needs_root
 def test_installation_written_by_init_passes(capsys, home):
     for name in ("data", "data.tierd", "bucket"):
         make(home / name, USER)
@@ -243,7 +243,7 @@ def watched(home, monkeypatch):
 
 
 @pytest.mark.slow
-@as_root
+@needs_root
 @pytest.mark.parametrize(
     ("directives", "expected"),
     [
@@ -266,7 +266,7 @@ def test_hard_links_are_tried_with_the_rights_of_the_service(capsys, home, insta
     assert doctor(capsys, *words, "--dry-run").problems["hard links"] == "unchecked"
 
 
-@as_root
+@needs_root
 def test_pins_on_another_file_system_fail_even_in_a_dry_run(capsys, home, install_unit, watched):
     with small_disk(home / "disk", MIB) as disk:
         found = doctor(capsys, *install_unit(watched), f"--set=watch.pin.dir={disk}/pins", "--dry-run")
@@ -292,7 +292,7 @@ def test_degraded_daemon_fails(capsys, home, monkeypatch):
     assert found.text("ports") == ""
 
 
-@as_root
+@needs_root
 def test_denied_state_directory_names_the_user_to_run_as(capsys, home):
     doctor(capsys, *own_mode(home))  # imports the modules, which the other user may be unable to read
     make(home / "data.tierd", USER, 0o700)
@@ -302,7 +302,7 @@ def test_denied_state_directory_names_the_user_to_run_as(capsys, home):
         assert f"-> run this command as user {USER}" in found.text(check)
 
 
-@as_root
+@needs_root
 def test_no_check_runs_while_an_abandoned_one_acts_as_another_user(capsys, home, monkeypatch):
     entered, released, futures = threading.Event(), threading.Event(), []
 

@@ -28,6 +28,7 @@ from kio.static.primitive import i32
 from kit.checkers.kafka_responses import KafkaConnection
 from kit.clients import traffic
 from kit.harnesses.daemon_ops import alter, bases, create, delete, http, until
+from kit.marks import needs_root
 from kit.servers.daemon import StartupFailed
 from kit.servers.kafka import START_S, Kafka, running
 from kit.servers.watch_daemon import WatchDaemon, as_another_user, watching
@@ -193,7 +194,7 @@ def test_segments_closed_before_an_unobserved_deletion_are_archived_as_unverifie
         os.kill(kafka.pid, signal.SIGCONT)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@needs_root
 @pytest.mark.parametrize(("pin", "capabilities"), [("descriptors", []), ("links", ["fowner"])])
 def test_separate_user_keeps_segments_past_kafka_retention(
     kafka: Kafka, tmp_path: Path, pin: str, capabilities: list[str]

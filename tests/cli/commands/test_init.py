@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import tierd
+from kit.marks import needs_root
 from kit.paths import REPOSITORY
 from tierd.cli.commands.init import command, plan, steps
 from tierd.cli.commands.init.program import find_program
@@ -236,7 +237,7 @@ def packaged_init(capsys, tmp_path, monkeypatch):
     return lambda *words: tierd(capsys, "init", *words)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs_root
 def test_root_gives_the_new_files_and_directories_to_the_service_user(packaged_init, tmp_path):
     words = ("--user", "nobody", "--remote", "file:srv/bucket", "--json")
     planned = packaged_init(*words, "--dry-run")

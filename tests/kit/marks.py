@@ -1,0 +1,7 @@
+"""Conditions under which tests are skipped."""
+
+import os
+
+import pytest
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -7,6 +7,7 @@ from tierd.config.allowed_values import with_allowed
 from tierd.config.cautions import find_retention_in_seconds
 from tierd.config.location_types import BucketUrl, FilePath, FilePaths
 from tierd.config.problems import SettingsDraft, without_credentials
+from tierd.config.removed_settings import REMOVED, describe_removed
 from tierd.config.setting_names import DATA_DIRS, describes_installation, find_field
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_patterns import find_table_name_error
@@ -35,7 +36,7 @@ class DraftWriter:
     def set_daemon_value(self, path: str, value: object) -> None:
         path = "data" if path == DATA_DIRS else path
         draft, field = self.draft, find_field(path)
-        if draft.is_full:
+        if draft.is_full or self._refuse_removed(path, path):
             return
         if field is None:
             draft.wrong(path, None, describe_unknown(path, value))
@@ -54,6 +55,12 @@ class DraftWriter:
         else:
             draft.daemon[path] = value
 
+    def _refuse_removed(self, path: str, name: str) -> bool:
+        """Return whether *name* is a removed setting, which is then left out."""
+        if name in REMOVED:
+            self.draft.refuse(path, None, describe_removed(name), source=self.source)
+        return name in REMOVED
+
     def _set_property(self, table: str, path: str, value: object) -> None:
         """Set one entry of a table with free-form names, such as `watch.client`."""
         values = self.draft.daemon.setdefault(table, {})
@@ -67,7 +74,7 @@ class DraftWriter:
     def set_topic_value(self, path: str, name: str, value: object, into: dict[str, str]) -> None:
         """Validate the topic setting *name* and store it in *into*. Messages call it *path*."""
         rule = BY_NAME.get(name)
-        if self.draft.is_full:
+        if self.draft.is_full or self._refuse_removed(path, name):
             return
         if rule is None:
             reason = describe_unknown_topic_setting(name, value)

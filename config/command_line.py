@@ -8,6 +8,7 @@ from pathlib import Path
 from tierd.config.assignments import DraftWriter
 from tierd.config.mode_defaults import find_source_table
 from tierd.config.problems import SettingsDraft
+from tierd.config.removed_settings import REMOVED
 from tierd.config.setting_names import find_field, holds_secret
 from tierd.config.topic_definitions import BY_NAME
 
@@ -88,7 +89,7 @@ def _read_set(writer: DraftWriter, text: str) -> None:
 
 def _set_topic(writer: DraftWriter, path: str, value: str) -> None:
     rest = path.removeprefix("topics.")
-    name = max((name for name in BY_NAME if rest.endswith(f".{name}")), key=len, default=None)
+    name = max((name for name in (*BY_NAME, *REMOVED) if rest.endswith(f".{name}")), key=len, default=None)
     if name is None:
         writer.draft.wrong(path, None, "expected topics.TOPIC.SETTING=VALUE")
         return

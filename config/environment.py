@@ -10,6 +10,7 @@ from pathlib import Path
 from tierd.config.assignments import DraftWriter
 from tierd.config.kafka_names import find_kafka_advice
 from tierd.config.problems import ENVIRONMENT, SettingsDraft
+from tierd.config.removed_settings import REMOVED
 from tierd.config.setting_names import CLIENT_TABLES, FIELDS, LISTENER_FIELDS, LISTENER_NAME
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.unknown_names import find_intended, find_typing_error
@@ -29,15 +30,12 @@ def _to_upper(path: str) -> str:
     return path.upper().replace(".", "_")
 
 
-_PATHS = {
-    name: path
-    for path in (*FIELDS, *BY_NAME)
-    for name in (
-        variable_name(path),
-        PREFIX + _to_upper(path),
-        *[PREFIX + _to_upper(f"defaults.{path}")] * (path in BY_NAME),
-    )
-}
+def _list_spellings(path: str) -> list[str]:
+    may_be_default = path not in FIELDS
+    return [variable_name(path), PREFIX + _to_upper(path), *[PREFIX + _to_upper(f"defaults.{path}")] * may_be_default]
+
+
+_PATHS = {name: path for path in (*FIELDS, *BY_NAME) for name in _list_spellings(path)}
 _LISTENER_SUFFIXES = sorted((path.removeprefix("listener") for path in LISTENER_FIELDS), key=len, reverse=True)
 
 
@@ -68,6 +66,8 @@ def list_setting_variables(variables: Mapping[str, str]) -> list[str]:
 def _find_path(name: str) -> str | None:
     if name in _PATHS:
         return _PATHS[name]
+    if removed := [path for path in REMOVED if name in _list_spellings(path)]:
+        return removed[0]
     for table in CLIENT_TABLES:
         if (key := name.removeprefix(f"{variable_name(table)}_")) != name:
             return f"{table}." + "_".join(part.replace("_", ".") for part in key.lower().split("__"))

@@ -23,7 +23,7 @@ from tierd.config.location_types import absolute
 from tierd.config.mode_defaults import apply_mode_defaults
 from tierd.config.mode_scope import find_ignored_settings
 from tierd.config.model import WATCH, Settings
-from tierd.config.problems import SettingProblem, SettingsDraft
+from tierd.config.problems import Refusal, SettingProblem, SettingsDraft
 from tierd.config.setting_names import LISTENER_NAME as LISTENER_NAME
 from tierd.config.toml_file import parse_file, read_tables
 from tierd.config.validation import find_conflicts
@@ -59,6 +59,8 @@ class SettingsReport:
     settings: Settings | None
     """None if they could not be loaded."""
     problems: tuple[SettingProblem, ...]
+    refusals: tuple[Refusal, ...] = ()
+    """They do not make `require_settings` fail."""
     warnings: tuple[str, ...]
     sources: Mapping[str, str]
     """The origin of each value that was given, by path."""
@@ -70,6 +72,10 @@ class SettingsReport:
         if self.settings is None or self.problems:
             raise SettingsError(list(self.problems))
         return self.settings
+
+    def reject_refusals(self) -> "SettingsReport":
+        """Return the report with the refusals among its problems, for a command that accepts or rejects settings."""
+        return replace(self, problems=(*self.problems, *(refusal.problem for refusal in self.refusals)))
 
 
 def load(options: CommandLineOptions, *, base: Path | None = None, need_data: bool = False) -> Settings:
@@ -167,9 +173,11 @@ def _validate(draft: SettingsDraft, as_of_ms: int | None, *, need_data: bool) ->
         for problem in find_conflicts(settings):
             draft.add_problem(problem)
         draft.warnings.extend(find_ignored_settings(settings, given))
+        settings = settings.model_copy(update={"refusals": tuple(draft.refusals)})
     return SettingsReport(
         settings=None if draft.problems else settings,
         problems=tuple(draft.problems),
+        refusals=tuple(draft.refusals),
         warnings=tuple(printable(line, 1000) for line in draft.warnings),
         sources=draft.sources,
     )

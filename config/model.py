@@ -19,6 +19,7 @@ from tierd.config.listeners import Endpoint, Listener
 from tierd.config.location_types import Address, BucketUrl, FilePath, FilePaths, HostPort, Secret
 from tierd.config.mirror import Mirror
 from tierd.config.prices import Prices
+from tierd.config.problems import Refusal
 from tierd.config.s3 import S3 as S3
 from tierd.config.section import Section, Setting
 from tierd.config.state_files import CONTROL_SOCKET
@@ -415,6 +416,8 @@ class Settings(Section):
     """The topic settings given with --set, as Kafka-format strings."""
     topics: Mapping[str, Mapping[str, str]] = {}
     """The settings in each `[topics."NAME"]`, by topic name or pattern, as Kafka-format strings."""
+    refusals: tuple[Refusal, ...] = ()
+    """The settings that were given, but are unsafe or removed. The other fields have their safe replacements."""
     is_disk_slow_default: bool = False
     """Whether `disk_slow_bytes` was derived. It then applies only while uploads do not keep up."""
     as_of_ms: int | None = None

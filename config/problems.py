@@ -37,6 +37,25 @@ class SettingProblem:
         return f"{printable(setting, _MAX_CHARS)}{origin}: {printable(self.reason, 2 * _MAX_CHARS)}"
 
 
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """A setting that is well formed, but unsafe or removed. This is the only way in which tierd refuses one.
+
+    `config check`, `doctor` and `init` fail on it as on any `SettingProblem`. A daemon must not stop archiving because
+    of it: it turns off only what is unsafe, and reports a problem of the kind `setting`. Whoever creates a refusal
+    also turns that off, so the `Settings` that carry it are always safe to use.
+    """
+
+    problem: SettingProblem
+    effect: str | None = None
+    """What a daemon turns off until its next start, or None if it only ignores the setting."""
+
+    @property
+    def detail(self) -> str:
+        """The text of the daemon's problem."""
+        return f"{self.problem}; until then, {self.effect}" if self.effect else str(self.problem)
+
+
 def with_variable(problem: SettingProblem, sources: Mapping[str, str]) -> SettingProblem:
     """Name the environment variables that gave the setting or, for a table, the settings that the reason mentions."""
     paths = [problem.path]
@@ -80,6 +99,7 @@ class SettingsDraft:
     environment_defaults: dict[str, str] = field(default_factory=dict)
     sources: dict[str, str] = field(default_factory=dict)
     """The origin of each value that was given, by path."""
+    refusals: list[Refusal] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     is_incomplete: bool = False
     """Whether the file could not be read to its end."""
@@ -87,6 +107,12 @@ class SettingsDraft:
     def wrong(self, path: str, given: object, reason: str) -> None:
         """Record that the setting at *path* is invalid. If *given* is None, the message omits the value."""
         self.add_problem(SettingProblem(path, None if given is None else quote_value(given), reason))
+
+    def refuse(self, path: str, given: object, reason: str, effect: str | None = None, *, source: str) -> None:
+        """Like `wrong`, for a setting with which a daemon still starts. The caller turns off what is unsafe."""
+        if len(self.refusals) < _MAX_PROBLEMS:
+            problem = SettingProblem(path, None if given is None else quote_value(given), reason)
+            self.refusals.append(Refusal(with_variable(problem, {path: source}), effect))
 
     def add_problem(self, problem: SettingProblem) -> None:
         if not self.is_full:

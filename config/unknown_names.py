@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from difflib import SequenceMatcher, get_close_matches
 
 from tierd.config.kafka_names import EQUIVALENTS, describe_equivalent, find_kafka_advice
+from tierd.config.removed_settings import REMOVED, describe_removed
 from tierd.config.setting_names import FIELDS, find_field, find_table
 from tierd.config.topic_definitions import BY_NAME
 
@@ -63,6 +64,8 @@ def find_intended(name: str) -> str | None:
 
 
 def _describe(name: str, value: object, *, in_topic_table: bool) -> str:
+    if name in REMOVED:
+        return describe_removed(name)
     dotted = _to_dotted(name)
     intended = _find_known(dotted)
     if intended is None:

@@ -24,6 +24,7 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.quotas.throttling import RequestThrottler
 from tierd.config.model import Settings
+from tierd.config.problems import Refusal
 from tierd.status.document import BrokerStatus
 from tierd.status.wal import WalStatus
 
@@ -68,6 +69,8 @@ class Broker:
         self.source: SourceMonitor | None = None
         self.kafka_login: LoginState | None = None
         """In mirror mode, the daemon sets it before the broker starts."""
+        self.reloaded_refusals = settings.refusals
+        """The refusals of the settings as they were last loaded. The daemon sets them at each reload."""
         self.serve_options: tuple[str, ...] = ()
         """The words with which `tierd serve` starts this daemon again. The daemon sets them."""
         self.on_directory_failed: Callable[[], None] = lambda: None
@@ -109,6 +112,12 @@ class Broker:
             if service is not None:
                 self._spawn(service)
         return address
+
+    def list_refusals(self) -> list[Refusal]:
+        """Return what has been turned off since the startup, and the other settings that the last load refused."""
+        in_force = {refusal.problem: refusal for refusal in self.settings.refusals if refusal.effect is not None}
+        others = [Refusal(refusal.problem) for refusal in self.reloaded_refusals if refusal.problem not in in_force]
+        return [*in_force.values(), *others]
 
     def reconfigure(self, settings: Settings) -> None:
         """Apply the reloadable settings (see `config.reload`). The caller leaves all other settings unchanged."""

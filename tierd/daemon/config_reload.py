@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 
 from tierd.base.errors import UsageError
+from tierd.base.exit_codes import Exit
 from tierd.broker.broker import Broker
 from tierd.config.model import Settings
 from tierd.config.reload import UNCHANGED, Change, apply_live_settings, find_changes
@@ -39,13 +40,16 @@ class ConfigReloader:
     async def reload(self) -> tuple[Change, ...]:
         """Load the settings again, apply those that can change without a restart, and return all differences.
 
-        Raise UsageError if the new settings or Kafka credentials are invalid. Nothing is changed in that case.
+        Raise UsageError if the new settings or Kafka credentials are invalid. Nothing is changed in that case. A
+        refused setting is no error: it becomes a problem of the daemon, as it would at startup.
         """
         async with self._lock:
             current = self._broker.settings
-            diff, settings = await asyncio.to_thread(lambda: _compare(current, self._load_settings()))
+            requested = await asyncio.to_thread(self._load_settings)
+            diff, settings = await asyncio.to_thread(_compare, current, requested)
             if self._login is not None and (credentials := await self._login.reload()) is not None:
                 diff += (credentials,)
+            self._broker.reloaded_refusals = requested.refusals
             if settings != current:
                 self._broker.reconfigure(settings)
                 if self._tierer is not None:
@@ -53,6 +57,8 @@ class ConfigReloader:
         for change in diff:
             level, label = (logging.INFO, "changed") if change.live else (logging.WARNING, "needs a restart")
             log.log(level, "%s: %s", label, change)
+        for refusal in requested.refusals:
+            log.error("%s", refusal.problem)
         return diff
 
     async def run(self, requested: asyncio.Event) -> None:
@@ -67,11 +73,16 @@ class ConfigReloader:
                 log.error("%s: %s", UNCHANGED, error)
 
     async def handle_request(self, request: Request, progress: Progress) -> Response:
-        """Handle `tierd config reload`. The result is [{path, before, after, live}]."""
+        """Handle `tierd config reload`. The result is [{path, before, after, live}], after a progress line {refused}
+        for each refused setting."""
         try:
-            return Response([asdict(change) for change in await self.reload()])
+            changes = await self.reload()
         except UsageError as error:
             raise UsageError(f"{UNCHANGED}:\n{error}") from error
+        refusals = self._broker.reloaded_refusals
+        for refusal in refusals:
+            progress({"refused": str(refusal.problem)})
+        return Response([asdict(change) for change in changes], Exit.USAGE if refusals else Exit.DONE)
 
 
 def _compare(current: Settings, requested: Settings) -> tuple[tuple[Change, ...], Settings]:

@@ -6,6 +6,7 @@ from enum import StrEnum
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import Span
 from tierd.config.model import RemoteSettings
+from tierd.config.problems import Refusal
 from tierd.remote.status.failures import Failure, Operation, describe_place
 from tierd.remote.status.notices import OpenNotice
 from tierd.status.document import ProblemRow
@@ -30,6 +31,7 @@ class ProblemKind(StrEnum):
     DISPLACED = "displaced"
     WAL = "wal"
     LOGIN = "login"
+    SETTING = "setting"
     RECOVERY_POINT = "recovery point"
     UNARCHIVED = "unarchived"
     """This kind and the next come from archiving failures, which the daemon adds."""
@@ -75,6 +77,10 @@ class Problem:
             operation=failure.operation,
             awaits_bucket=failure.awaits_bucket,
         )
+
+    @classmethod
+    def of_refusal(cls, refusal: Refusal) -> "Problem":
+        return cls(ProblemKind.SETTING, refusal.detail, path="settings")
 
     @classmethod
     def of_notice(cls, notice: OpenNotice, remote: RemoteSettings) -> "Problem":

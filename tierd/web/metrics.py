@@ -53,6 +53,7 @@ _PROBLEMS_DOC = (
     "`displaced`: Kafka has truncated archived records, and that is not acknowledged. "
     "`wal`: the write-ahead log is failing or stalled. "
     "`login`: Kafka refuses new connections, or the changed client properties. "
+    "`setting`: a setting is unsafe or removed, and the daemon runs without it. "
     "`recovery point`: it is absent, or older than the settings explain. "
     "In mirror mode, `not fetched`: a topic or partition cannot be fetched at present. `stopped`: fetching has ended "
     "until an operator acts. `expiring`: offsets may expire in the source before they are fetched."

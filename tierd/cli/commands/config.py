@@ -35,10 +35,10 @@ def config() -> None:
 @daemon_options
 @json_option
 def check(options: CommandLineOptions, as_json: bool) -> int:
-    """Report every setting that `tierd serve` would refuse, given the same options. Nothing is changed.
+    """Report every setting that is invalid or unsafe for `tierd serve`, given the same options. Nothing is changed.
 
     Settings that are valid but probably unintended are reported as cautions and do not affect the exit code. Exits with
-    2 if a setting is invalid. `tierd doctor` also tests the bucket and write access.
+    2 if a setting is invalid or unsafe. `tierd doctor` also tests the bucket and write access.
 
     If a retention limit is lower than in the daemon's last run, a caution says how much it would expire.
     """
@@ -81,6 +81,8 @@ def show(options: CommandLineOptions, effective: bool, topic: str | None, with_s
     """
     report = load_report(options)
     settings, sources = report.require_settings(), report.sources
+    for refusal in report.refusals:
+        click.echo(f"refused: {refusal.detail}", err=True)
     defaults = settings.topic_defaults if topic else replace(settings.topic_defaults, topics={})
     found, note = resolve_topic(settings, topic) if topic else (defaults.in_force(""), None)
     rows = [*_daemon_rows(settings, sources, effective), *_topic_rows(found, defaults, topic or "", sources, effective)]
@@ -108,13 +110,14 @@ def reload(options: CommandLineOptions, as_json: bool) -> int:
     """Make the running daemon reload its configuration file, as SIGHUP does, and print what changed.
 
     It also reads the file of Kafka client properties. Changes that need a restart are listed. Exits with 2 if a file is
-    invalid, or if Kafka refuses changed credentials; no setting is changed in that case.
+    invalid, or if Kafka refuses changed credentials; no setting is changed in that case. An unsafe or removed setting
+    also gives 2, but the other changes are applied.
     """
     try:
         socket = load(options).control_socket
     except SettingsError as error:
         raise UsageError(f"{UNCHANGED}:\n{error}") from error
-    reply = send_request(socket, "reload")
+    reply = send_request(socket, "reload", on_progress=lambda line: click.echo(f"refused: {line['refused']}", err=True))
     if as_json:
         print_json(reply.result)
         return reply.exit

@@ -124,6 +124,8 @@ def run_until_stopped(report: SettingsReport, options: CommandLineOptions, flags
         log.info("settings from the environment: %s", ", ".join(variables))
     for line in report.warnings:
         log.warning("%s", line)
+    for refusal in report.refusals:
+        log.error("%s", refusal.detail)
     with closing(EarlyStart(settings)) as early_start:
         with loading_modules():
             from tierd.daemon.run import run as run_daemon

@@ -59,7 +59,7 @@ def offline_status(settings: Settings) -> StatusDocument:
     mode = state.mode
     if state.errors and len(state.errors) == len(state.directories):
         raise next(iter(state.errors.values()))
-    problems: list[Problem] = []
+    problems = list(map(Problem.of_refusal, settings.refusals))
     with open_catalog(settings) as catalog:
         if catalog is not None and (settings.state_dir / ARCHIVE_DATA).is_dir():
             state.topics += _archive_topics(catalog)

@@ -44,14 +44,14 @@ _NO_METADATA = "AWS_EC2_METADATA_DISABLED"
 
 
 def check_settings(options: CommandLineOptions) -> SettingsReport:
-    """Return every reason for which `tierd serve` would refuse *options*, and the warnings that it would log.
+    """Return every problem and refusal that `tierd serve` would find in *options*, and the warnings that it would log.
 
     `settings` of the result is None only if they cannot be loaded. It is set if, for example, a key file is unusable.
     """
-    report = load_for_serving(options)
+    report = load_for_serving(options).reject_refusals()
     if report.settings is None:
         return report
-    problems = []
+    problems = list(report.problems)
     not_compared = None
     with ExitStack() as stack:
         settings, registry = with_adopted_node_id(report.settings), None

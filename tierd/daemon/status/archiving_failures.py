@@ -30,14 +30,16 @@ async def query_outage(tierer: TiererClient | None) -> Outage | None:
 
 
 def list_archive_problems(broker: Broker, tierer: TiererClient | None) -> list[Problem]:
-    """Return the problems of the Kafka login and, as of the last heartbeat, of the recovery point and open notices."""
+    """Return the problems of the settings, the Kafka login and, as of the last heartbeat, of the recovery point and
+    open notices."""
+    refused = list(map(Problem.of_refusal, broker.list_refusals()))
     if tierer is None:
-        return []
+        return refused
     login = None if broker.kafka_login is None else broker.kafka_login.problem
     health = tierer.heartbeat.health
     recovery = None if health.outage is not None else health.recovery_problem  # an outage is reported in its place
     notices = [Problem.of_notice(notice, tierer.options.remote) for notice in health.notices]
-    return [*filter(None, [login, recovery]), *notices]
+    return [*refused, *filter(None, [login, recovery]), *notices]
 
 
 def export_failures(broker: Broker) -> list[Failure]:

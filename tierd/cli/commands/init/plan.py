@@ -72,7 +72,7 @@ class Plan:
 
 def make_plan(options: CommandLineOptions, program: Program, directory: Path | None, user: str | None) -> Plan:
     """Plan a new installation, in *directory* or else in /etc. Raise UsageError for invalid options or settings."""
-    report = load_for_serving(_with_default_directories(options))
+    report = load_for_serving(_with_default_directories(options)).reject_refusals()
     given = _require_supported_mode(report.require_settings())
     text = render_config(given.mode, _collect_values(options, given), given.topics)
     plan = _plan_unit(_load_text(text), report.warnings, program, directory, user)
@@ -92,7 +92,8 @@ def make_unit_plan(program: Program, directory: Path | None, user: str | None) -
     variables = {} if environment_file is None else read_environment_file(environment_file)
     report = load_for_serving(with_environment(CommandLineOptions(config=config), variables))
     settings = _require_supported_mode(report.require_settings())
-    return _plan_unit(settings, report.warnings, program, directory, user)
+    warnings = [*(refusal.detail for refusal in report.refusals), *report.warnings]
+    return _plan_unit(settings, warnings, program, directory, user)
 
 
 def _require_supported_mode(settings: Settings) -> Settings:

@@ -1,0 +1,8 @@
+"""The settings that earlier releases had. Each is refused (see `problems.Refusal`), and a daemon ignores it."""
+
+REMOVED: dict[str, str] = {}
+"""What to do instead, as one sentence, by the name of the daemon or topic setting."""
+
+
+def describe_removed(name: str) -> str:
+    return f"this setting was removed: {REMOVED[name]}"

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.config.allowed_values import with_allowed
-from tierd.config.cautions import find_retention_in_seconds
+from tierd.config.forgotten_units import find_forgotten_unit
 from tierd.config.location_types import BucketUrl, FilePath, FilePaths
 from tierd.config.problems import SettingsDraft, without_credentials
 from tierd.config.removed_settings import REMOVED, describe_removed
@@ -89,8 +89,9 @@ class DraftWriter:
         except ValueError as error:
             self.draft.wrong(path, value, with_allowed(error, rule.kind.allowed))
             return
-        if name == "retention.ms":
-            self.draft.warnings.extend(find_retention_in_seconds(path, value, int(into[name])))
+        if (unit_error := find_forgotten_unit(name, value, into[name])) is not None:
+            self.draft.refuse(path, value, unit_error, "this limit is off", source=self.source)
+            into[name] = "-1"  # not left out, because a limit from a lower layer would then apply
 
     def check_topic_name(self, path: str, topic: str) -> bool:
         reason = find_table_name_error(topic)

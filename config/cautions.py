@@ -1,6 +1,5 @@
 """Warnings about values that are valid, but that probably do not mean what their author intended."""
 
-import re
 from collections.abc import Iterator
 
 from tierd.config.location_types import FilePath, FilePaths
@@ -8,37 +7,17 @@ from tierd.config.model import Settings
 from tierd.config.problems import SettingsDraft, quote_value
 from tierd.config.setting_names import find_field
 from tierd.config.topic_definitions import BY_NAME
-from tierd.config.topic_settings import KIB, MIB
+from tierd.config.topic_settings import KIB
 
 _URLS = ("remote.url", "remote.s3.endpoint", "remote.s3.proxy")
 _IMPLAUSIBLE = {
-    "retention.ms": range(60_000),
-    "retention.bytes": range(MIB),
     "local.retention.ms": range(2, 1000),
     "local.retention.bytes": range(2, KIB),
     "segment.ms": range(1000),
     "tierd.archive.max.age.ms": range(1, 100),
     "tierd.delete.delay.ms": range(1, 100),
 }
-"""The values that suggest a forgotten unit. A local retention of 0 or 1 is the usual way to evict at once."""
-_PLAIN_NUMBER = re.compile(r"\+?[0_,.]*+[1-9][\d_,. ]*+([eE][+-]?\d+)?")
-_HOUR_MS, _DAY_MS, _DAY_S = 3_600_000, 86_400_000, 86_400
-
-
-def lacks_unit(value: object) -> bool:
-    """Whether *value* is a positive number without a unit."""
-    return _PLAIN_NUMBER.fullmatch(str(value).strip()) is not None
-
-
-def find_retention_in_seconds(path: str, given: object, retention_ms: int) -> Iterator[str]:
-    """Yield a warning if a total retention has no unit, and is under an hour or looks like days in seconds."""
-    is_days_in_seconds = retention_ms < _DAY_MS and retention_ms % _DAY_S == 0 and retention_ms % _HOUR_MS != 0
-    is_short = _IMPLAUSIBLE["retention.ms"].stop <= retention_ms < _HOUR_MS  # `find_missing_units` reports the rest
-    if lacks_unit(given) and (is_short or is_days_in_seconds):
-        yield (
-            f"{path} is only {BY_NAME['retention.ms'].kind.show(retention_ms)}, after which records are deleted from "
-            f'local disk and the bucket; a plain number is in milliseconds: add a unit, such as "{retention_ms}s"'
-        )
+"""The values that suggest a forgotten unit, and lose no record. A local retention of 0 or 1 evicts at once."""
 
 
 def find_unexpanded_references(draft: SettingsDraft) -> Iterator[str]:
@@ -60,9 +39,6 @@ def find_missing_units(settings: Settings) -> Iterator[str]:
         for name, implausible in _IMPLAUSIBLE.items():
             if name in values and (number := int(values[name])) in implausible:
                 unit, example = ("milliseconds", "d") if name.endswith(".ms") else ("bytes", "GiB")
-                effect = ", so records are deleted from local disk and the bucket almost at once" * name.startswith(
-                    "retention."
-                )
                 remedy = f'add a unit, such as "{number}{example}"' if number else "-1 means unlimited"
                 shown = BY_NAME[name].kind.show(number)
-                yield f"{prefix}{name} is only {shown}{effect}; a plain number is in {unit}: {remedy}"
+                yield f"{prefix}{name} is only {shown}; a plain number is in {unit}: {remedy}"

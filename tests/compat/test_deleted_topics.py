@@ -19,7 +19,7 @@ def test_delete_delay_continues_from_the_stored_time(installation):
     elapsed_ms = int(time.time() * 1000) - max(released.values())
     for topic, delay_ms in {"due": elapsed_ms, "waiting": elapsed_ms + 3_600_000}.items():
         limit = ledger["retention_bytes"][topic]
-        installation.configure_topic(topic, {"retention.bytes": limit, "tierd.delete.delay.ms": delay_ms})
+        installation.configure_topic(topic, {"retention.bytes": f"{limit}B", "tierd.delete.delay.ms": delay_ms})
 
     broker = kafka.Kafka(installation.root / "kafka")
     try:

@@ -24,10 +24,10 @@ def test_every_live_path_matches_a_setting() -> None:
 
 def test_live_changes_are_applied_and_others_reported(tmp_path: Path) -> None:
     now = settings(
-        tmp_path, 'num.partitions = 2\n[listeners.OTHER]\naddress = "127.0.0.1:1"\n[topics.t]\nretention.ms = 9'
+        tmp_path, 'num.partitions = 2\n[listeners.OTHER]\naddress = "127.0.0.1:1"\n[topics.t]\nretention.ms = "9ms"'
     )
     text = 'prices.egress = 0.5\nremote.verify.window = "01:00-02:00"\nremote.s3.secret.access.key = "hush"'
-    wanted = settings(tmp_path, f"{text}\n[defaults]\nretention.ms = 7")
+    wanted = settings(tmp_path, f"{text}\n[defaults]\nretention.ms = '7ms'")
     found = {change.path: (change.before, change.after, change.live) for change in find_changes(now, wanted)}
     assert found.pop("listeners.OTHER.address") == ("127.0.0.1:1", "not set", False)
     assert {path: change for path, change in found.items() if not path.startswith("listeners.")} == {

@@ -27,7 +27,7 @@ def test_most_specific_table_wins_in_any_order(tables):
 
 
 def test_pattern_is_between_the_topics_own_settings_and_adoption():
-    sets = "retention.ms=9d", "topics.a.*.retention.ms=60000", "topics.a.b.retention.bytes=7"
+    sets = "retention.ms=9d", "topics.a.*.retention.ms=60s", "topics.a.b.retention.bytes=7B"
     defaults = decode(TopicDefaults, encode(TopicDefaults, report(*sets).require_settings().topic_defaults))
     for found in defaults.resolve("a.b"), defaults.resolve("a.b", adopted=True), defaults.resolve_watched("a.b"):
         assert (found.retention_ms, found.retention_bytes) == (60_000, 7)

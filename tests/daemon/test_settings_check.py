@@ -130,8 +130,7 @@ def test_check_has_every_option_of_serve_that_sets_a_setting():
 @pytest.mark.parametrize(
     ("text", "caution"),
     [
-        ("data = 'd'\ndefaults.retention.ms = 30", "retention.ms is only 30ms"),
-        ("data = 'd'\ntopics.t.retention.bytes = 100", 'topics."t".retention.bytes is only 100'),
+        ("data = 'd'\ndefaults.segment.ms = 30", "segment.ms is only 30ms"),
         ("data = '${DATA_DIR}/logs'", "is not expanded"),
         ("data = 'd'\nremote.url = 's3://bucket/${CLUSTER}/'", "is not expanded"),
     ],

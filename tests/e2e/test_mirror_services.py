@@ -209,7 +209,7 @@ def test_source_gains_topic_ids(when, source, proxy, mirror, start, run, capsys,
 
     mirror.kill()
     write_batch(source, "kept", [15])
-    limits = "defaults.retention.ms=1", "defaults.local.retention.ms=1", "log.retention.check.interval.ms=200"
+    limits = "defaults.retention.ms=1ms", "defaults.local.retention.ms=1", "log.retention.check.interval.ms=200"
     mirror = recover("third", *(f"--set={limit}" for limit in limits))
     wait_for(mirror, "kept", 16)
     until("retention applies", lambda: mirror.partition("kept")["log_start"] >= 15)

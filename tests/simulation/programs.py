@@ -158,11 +158,18 @@ class _ChildHandle:
             await asyncio.sleep(0.01)
 
 
+def _add_unit(word):
+    """The scenarios keep their limits as numbers. A user has to write a short one with its unit."""
+    path, _, value = word.partition("=")
+    is_total = path.endswith(("retention.ms", "retention.bytes")) and "local." not in path and "delete." not in path
+    return word + ("ms" if path.endswith("ms") else "B") if is_total and value.isdecimal() else word
+
+
 def start(name, *words):
     """Start `tierd WORDS`. The part of *name* before a slash is the host."""
     kernel.count(f"tierd {words[0]}")
     process = Process(name)
-    kernel.spawn(lambda: process.kill(int(run([str(word) for word in words]))), process)
+    kernel.spawn(lambda: process.kill(int(run([_add_unit(str(word)) for word in words]))), process)
     return process
 
 

@@ -19,6 +19,7 @@ from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.status.views import ClaimState
+from tierd.status.problems import ProblemKind
 from tierd.testing.s3_servers import DEFAULT_TIMEOUT_S, S3Bucket, check_bucket, run_minio, run_moto
 
 _POLL_S = 0.05
@@ -68,6 +69,9 @@ class Daemon:
             if time.monotonic() > deadline_s:
                 raise ServerStartFailed(self._process.describe_failure(f"cannot use the bucket ({status['trouble']})"))
             time.sleep(_POLL_S)
+        if refused := [row["detail"] for row in status["problems"] if row["kind"] == ProblemKind.SETTING]:
+            self.stop()  # a test must not run with other settings than it asked for
+            raise ServerStartFailed("\n".join(["tierd refused a setting:", *refused]))
 
     def stop(self, *, kill: bool = False) -> None:
         """Shut the daemon down and keep its data. With *kill*, send SIGKILL to simulate a crash."""

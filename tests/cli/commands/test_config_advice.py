@@ -6,16 +6,6 @@ from kit.harnesses.cli import tierd
 
 
 @pytest.mark.parametrize(
-    ("value", "is_doubtful"),
-    [("86400", True), ('"604800"', True), ("7776000", True), ('"10m"', False), ("3600000", False), ("-1", False)],
-)
-def test_retention_that_looks_like_seconds(capsys, tmp_path, value, is_doubtful):
-    (tmp_path / "tierd.toml").write_text(f'data = "data"\ndefaults.retention.ms = {value}')
-    result = tierd(capsys, "config", "check", "-c", tmp_path / "tierd.toml")
-    assert (result.code, "a plain number is in milliseconds" in result.err) == (0, is_doubtful)
-
-
-@pytest.mark.parametrize(
     ("words", "advice"),
     [
         ("-c server.properties", "--kafka-config"),

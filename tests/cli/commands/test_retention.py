@@ -107,7 +107,7 @@ def test_preview_without_a_daemon_states_and_accepts_assumptions(
     note, outcome = tierd(capsys, "retention", "--data", tmp_path / "data").out.splitlines()
     assert "assumed from this command's configuration" in note
     assert outcome == "nothing expires within 1d"
-    result = tierd(capsys, "retention", "--data", tmp_path / "data", "--set", "topics.codec-none.retention.bytes=1")
+    result = tierd(capsys, "retention", "--data", tmp_path / "data", "--set", "topics.codec-none.retention.bytes=1B")
     assert "are deleted from local disk" in result.out
 
 
@@ -134,5 +134,5 @@ def test_imported_topic_expires_by_a_pattern_but_not_by_a_default(
     write_partition(tmp_path / "kafka", "t-0", (0, 4, 8, 8))
     remote = f"--remote=file:{tmp_path / 'bucket'}"
     assert tierd(capsys, "import", "--from", tmp_path / "kafka", "--state", tmp_path / "s", remote).code == 0
-    assert "nothing expires" in tierd(capsys, "retention", remote, "--set=retention.bytes=1").out
-    assert "t-0: offsets 0 to 3" in tierd(capsys, "retention", remote, "--set=topics.*.retention.bytes=1").out
+    assert "nothing expires" in tierd(capsys, "retention", remote, "--set=retention.bytes=1B").out
+    assert "t-0: offsets 0 to 3" in tierd(capsys, "retention", remote, "--set=topics.*.retention.bytes=1B").out

@@ -16,7 +16,8 @@ from tierd.cli.common.control_client import NotRunning, RequestFailed, send_requ
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
 from tierd.cli.common.output import format_offsets, print_document, size
 from tierd.cli.common.parameter_types import DurationType
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.forgotten_units import TOTAL_LIMITS
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode, find_stored_mode
 from tierd.config.state_files import REGISTRY
@@ -56,10 +57,18 @@ def retention(options: CommandLineOptions, topics: tuple[str, ...], within: int,
 
 def _preview(options: CommandLineOptions, within_ms: int, topic: str | None) -> dict[str, Any]:
     if options.remote is None:
-        return _preview_daemon(load(options), within_ms, topic)
+        return _preview_daemon(_load_limits(options), within_ms, topic)
     with TemporaryDirectory(prefix="tierd-") as empty_state:
-        settings = load(replace(options, data=(), state=Path(empty_state), is_standalone=True))
+        settings = _load_limits(replace(options, data=(), state=Path(empty_state), is_standalone=True))
         return _preview_remote(settings, within_ms, topic)
+
+
+def _load_limits(options: CommandLineOptions) -> Settings:
+    """Fail on a refused limit, because a preview without it would say that nothing expires."""
+    settings = load(options)
+    if problems := [refusal.problem for refusal in settings.refusals if refusal.problem.path.endswith(TOTAL_LIMITS)]:
+        raise SettingsError(problems)
+    return settings
 
 
 def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from tierd.config.forgotten_units import add_unit
 from tierd.config.model import MIRROR, OWN, WATCH
 from tierd.config.setting_names import FILE_TABLES, find_table
 
@@ -140,7 +141,8 @@ def render_config(mode: str, values: Mapping[str, Value], topics: Mapping[str, M
         if body:
             lines += ["", *([f"[{table}]"] if table else []), *body]
     for topic, settings in topics.items():
-        lines += ["", f"[topics.{_toml(topic)}]", *_render_table([], settings)]
+        written = {name: add_unit(name, text) for name, text in settings.items()}
+        lines += ["", f"[topics.{_toml(topic)}]", *_render_table([], written)]
     if mode == WATCH and "*" not in topics:
         lines.append(_WATCH_RETENTION)
     return "\n".join([*lines, _FOOTER])

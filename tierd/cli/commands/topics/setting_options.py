@@ -9,7 +9,7 @@ import click
 from tierd.base.errors import UsageError
 from tierd.base.text import printable
 from tierd.config.allowed_values import with_allowed
-from tierd.config.cautions import lacks_unit
+from tierd.config.forgotten_units import find_forgotten_unit, lacks_unit
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.unknown_names import describe_unknown_topic_setting
 
@@ -78,6 +78,8 @@ def _parse_values(pairs: Iterable[tuple[str, str]]) -> TopicChanges:
         except ValueError as error:
             reason = with_allowed(printable(str(error), 4 * _MAX_ECHO_CHARS), kind.allowed)
             raise UsageError(f"{name} = '{printable(text, _MAX_ECHO_CHARS)}': {reason}") from error
+        if (unit_error := find_forgotten_unit(name, text, value)) is not None:
+            raise UsageError(f"{name} = '{printable(text, _MAX_ECHO_CHARS)}': {unit_error}")
         if changes.setdefault(name, value) != value:
             raise UsageError(f"{name} is given twice, with different values")
     return changes

@@ -141,14 +141,14 @@ def _check_sasl(listener: Endpoint, table: str) -> Iterator[SettingProblem]:
 
 
 def _check_keys(encryption: Encryption) -> Iterator[SettingProblem]:
-    ids = [path.stem for path in encryption.key_files]
+    ids = encryption.ids
     for key_id in sorted(set(ids)):
         if ids.count(key_id) > 1 or ":" in key_id:
             why = "a key id must not contain a colon" if ":" in key_id else "two files have this key id"
             yield SettingProblem("remote.encryption.key.files", quote_value(key_id), why)
     active = encryption.active
-    if active is not None and active not in ids:
-        known = ", ".join(map(quote_value, ids)) or "none"
+    if active is not None and active not in ids and not encryption.is_turned_off:
+        known = ", ".join(map(quote_value, ids)) or "there are no files"
         why = f"no file in remote.encryption.key.files has this key id (the name without its extension); ids: {known}"
         yield SettingProblem("remote.encryption.key.active", quote_value(active), why)
 

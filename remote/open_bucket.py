@@ -29,7 +29,7 @@ def open_bucket(
     For *as_of_ms*, see `open_store`. Raises UsageError.
     """
     encryption = settings.encryption
-    ring = load_key_ring(encryption.key_files, encryption.active if writable else None) if with_keys else NO_KEYS
+    ring = load_key_ring(encryption.key_files, encryption.writer_key if writable else None) if with_keys else NO_KEYS
     bucket = open_store(url, settings, disk=disk, clock=clock, as_of_ms=as_of_ms)
     with closing(bucket.store):
         yield replace(bucket, store=bucket.store if writable else FrozenKeyRecorder(bucket.store), ring=ring)

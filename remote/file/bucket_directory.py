@@ -98,7 +98,8 @@ class BucketDirectory:
     def _hold_lock(self, number: int) -> Iterator[None]:
         self.make_folder(self._locks)
         self._has_existed = True
-        fd = os.open(self._locks / f"{number:02x}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        mode = self._locks.stat().st_mode & 0o660  # the directory has inherited the group's access
+        fd = os.open(self._locks / f"{number:02x}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)
             yield
@@ -118,6 +119,8 @@ class BucketDirectory:
         if not path.parent.is_dir():
             self.make_folder(path.parent)
         self.disk.mkdir(path)
+        if self.root.is_relative_to(path):  # a new bucket does not inherit the access to its surroundings
+            path.chmod(0o700)
         self.disk.fsync_dir(path.parent)
 
     def new_tmp(self) -> Path:

@@ -8,11 +8,12 @@ import base64
 import binascii
 import hmac
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tierd.base.errors import CorruptFile
+from tierd.config.encryption import NO_KEY, Encryption
 from tierd.remote.errors import KeyMismatch, KeyMissing
 from tierd.remote.segment import oaep
 from tierd.remote.segment.manifest import ManifestEncryption
@@ -28,10 +29,15 @@ _USUAL_BITS = range(_MIN_BITS, 16_385, 256)
 class KeyRing:
     """RSA private keys by id. Thread-safe."""
 
-    def __init__(self, keys: Mapping[str, "RSAPrivateKey"], active: str | None = None) -> None:
+    def __init__(
+        self, keys: Mapping[str, "RSAPrivateKey"], active: str | None = None, *, is_turned_off: bool = False
+    ) -> None:
         """*active* is the id of the key for new segments. If it is None, they are not encrypted."""
         self._keys = {key_id: key.private_numbers() for key_id, key in keys.items()}
         self.active = active
+        self._is_turned_off = is_turned_off
+        self.list_archive_keys: Callable[[], Collection[str]] = tuple
+        """Returns the ids that the archive uses. Set it if other writers may start to encrypt at any time."""
 
     def __repr__(self) -> str:
         return f"KeyRing({', '.join(sorted(self._keys))})"
@@ -62,12 +68,26 @@ class KeyRing:
         return self._wrap(self._unwrap(data_key, where), key_id)
 
     def new_secret(self) -> tuple[SegmentCipher, ManifestEncryption] | None:
-        """Return a cipher and its manifest entry for a new segment, or None if no key is active."""
+        """Return a cipher and its manifest entry for a new segment, or None if no key is active.
+
+        Raise KeyMissing if that would add plain text to an encrypted archive by accident.
+        """
         if self.active is None:
+            if reason := self.explain_unintended_plain_text(self.list_archive_keys()):
+                raise KeyMissing(reason)
             return None
         secret = SegmentCipher(os.urandom(DATA_KEY_BYTES), os.urandom(AAD_BYTES))
         aad = base64.b64encode(secret.aad).decode("ascii")
         return secret, ManifestEncryption(self._wrap(secret.key, self.active), aad)
+
+    def explain_unintended_plain_text(self, used_ids: Collection[str]) -> str | None:
+        """Return why this writer must not add to an archive that is encrypted with *used_ids*, or None if it may."""
+        if self._keys or self._is_turned_off or not used_ids:
+            return None
+        return (
+            f"the archive is encrypted with {', '.join(map(repr, sorted(used_ids)))}, but new data would be uploaded "
+            f"in plain text: set remote.encryption.key.files, or remote.encryption.key.active={NO_KEY} if that is meant"
+        )
 
     def derive(self, key_id: str, purpose: bytes) -> bytes:
         """Return 32 bytes that only a holder of the private key can compute. Raise KeyMissing."""
@@ -105,10 +125,16 @@ class KeyRing:
 NO_KEYS = KeyRing({})
 
 
-def load_key_ring(files: Sequence[Path], active: str | None = None) -> KeyRing:
+def load_key_ring(files: Sequence[Path], active: str | None = None, *, is_turned_off: bool = False) -> KeyRing:
     """Load private keys from PEM files. Raise StartRefused with the name of an unusable file."""
     if not files:
-        return KeyRing({}, active)
+        return KeyRing({}, active, is_turned_off=is_turned_off)
     from tierd.remote.segment.ciphers import read_private_key  # slow to import
 
-    return KeyRing({path.stem: read_private_key(path, _MIN_BITS) for path in files}, active)
+    keys = {path.stem: read_private_key(path, _MIN_BITS) for path in files}
+    return KeyRing(keys, active, is_turned_off=is_turned_off)
+
+
+def load_writer_key_ring(encryption: Encryption) -> KeyRing:
+    """Like `load_key_ring`, for a process that uploads."""
+    return load_key_ring(encryption.key_files, encryption.writer_key, is_turned_off=encryption.is_turned_off)

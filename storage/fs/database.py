@@ -5,13 +5,14 @@ import mmap
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.errors import DiskFull, StartRefused, TierdError
 from tierd.config.file_access import advise_on_denied_access, stat_nearest
 from tierd.storage.fs import ballast
+from tierd.storage.fs.file_modes import PRIVATE_FILE
 
 _CORRUPT_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 _LOCKED_CODES = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED})
@@ -46,6 +47,9 @@ def open_database(
     if path.name != ":memory:" and ballast.is_full(path.parent):
         ballast.release(path.parent)
         _require_mappable(path)
+    if path.name != ":memory:":
+        with suppress(OSError):  # it exists, or SQLite reports the problem more clearly
+            os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_FILE))  # its journals get this mode
     with translate_errors(path, opening=True):
         db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         try:

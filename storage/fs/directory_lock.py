@@ -8,6 +8,7 @@ from pathlib import Path
 from tierd.base.errors import StartRefused
 from tierd.storage.format.file_names import LOCK
 from tierd.storage.fs.directory_identity import is_at_path
+from tierd.storage.fs.file_modes import choose_file_mode
 
 
 class DirectoryLock:
@@ -19,7 +20,7 @@ class DirectoryLock:
     def __init__(self, directory: Path) -> None:
         """Take the lock. Raise StartRefused if another process holds it, or OSError if the directory is unusable."""
         self._path = directory / LOCK
-        self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, choose_file_mode(self._path))
         try:
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,9 +12,9 @@ from typing_extensions import Buffer
 from tierd import native
 from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull
+from tierd.storage.fs.file_modes import choose_directory_mode, choose_file_mode
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-_FILE_MODE = 0o644
 
 
 def _describe_disk_full(path: Path, code: int) -> DiskFull:
@@ -84,11 +85,11 @@ class PosixDisk:
     def open(self, path: Path, *, create: bool = False) -> PosixFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         with _translate_disk_full(path):
-            return PosixFile(os.open(path, flags, _FILE_MODE), path)
+            return PosixFile(os.open(path, flags, choose_file_mode(path) if create else 0), path)
 
     def write_new(self, path: Path, data: Buffer) -> None:
         with _translate_disk_full(path):
-            fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, _FILE_MODE)
+            fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, choose_file_mode(path))
         file = PosixFile(fd, path)
         try:
             file.pwrite(data, 0)
@@ -133,7 +134,13 @@ class PosixDisk:
 
     def mkdir(self, path: Path) -> None:
         with _translate_disk_full(path):
-            os.makedirs(path, exist_ok=True)
+            try:
+                path.mkdir(choose_directory_mode(path), exist_ok=True)
+            except FileNotFoundError:
+                if path.parent == path:
+                    raise
+                self.mkdir(path.parent)
+                path.mkdir(choose_directory_mode(path), exist_ok=True)
 
     def rmdir(self, path: Path) -> None:
         os.rmdir(path)
@@ -147,8 +154,10 @@ class PosixDisk:
 
 
 def make_directory(disk: Disk, path: Path) -> None:
-    """Durably create *path* and its missing parents. Raises DiskFull, OSError."""
+    """Durably create *path* and its missing parents, without access for the group. Raises DiskFull, OSError."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     disk.mkdir(path)
     for folder in reversed(missing):
+        if (mode := folder.stat().st_mode) & stat.S_IRWXG:
+            folder.chmod(stat.S_IMODE(mode) & ~stat.S_IRWXG)
         disk.fsync_dir(folder.parent)

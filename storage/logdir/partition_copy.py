@@ -24,7 +24,6 @@ from tierd.storage.format.file_names import (
     parse_segment_file,
 )
 from tierd.storage.fs.disk_failure import DirectoryHealth
-from tierd.storage.fs.posix_disk import make_directory
 from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE
 from tierd.storage.state.offset_gaps import GAP_COPY_PREFIX
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
@@ -65,7 +64,8 @@ class PartitionCopy:
 
     def begin(self) -> None:
         """Create the target directory. Raises DiskFull, OSError."""
-        make_directory(self._disk, self.target)
+        self._disk.mkdir(self.target)
+        self._disk.fsync_dir(self.target.parent)
 
     def round(self, active: str, active_bytes: int, stopping: Callable[[], bool] = lambda: False) -> int:
         """Bring the copy up to date, and return the number of `.log` bytes copied.

@@ -315,7 +315,7 @@ def test_restore_reads_a_bucket_that_only_root_can_read(capsys, home, tmp_path):
     assert (owners(home), owners(tmp_path / "bucket")) == ({(USER, USER)}, {(0, 0)})
 
 
-@pytest.mark.parametrize(("mode", "expected"), [(0o700, 0o600), (0o750, 0o640), (0o755, 0o644)])
+@pytest.mark.parametrize(("mode", "expected"), [(0o700, 0o600), (0o750, 0o640), (0o755, 0o640)])
 def test_files_are_private_unless_their_directory_is_shared(capsys, tmp_path, mode, expected):
     write_partition(tmp_path / "source", "t-0", [0, 10, 20])
     (tmp_path / "bucket").mkdir(mode)
@@ -323,7 +323,7 @@ def test_files_are_private_unless_their_directory_is_shared(capsys, tmp_path, mo
     assert tierd(capsys, "import", "--from", tmp_path / "source", "--state", tmp_path / "import", *remote).code == 0
     assert {path.stat().st_mode & 0o777 for path in (tmp_path / "bucket").rglob("*.log")} == {expected}
     assert tierd(capsys, "restore", "--to", tmp_path / "restored", *remote).code == 0
-    assert {path.stat().st_mode & 0o777 for path in (tmp_path / "restored").rglob("*.log")} == {0o644}
+    assert {path.stat().st_mode & 0o777 for path in (tmp_path / "restored").rglob("*.log")} == {0o600}
 
 
 @pytest.mark.parametrize("command", ["status", "users list", "rebuild", "why t-0", "verify"])

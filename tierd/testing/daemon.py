@@ -159,7 +159,7 @@ def run_daemon(
         if directory is None:
             directory = resources.enter_context(tempfile.TemporaryDirectory(prefix="tierd-test-"))
         path = Path(directory).absolute()
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(0o700, parents=True, exist_ok=True)
         if any(path.iterdir()):
             raise UsageError(f"{path} is not empty; pass a new directory")
         s3_bucket = None

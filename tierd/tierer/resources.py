@@ -75,7 +75,7 @@ def open_catalog(path: Path) -> Catalog:
 
 async def _take_lock(path: Path, wait_ms: int, clock: Clock) -> None:
     """Lock *path* until the process exits, waiting up to *wait_ms* for a previous tierer to release it."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    path.parent.mkdir(0o700, parents=True, exist_ok=True)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     started_ms = clock.monotonic_ms()
     while True:

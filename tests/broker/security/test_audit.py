@@ -58,7 +58,7 @@ def test_admin_requests_are_recorded_with_principal_and_outcome(tmp_path: Path) 
     assert events[5]["partition"] == "t-0"
     assert (events[6]["entity"], events[6]["limits"]) == ({"user": "x"}, {"producer_byte_rate": 1e6})
     assert "ALLOW READ for User:x from * on TOPIC:LITERAL:t" in events[7]["rule"]
-    assert path.stat().st_mode & 0o777 == 0o640
+    assert path.stat().st_mode & 0o777 == 0o600
 
 
 def send_admin_requests(client: Client) -> None:

@@ -19,13 +19,13 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.base.session import Session
 from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.tasks import BackgroundTasks
+from tierd.storage.fs.file_modes import choose_file_mode
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-_MODE: Final = 0o640
 OK: Final = "OK"
 _MAX_LINES, _WINDOW_MS = 600, 60_000
 """At most 600 lines per minute record failures, so that a client cannot fill the disk with rejected requests."""
@@ -73,7 +73,9 @@ class AuditFileSink:
             self._file.close()
 
     def _open(self) -> TextIO:
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _MODE)
+        descriptor = os.open(
+            self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, choose_file_mode(self._path)
+        )
         return os.fdopen(descriptor, "a", encoding="utf-8")
 
     def _is_rotated(self) -> bool:

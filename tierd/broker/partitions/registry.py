@@ -10,7 +10,7 @@ import sqlite3
 import stat
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -92,7 +92,6 @@ CREATE TABLE passwords (
 _MIGRATIONS = (_SCHEMA, _SCHEMA_2, _SCHEMA_3, _SCHEMA_4)
 """The migration to each schema version from the previous one."""
 SCHEMA_VERSION = len(_MIGRATIONS)
-_MODE = 0o600
 _OTHERS = 0o007
 PasswordRow = tuple[str, int, bytes, int, bytes, bytes]
 """User, mechanism, and the fields of a SCRAM credential."""
@@ -446,9 +445,6 @@ def _restrict_permissions(path: Path) -> None:
 
     Group access is left unchanged, because it may be intentional.
     """
-    if not path.exists():
-        with suppress(OSError):  # SQLite reports the problem more clearly when it opens the file.
-            os.close(os.open(path, os.O_CREAT | os.O_CLOEXEC, _MODE))
     for file in (path, path.with_name(f"{path.name}-wal"), path.with_name(f"{path.name}-shm")):
         if file.exists() and (mode := file.stat().st_mode) & _OTHERS and file.stat().st_uid == os.geteuid():
             file.chmod(stat.S_IMODE(mode) & ~_OTHERS)

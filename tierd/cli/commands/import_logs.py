@@ -31,14 +31,15 @@ from tierd.cli.common.options import (
 from tierd.cli.common.output import format_offsets, print_json, progress_bar, size
 from tierd.cli.common.parameter_types import PathListType, flatten
 from tierd.cli.common.state_lock import lock_state_dir
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.model import Settings
+from tierd.config.safety import ACTIVE_KEY
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.offline.source_offsets import read_source_offsets
 from tierd.daemon.offline.state_reader import require_directories
 from tierd.remote.open_bucket import open_bucket
-from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.segment.keyring import load_writer_key_ring
 from tierd.remote.store_factory import Bucket, open_store, parse_location
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tiering.admin.cost_forecast import count_upload_requests
@@ -86,6 +87,8 @@ def import_logs(
     are left for a later import, and with 5 if the bucket is unavailable.
     """
     settings = load(replace(options, is_standalone=True))
+    if problems := [refusal.problem for refusal in settings.refusals if refusal.problem.path == ACTIVE_KEY]:
+        raise SettingsError(problems)
     if (settings.state_dir / REGISTRY).exists():
         raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --state")
     directories = tuple(path.absolute() for path in sources)
@@ -130,7 +133,7 @@ def _check_outside_sources(directories: Sequence[Path], settings: Settings) -> N
 
 def _import(settings: Settings, sources: Sources, offsets: SourceOffsets) -> ImportReport:
     clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
-    ring = load_key_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
+    ring = load_writer_key_ring(settings.remote.encryption)
     make_directory(disk, state_dir)
     with lock_state_dir(state_dir, "another import is running"), progress_bar("import") as update_progress:
 

@@ -1,4 +1,4 @@
-"""Decides the owner and the mode of the files that a command creates.
+"""Decides the owner of the files that a command creates.
 
 A command that root runs in another user's directories becomes that user until it ends. Nothing is changed afterwards
 with chown, so an interrupted command leaves usable files too. Only the calling thread, and those that it starts
@@ -48,9 +48,8 @@ def act_as_service_user(
     default_owner: Owner | None = None,
     must_switch: bool = False,
 ) -> None:
-    """Apply `act_as_owner` to the directories of a daemon, and keep new files private unless these are shared."""
+    """Apply `act_as_owner` to the directories of a daemon."""
     bucket, registry = file_bucket(settings), settings.state_dir / REGISTRY
-    _restrict_umask([*settings.data_dirs, *bucket])
     if os.geteuid() != 0 or _runs_as_root(settings):
         return
     existing = [path for path in (*settings.watch.log_dirs, *bucket) if os.path.isdir(path)]
@@ -59,7 +58,6 @@ def act_as_service_user(
     act_as_owner(
         directories, create=create, write=write, read=read, default_owner=default_owner, must_switch=must_switch
     )
-    _restrict_umask([*settings.data_dirs, *bucket])  # a new disk may have become private
 
 
 def act_as_daemon_user(settings: Settings, config: Path | None, *, is_recovery: bool = False) -> None:
@@ -220,18 +218,6 @@ def _owner_uid(path: Path) -> int | None:
         return None
 
 
-def _restrict_umask(directories: Sequence[Path]) -> None:
-    """Deny the group and others access to new files, unless they can read one of the existing *directories*."""
-    mask = stat.S_IRWXG | stat.S_IRWXO
-    for path in directories:
-        with suppress(OSError):
-            mode = path.stat().st_mode
-            mask &= ~(stat.S_IRWXG if mode & stat.S_IRGRP else 0) & ~(stat.S_IRWXO if mode & stat.S_IROTH else 0)
-    previous = os.umask(mask)
-    os.umask(previous | mask)
-    click.get_current_context().call_on_close(lambda: os.umask(previous))
-
-
 def _foreign_entries(directory: Path, uid: int) -> list[Path]:
     """Return the entries of *directory* that belong to another user than *uid*."""
     return [entry for entry in _entries(directory) if _owner_uid(entry) not in (uid, None)]
@@ -309,5 +295,5 @@ def _create_directory(path: Path) -> Path:
     for directory in reversed([directory for directory in path.parents if not directory.exists()]):
         directory.mkdir()
         directory.chmod(0o755)
-    path.mkdir(exist_ok=True)
+    path.mkdir(0o700, exist_ok=True)
     return path

@@ -28,6 +28,7 @@ class ServerProcess:
         """*capture_stdout* is required for `wait_for_line`; without it, stdout goes to the log too."""
         self._name = name
         self._log = log
+        log.touch(0o600)
         with log.open("ab") as output:
             self._process = subprocess.Popen(  # noqa: S603 (no shell; the caller chooses the program)
                 command,

@@ -151,7 +151,7 @@ def _check_keys(settings: Settings) -> None:
     encryption = settings.remote.encryption
     for path in encryption.key_files:
         _reject_pipe(path)
-    load_key_ring(encryption.key_files, encryption.active)
+    load_key_ring(encryption.key_files)
 
 
 def _reject_pipe(path: Path) -> None:

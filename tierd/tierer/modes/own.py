@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.segment.keyring import load_writer_key_ring
 from tierd.tierer import messages as m
 from tierd.tierer.admin_handlers import register_uploader_handlers
 from tierd.tierer.indexer.schedule import ScheduledIndexer
@@ -20,7 +20,7 @@ from tierd.tiering.model.options import TiererOptions
 
 async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> None:
     """Build own mode, or mirror mode if *options* describe a source."""
-    ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
+    ring = load_writer_key_ring(options.remote.encryption)
     resources = await process.open_resources(options, ring)
     reader = open_reader(
         process, options, resources.bucket, resources.catalog, resources.catalog.is_known_gap, skip_gaps=False

@@ -6,7 +6,7 @@ from functools import partial
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.config.state_files import COPIES, DELETED_TOPICS
-from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.segment.keyring import load_writer_key_ring
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tierer import messages as m
 from tierd.tierer.admin_handlers import register_uploader_handlers
@@ -34,8 +34,9 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     The reader and the poller share a catalog of the whole bucket. The uploader has a catalog of its own.
     """
     assert options.watch is not None
-    ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
+    ring = load_writer_key_ring(options.remote.encryption)
     resources = await process.open_resources(options, ring)
+    ring.list_archive_keys = resources.catalog.key_uses
     read_only = replace(resources.bucket, store=ReadOnlyStore(resources.store))
     inventory = BucketInventory(read_only, resources.catalog)
     reader, poller = serve_inventory(process, options, inventory, inventory.is_uploaded_past)

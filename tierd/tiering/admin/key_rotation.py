@@ -193,7 +193,7 @@ class KeyRotation:
         """Return the id of the active key, and the command's result if rotation is not possible now."""
         active = self._context.bucket.ring.active
         if active is None:
-            detail = "cannot rotate keys: remote.encryption.key.active is not set"
+            detail = "cannot rotate keys: no key is active (remote.encryption.key.active)"
             return "", CommandResult(outcome=CommandOutcome.FAILED, detail=detail)
         return active, result_if_unclaimed(self._context.claim)
 

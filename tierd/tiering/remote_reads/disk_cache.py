@@ -89,7 +89,7 @@ class DiskCache:
 
     def existing_files(self) -> Iterator[tuple[str, int]]:
         """Yield the names and sizes of the files from an earlier run, oldest first, and delete temporary files."""
-        self.directory.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(0o700, parents=True, exist_ok=True)
         entries = [(entry.stat(), entry) for entry in os.scandir(self.directory) if entry.is_file()]
         for stat, entry in sorted(entries, key=lambda pair: pair[0].st_mtime_ns):
             if entry.name.endswith(_TMP):
@@ -136,7 +136,7 @@ class DiskCache:
         try:
             return os.open(tmp, flags, 0o600)
         except FileNotFoundError:  # the cache directory was deleted externally
-            self.directory.mkdir(parents=True, exist_ok=True)
+            self.directory.mkdir(0o700, parents=True, exist_ok=True)
             return os.open(tmp, flags, 0o600)
 
     def add(self, name: str, size_bytes: int, on_dropped: Callable[[], None] = lambda: None) -> CacheFile:

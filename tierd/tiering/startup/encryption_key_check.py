@@ -1,4 +1,4 @@
-"""Startup checks that every encryption key that segments in the bucket use is still configured."""
+"""Startup checks that every encryption key that the bucket uses is still configured."""
 
 import logging
 from contextlib import suppress
@@ -6,6 +6,7 @@ from contextlib import suppress
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.segment_objects import SegmentObjects
+from tierd.archive.wal.tail import WalTail
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.base.text import counted
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
@@ -31,6 +32,13 @@ def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
             f"remote.encryption.key.files lacks keys that the bucket still needs: {counts}. Add their files again. "
             "Before removing a key, run `tierd keys rotate` to move its segments to the active key"
         )
+
+
+def require_intended_plain_text(tail: WalTail, ring: KeyRing) -> None:
+    """Raise StartRefused if no key is configured, but the write-ahead log is encrypted. There may be no segment yet."""
+    encryption = None if tail.preamble is None else tail.preamble.header.encryption
+    if encryption is not None and (reason := ring.explain_unintended_plain_text([encryption.key_id])):
+        raise StartRefused(reason)
 
 
 def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:

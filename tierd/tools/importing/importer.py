@@ -163,7 +163,7 @@ class _Importer:
 
     async def run(self, topics: list[SourceTopic], offsets: SourceOffsets, identity: RunIdentity) -> None:
         shutil.rmtree(self._staging, ignore_errors=True)
-        self._staging.mkdir()
+        self._staging.mkdir(0o700)
         await self._claim(topics, identity)
         if (refused := result_if_unclaimed(self._context.claim)) is not None:
             detail = self._fatal_error or refused.detail

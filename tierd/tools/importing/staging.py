@@ -201,7 +201,7 @@ class Workspace:
     def _link_source(self) -> None:
         if self._links.exists():
             return
-        self._links.mkdir(parents=True)
+        self._links.mkdir(0o700, parents=True)
         files, bases = self._log.files, {segment.base for segment in self._log.segments}
         for suffix, marks in files.present.items():
             for offset, mark in marks.items():
@@ -231,7 +231,7 @@ def _size(ranges: Iterable[ByteRange]) -> int:
 
 def _recreate(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
+    directory.mkdir(0o700, parents=True)
 
 
 class _Batch(NamedTuple):

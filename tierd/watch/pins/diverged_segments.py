@@ -65,7 +65,7 @@ def download_valid_prefix(
     fetch_segment(bucket, disk, folder, prefixes, len(prefixes) - 1, lambda _: None)
     strip_markerless(disk, folder / file_names.txn_index_file(diverged.base))
     if (source / LEADER_EPOCH_CHECKPOINT).exists():
-        shutil.copyfile(source / LEADER_EPOCH_CHECKPOINT, folder / LEADER_EPOCH_CHECKPOINT)
+        disk.write_new(folder / LEADER_EPOCH_CHECKPOINT, (source / LEADER_EPOCH_CHECKPOINT).read_bytes())
     return SegmentView(
         base=diverged.base,
         next_base=stop,
@@ -77,7 +77,7 @@ def download_valid_prefix(
 
 def _recreate(folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
+    folder.mkdir(0o700, parents=True)
 
 
 def _copy_prefix(disk: Disk, source: Path, folder: Path, segment: SegmentView, stop: int) -> None:
@@ -86,6 +86,6 @@ def _copy_prefix(disk: Disk, source: Path, folder: Path, segment: SegmentView, s
     prefix = SegmentSlicer(source, segment).slice(segment.base, stop)
     with open_log(source, segment.base) as file:
         copy_bytes(disk, file.fd, 0, prefix.size_bytes, folder / file_names.log_file(segment.base))
-    (folder / file_names.snapshot_file(stop)).write_bytes(prefix.snapshot)
+    disk.write_new(folder / file_names.snapshot_file(stop), prefix.snapshot)
     if prefix.aborted:  # Kafka writes no empty transaction index
-        (folder / file_names.txn_index_file(segment.base)).write_bytes(encode_txn_index(list(prefix.aborted)))
+        disk.write_new(folder / file_names.txn_index_file(segment.base), encode_txn_index(list(prefix.aborted)))

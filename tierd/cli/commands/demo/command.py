@@ -84,7 +84,7 @@ def _work_directory(keep_dir: Path | None) -> Iterator[Path]:
         finally:
             shutil.rmtree(directory)
         return
-    keep_dir.mkdir(parents=True, exist_ok=True)
+    keep_dir.mkdir(0o700, parents=True, exist_ok=True)
     if any(keep_dir.iterdir()):
         raise click.UsageError(f"{keep_dir} is not empty")
     yield keep_dir.resolve()

@@ -16,7 +16,6 @@ from types import UnionType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar
 
 from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
-from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingCause, MissingRecords, MissingRecordsError
@@ -24,6 +23,7 @@ from tierd.archive.records.listing import OffsetGap, PartitionInfo, TopicInfo
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.unverified import summarize_unverified
+from tierd.archive.records.wal_source import WalSource
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.config.load import CommandLineOptions, load_for_reading
@@ -80,10 +80,9 @@ class Archive:
         """The settings that the commands use. They are not part of the stable API."""
         resources = ExitStack()
         inventory = resources.enter_context(open_inventory(settings, url))
+        wal = resources.enter_context(closing(WalSource(inventory.bucket)))
         self._finalizer = weakref.finalize(self, resources.close)
-        self.reader = ArchiveReader(
-            inventory, include_deleted=include_deleted, scan_options=ScanOptions(reads_wal=True)
-        )
+        self.reader = ArchiveReader(inventory, include_deleted=include_deleted, wal=wal)
         """The column-oriented reader that the commands use. It is not part of the stable API."""
 
     def topics(self, *, on_not_covered: Callable[[NotCovered], object] | None = None) -> list[TopicInfo]:

@@ -29,8 +29,12 @@ class LocalObject:
         return cls(ObjectInfo(key=key, size=len(raw), etag=f"local-{crc32c(raw)}", modified_ms=modified_ms), raw)
 
     def open(self) -> BinaryIO:
+        """Raise NotFound if the file does not exist."""
         if isinstance(self.content, Path):
-            return self.content.open("rb")
+            try:
+                return self.content.open("rb")
+            except FileNotFoundError:
+                raise NotFound(self.info.key) from None
         return BytesIO(self.content() if callable(self.content) else self.content)
 
 
@@ -41,13 +45,22 @@ class OverlayStore(ReadOnlyStore):
     """
 
     def __init__(
-        self, plain: ObjectStore, objects: Iterable[LocalObject], is_hidden: Callable[[str], bool] = lambda _: False
+        self,
+        plain: ObjectStore,
+        objects: Iterable[LocalObject],
+        is_hidden: Callable[[str], bool] = lambda _: False,
+        *,
+        unlisted: Iterable[LocalObject] = (),
     ) -> None:
-        """*is_hidden* applies to the keys of *plain*. Its folders are listed even if all their objects are hidden."""
+        """*is_hidden* applies to the keys of *plain*. Its folders are listed even if all their objects are hidden.
+
+        The *unlisted* objects can be read, but do not change any listing.
+        """
         super().__init__(plain)
         self.objects = {item.info.key: item for item in objects}
         self._keys = sorted(self.objects)
         self._is_hidden = is_hidden
+        self._unlisted = {item.info.key: item for item in unlisted}
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         if (found := self._find(key)) is None:
@@ -88,7 +101,7 @@ class OverlayStore(ReadOnlyStore):
 
     def _find(self, key: str) -> LocalObject | None:
         """Return None if the bucket serves the key."""
-        found = self.objects.get(key)
+        found = self.objects.get(key) or self._unlisted.get(key)
         if found is None and self._is_hidden(key):
             raise NotFound(key)
         if found is not None and callable(found.content):

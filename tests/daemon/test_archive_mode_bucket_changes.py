@@ -13,6 +13,7 @@ from kit.golden import golden
 from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.restore import RestoreHarness
+from kit.harnesses.wal_recovery import WalArchive
 from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetch_until, fetched, local, serving
 from kit.servers.daemon import running
 from kit.servers.seaweedfs import SeaweedServer
@@ -79,18 +80,18 @@ def with_an_abort_at_2(tmp_path: Path, *ranges: tuple[int, int]) -> PartitionBui
     return partition
 
 
-def test_transaction_with_a_lost_marker_is_aborted_when_served_and_restored(tmp_path: Path) -> None:
-    with_an_abort_at_2(tmp_path, (0, 2), (3, 4))
+def test_transaction_with_a_lost_marker_is_neither_served_nor_committed_by_a_restore(tmp_path: Path) -> None:
+    partition = with_an_abort_at_2(tmp_path, (0, 2), (3, 4))
     with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
-        got = fetched(client, "orders", 0, isolation_level=1)
-        assert [(item.producer_id, item.first_offset) for item in got.aborted_transactions] == [(7, 1)]
+        assert bytes(fetched(client, "orders", 0, isolation_level=1).records) == partition.log(0, 1)
         assert not fetched(client, "orders", 3, isolation_level=1).aborted_transactions
     restoring = RestoreHarness(in_folder(tmp_path / "bucket").bucket, tmp_path)
     restoring()
     with running(restoring.target) as own:
         host, _, port = own.address.rpartition(":")
         with Client((host, int(port))) as client:
-            assert fetched(client, "orders", 0, isolation_level=1).aborted_transactions == got.aborted_transactions
+            aborted = fetched(client, "orders", 0, isolation_level=1).aborted_transactions
+            assert [(item.producer_id, item.first_offset) for item in aborted] == [(7, 1)]
 
 
 def test_a_transaction_whose_abort_was_not_copied_is_not_shown_as_committed(tmp_path: Path) -> None:
@@ -192,20 +193,62 @@ def write_head(bucket: Bucket, topic_id: Uuid, **fields: object) -> None:
     update_head(bucket.store, bucket.keys, lambda _: head, topic="orders", topic_id=topic_id, partition=0)
 
 
-def test_gap_in_a_bucket_of_the_plugin_is_skipped_and_reported(tmp_path: Path) -> None:
-    bucket = aiven_bucket(tmp_path / "bucket", "txn")
-    moved(bucket, tmp_path / "lost", f"{72:020d}-*.log")
-    with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
+def test_consumers_wait_at_a_gap_in_a_bucket_of_the_plugin(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    taken = moved(bucket, tmp_path / "lost", f"{60:020d}-*")
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+        assert fetch_until(client, "plain", 60) == local("plain", "plain", 60)
+        after = bytes(fetched(client, "plain", 120).records)
+        assert next(iter(iter_batches(after)))[1].base_offset == 120
         for isolation in (0, 1):
-            for offset in (72, 100, 143):
-                records = bytes(fetched(client, "txn", offset, isolation_level=isolation).records)
-                assert next(iter(iter_batches(records)))[1].base_offset == 144
-        assert archive.row("txn")["gaps"] == [[72, 144]]
+            for offset in (60, 119):
+                got = client.fetch("plain", offset, isolation_level=isolation, max_wait=200)
+                assert (got.error_code, bytes(got.records or b"")) == (0, b"")
+        assert archive.row("plain")["gaps"] == [[60, 120]]
         (problem,) = archive.status()["problems"]
-        assert (problem["where"], problem["kind"]) == ("txn-0", "lost in bucket")
-        assert client.list_offsets("txn", -3).error_code == 0
+        assert (problem["where"], problem["kind"]) == ("plain-0", "lost in bucket")
+        assert "seek to offset 120" in problem["detail"]
+        assert client.list_offsets("plain", -3).error_code == 0
+        for where, path in taken:
+            path.rename(where)
+        assert fetch_until(client, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
+        until("the repair", lambda: not archive.row("plain")["gaps"])
+        moved(bucket, tmp_path / "lost", f"{60:020d}-*.log")
+        until("the gap", lambda: archive.row("plain")["gaps"] or None)
     stopped = offline_status(load(CommandLineOptions(state=tmp_path / "state")))
-    assert (stopped["problems"], stopped["partitions"][0]["gaps"]) == ([problem], [[72, 144]])
+    assert [item["kind"] for item in stopped["problems"]] == ["lost in bucket"]
+    assert stopped["partitions"][0]["gaps"] == [[60, 120]]
+
+
+def test_consumers_follow_the_wal_while_its_records_become_segments(tmp_path: Path) -> None:
+    wal = WalArchive(in_folder(tmp_path / "bucket").bucket)
+    log = wal.logs[0]
+    log.append(b"a")
+    log.append(b"aborted", producer=7)
+    first = wal.write_object()
+    with serving(tmp_path / "bucket", tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+        got = fetched(client, "t", 0, isolation_level=1)
+        assert (bytes(got.records), got.last_stable_offset, got.high_watermark) == (log.read(0, 1), 1, 2)
+        client.send_fetch([("t", 0, 2, 1 << 20)], max_wait=60_000)
+        log.end_transaction(7, commits=False)
+        second = wal.write_object()
+        assert client.fetched()[0].error_code == 0
+        for has_rolled in (False, True):
+            if has_rolled:
+                wal.roll()
+                wal.fill()
+                wal.write_record(first=wal.last)
+                wal.bucket.store.delete([first, second])
+            assert fetch_until(client, "t", log.end) == log.read()
+            aborted = fetched(client, "t", 1, isolation_level=1).aborted_transactions
+            assert [(item.producer_id, item.first_offset) for item in aborted] == [(7, 1)]
+        assert client.list_offsets("t", log_time_ms := wal.now_ms - 5_000).timestamp == log_time_ms
+        assert not archive.status()["problems"]
+    assert not list((tmp_path / "state").glob(".tierd-scratch-*"))
+    wal.roll()
+    wal.fill()
+    with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
+        assert fetch_until(client, "t", log.end) == log.read()
 
 
 def test_tierer_is_restarted_after_it_exits(tmp_path: Path) -> None:

@@ -1,8 +1,6 @@
 """The bucket: an in-memory store behind a network whose delays and faults the seed decides."""
 
-import json
 from collections import Counter
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 
@@ -93,18 +91,6 @@ class Bucket:
         copy.store._objects.update(self.store._objects)
         copy.is_snapshot = True
         return copy
-
-    def remove_wal(self):
-        """Leave what release 0.2.0 reads."""
-        if not (keys := [info.key for info in self.store.list("tierd/wal")]):
-            return
-        self.store.delete(keys)
-        for info in list(self.store.list("tierd/owner/")):
-            with suppress(ValueError):  # a mishap has damaged it
-                claim = {
-                    name: value for name, value in json.loads(self.store.get(info.key)).items() if "wal" not in name
-                }
-                self.store.keep(info.key, json.dumps(claim).encode(), info.metadata)
 
     def keys(self, suffix=""):
         return [info.key for info in self.store.list("") if info.key.endswith(suffix)]

@@ -76,10 +76,10 @@ class Operations:
         check_searches(archives, self._search_rng, self._commits, rounds=3)
 
     def freeze(self):
-        """The results are compared with `cat`, which reads only segments. `wal` checks what the WAL adds."""
         scenario = self._scenario
         archive = FrozenArchive(scenario.bucket, scenario.ledger, scenario.checker.topic_of, self._rng)
-        archive.bucket.remove_wal()
+        if any(archive.bucket.store.list("tierd/wal/")):
+            kernel.count("archive with a WAL")
         if any(key.startswith("tierd/partitions/") for key in archive.bucket.keys(".zst")):
             kernel.count("archive with head pages")
         return archive

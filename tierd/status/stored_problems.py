@@ -38,7 +38,7 @@ class StoredOffsets:
     """Whether tierd has no log of its own from which it could upload lost segments again."""
     is_upload_disabled: bool = False
     awaited_starts: Container[int] = ()
-    """In watch mode, the start offsets of those lost ranges at which consumers wait."""
+    """In watch and archive mode, the start offsets of those lost ranges at which consumers wait."""
     is_tiered: bool = True
 
     @property
@@ -121,7 +121,10 @@ def _describe_remote_loss(start: int, stop: int, stored: StoredOffsets) -> str:
     if holders := [holder for holder in known if start <= holder.start < stop]:
         return f"offsets {start} to {stop - 1} are not in the bucket yet: {describe_holders(start, stop, holders)}"
     if start in stored.awaited_starts:
-        return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
+        return (
+            f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until they seek to offset "
+            f"{stop}, the objects are put back, or a tierd that owns the bucket runs `tierd gaps accept`"
+        )
     if stored.is_bucket_only:
         return f"offsets {start} to {stop - 1} are lost in the bucket, so consumers do not get them"
     on_disk = start >= stored.local_start

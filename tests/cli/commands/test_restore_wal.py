@@ -1,4 +1,4 @@
-"""`tierd restore` includes the write-ahead log, and the readers of segments mention it."""
+"""`tierd restore` includes the write-ahead log."""
 
 import json
 import stat
@@ -334,18 +334,6 @@ def test_converted_files_are_private_and_not_copied(restore, to, before):
     (to / ".tierd-scratch-leftover" / "files").mkdir(parents=True)
     before(Restorer, "_write_checkpoints", check)
     restore()
-
-
-@pytest.mark.parametrize("words", [("ls",), ("cat", "new"), ("export-metadata", "--dry-run", "--to", "unused")])
-def test_other_readers_mention_the_wal(wal, capsys, words):
-    wal.roll()
-    wal.create_topic("new")[0].append(b"x")
-    wal.write_object()
-    done = tierd(capsys, *words, "--remote", wal.bucket.url)
-    assert done.code == 0
-    assert "note: newer records are in the write-ahead log (new-0 up to offset 0); `tierd restore`" in done.err
-    wal.roll()
-    assert "write-ahead" not in tierd(capsys, *words, "--remote", wal.bucket.url).err
 
 
 def test_encrypted_wal_needs_its_key(capsys, tmp_path, to):

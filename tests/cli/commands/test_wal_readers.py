@@ -1,17 +1,30 @@
-"""What `tierd ls` and `tierd groups` say while only the write-ahead log has the newest state."""
+"""Every reader includes the write-ahead log, and downloads only what it needs of it."""
 
+import gc
 import json
+from dataclasses import replace
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from kit.builders.wal import T0_MS
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
+from tierd.api import MissingRecordsError, open_archive
+from tierd.archive.wal.view import builder
 from tierd.base.clock import format_timestamp
+from tierd.remote.crc import crc32c
+from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
+from tierd.remote.metadata.node_reports import NODE, NodeReport
 from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_points
+from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
 
 
 @pytest.fixture
@@ -33,23 +46,236 @@ def write_mirror_object(wal, *snapshots):
     return time_ms
 
 
-def test_ls_does_not_deny_the_recovery_point_of_a_mirrors_wal(wal, run):
+def test_ls_shows_the_recovery_point_of_a_mirrors_wal(wal, run):
     wal.claim(mirror=True)
+    counts = dict.fromkeys(("partitions", "waiting_segments", "waiting_bytes", "only_here_bytes"), 0)
+    report = NodeReport(node=1, host="host", tierd="", written_ms=wal.now_ms, oldest_waiting_ms=None, **counts)
+    NODE.put(wal.bucket.store, wal.bucket.keys.node(1), report)
     logged, _ = wal.create_topic("mirrored", 2, adopted=True)
     wal.create_topic("empty", adopted=True)
     logged.append(b"x")
     time = format_timestamp(write_mirror_object(wal))
-    notes = run("ls", "mirrored").err
-    assert "topic mirrored has no segments yet" in notes
-    assert "newer records are in the write-ahead log (mirrored-0 up to offset 0)" in notes
+    assert f"the archive of topic mirrored ends at {time};" in run("ls", "mirrored").err
     assert f"the archive of empty-0 ends at {time}" in run("ls", "empty").err
+    assert f"the archive of empty-0 ends at {time}" in run("cat", "empty").err
     wal.roll()
     assert f"the archive of topic mirrored ends at {time};" in run("ls", "mirrored").err
-    logged.append(b"y")
-    write_mirror_object(wal)
-    notes = run("ls", "mirrored").err
-    assert "the segments of topic mirrored end" in notes
-    assert "recovery point" not in notes
+
+
+@pytest.fixture
+def mixed(wal):
+    """Both partitions have v0 to v2. Only v0 of the first is in a segment. Return the keys of the WAL objects."""
+    first = wal.fill()
+    wal.roll(wal.logs[0])
+    return [first, wal.fill(), wal.fill()]
+
+
+@pytest.fixture
+def wal_reads(monkeypatch):
+    """The names of the WAL objects that are downloaded, once for each request."""
+    names, get = [], FileStore.get
+
+    def record(store, key, *arguments, **named):
+        if "tierd/wal/" in key:
+            names.append(key)
+        return get(store, key, *arguments, **named)
+
+    monkeypatch.setattr(FileStore, "get", record)
+    return names
+
+
+def cat(run, *words, topic="t", code=0):
+    done = run("cat", topic, "-f", "%p%s ", *words)
+    assert done.code == code, done
+    return done.out.split()
+
+
+EVERYTHING = ["0v0", "0v1", "0v2", "1v0", "1v1", "1v2"]
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ((), EVERYTHING),
+        (("--last", "2"), ["0v2", "1v2"]),
+        (("--order", "time"), ["0v0", "1v0", "0v1", "1v1", "0v2", "1v2"]),
+        (("--partition", "1", "--from-offset", "1"), ["1v1", "1v2"]),
+        (("--since", str(T0_MS + 10_000)), ["0v2", "1v2"]),
+        (("--until", str(T0_MS + 10_000)), ["0v0", "0v1", "1v0", "1v1"]),
+        (("--to-offset", "2", "--grep", "1"), ["0v1", "1v1"]),
+    ],
+)
+def test_cat_includes_the_wal(mixed, run, words, expected):
+    assert cat(run, *words) == expected
+
+
+def test_reads_by_key_include_the_wal(wal, run):
+    log = wal.logs[0]
+
+    def write(**values):
+        for key, value in values.items():
+            log.batches[log.end] = encode_batch([Record(log.end, wal.now_ms, key.encode(), value)], leader_epoch=0)
+            log.end += 1
+        wal.write_object()
+
+    write(a=b"old", b=b"deleted", c=b"kept")
+    wal.roll()
+    write(a=b"new", b=None)
+    assert cat(run, "--latest-per-key") == ["0kept", "0new"]
+    assert cat(run, "--key", "a") == ["0old", "0new"]
+
+
+def test_markers_in_the_wal_decide_about_records_in_segments(wal, run):
+    log = wal.logs[0]
+    log.append(b"committed", producer=1)
+    log.append(b"aborted", producer=2)
+    wal.write_object()
+    wal.roll()
+    log.end_transaction(1)
+    log.end_transaction(2, commits=False)
+    wal.write_object()
+    assert cat(run, "--partition", "0", "--to-offset", "2") == ["0committed"]
+
+
+def test_wal_replaces_a_lost_segment(wal, run):
+    stems = []
+    for _ in range(3):
+        wal.fill()
+        stems += wal.roll(wal.logs[0])
+    wal.bucket.store.delete([stems[1] + ".log"])
+    assert cat(run, "--partition", "0", "--to-offset", "3") == EVERYTHING[:3]
+
+
+def test_ls_includes_the_wal(mixed, wal, run):
+    done = run("ls", "t", "--json")
+    (topic,) = json.loads(done.out)["topics"]
+    assert done.code == 0
+    assert [(row["start"], row["stop"], row["size_bytes"]) for row in topic["partitions"]] == [
+        (0, 3, len(log.read())) for log in wal.logs
+    ]
+    assert (topic["max_timestamp_ms"], topic["is_max_timestamp_exact"]) == (T0_MS + 10_000, False)
+    wal.roll()
+    assert json.loads(run("ls", "t", "--json").out)["topics"][0]["is_max_timestamp_exact"]
+
+
+def test_api_includes_the_wal_and_removes_its_files(mixed, wal, tmp_path, monkeypatch):
+    (scratch := tmp_path / "scratch").mkdir()
+    monkeypatch.setenv("TMPDIR", str(scratch))
+    monkeypatch.setattr("tempfile.tempdir", None)
+    with open_archive(wal.bucket.url) as archive:
+        assert [row.stop for row in archive.topics()[0].partitions] == [3, 3]
+        earlier = archive.read("t")
+        wal.fill()
+        for _ in range(5):
+            assert len(list(archive.read("t"))) == 8
+        gc.collect()
+        assert len(list(scratch.glob(".tierd-scratch-*"))) == 2
+        assert len(list(earlier)) == 6
+    assert not list(scratch.iterdir())
+
+
+def test_export_continues_when_wal_records_become_segments(mixed, wal, run, tmp_path):
+    def export():
+        done = run("export", "t", "--format", "jsonl", "--to", tmp_path / "out", "--json")
+        assert done.code == 0, done
+        assert {note["kind"] for note in json.loads(done.out)["not_covered"]} == {"archive_end"}
+        lines = (line for path in (tmp_path / "out").rglob("*.jsonl") for line in path.read_text().splitlines())
+        return sorted(f"{row['partition']}{row['value']}" for row in map(json.loads, lines))
+
+    assert export() == EVERYTHING
+    covered = [*mixed, wal.fill()]
+    wal.roll()
+    wal.fill()
+    wal.write_record(first=wal.last)
+    wal.bucket.store.delete(covered)
+    assert export() == export() == [f"{partition}v{n}" for partition in (0, 1) for n in range(5)]
+
+
+def test_read_of_older_offsets_downloads_none_of_the_wal(mixed, run, wal_reads):
+    assert cat(run, "--partition", "0", "--to-offset", "1") == ["0v0"]
+    assert not wal_reads
+
+
+def test_read_of_a_topic_without_logged_records_downloads_only_the_state(wal, run, wal_reads):
+    (idle,) = wal.create_topic("idle")
+    idle.append(b"x")
+    wal.write_object()
+    wal.roll()
+    *_, last = (wal.fill() for _ in range(5))
+    wal_reads.clear()
+    assert cat(run, topic="idle") == ["0x"]
+    assert wal_reads == [last]
+
+
+def test_export_of_several_topics_downloads_the_wal_once(mixed, wal, run, wal_reads, tmp_path):
+    for name in "abc":
+        wal.create_topic(name)[0].append(b"x")
+    last = wal.write_object()
+    done = run("export", "--all", "--format", "jsonl", "--to", tmp_path / "out", "--json")
+    assert (done.code, json.loads(done.out)["records"]) == (0, 9)
+    assert sorted(wal_reads) == [*mixed, last, last]
+
+
+@pytest.mark.parametrize(("words", "step"), [(("cat", "t"), "convert_wal"), (("ls", "t"), "outline_wal")])
+def test_daemon_deletes_objects_during_a_read(mixed, wal, run, monkeypatch, words, step):
+    original = getattr(builder, step)
+
+    def release_first(*arguments, **named):
+        monkeypatch.setattr(builder, step, original)
+        wal.roll()
+        wal.write_record(first=wal.last)
+        wal.bucket.store.delete(mixed[:-1])
+        return original(*arguments, **named)
+
+    monkeypatch.setattr(builder, step, release_first)
+    done = run(*words)
+    assert (done.code, done.out) == (0, run(*words).out)
+
+
+def test_lost_object_is_a_gap(mixed, wal, run):
+    wal.bucket.store.delete([mixed[1]])
+    assert cat(run, code=1) == ["0v0", "0v2", "1v0", "1v2"]
+    listed = run("ls")
+    assert listed.code == 1
+    assert "t-0: offset 1 is missing" in listed.err
+
+
+def test_lost_last_object_makes_the_end_unknown(mixed, wal, run):
+    wal.bucket.store.put(mixed[-1], b"junk", crc32c=crc32c(b"junk"))
+    assert cat(run, code=1) == ["0v0", "0v1", "1v0", "1v1"]
+    assert cat(run, "--to-offset", "2") == ["0v0", "0v1", "1v0", "1v1"]
+    listed = run("ls")
+    assert listed.code == 1
+    assert mixed[-1] in listed.err
+    with open_archive(wal.bucket.url) as archive, pytest.raises(MissingRecordsError, match="end is unknown"):
+        list(archive.read("t"))
+
+
+def test_encrypted_wal_is_listed_without_its_key_but_not_read(capsys, tmp_path):
+    key = tmp_path / "k1.pem"
+    private = rsa.generate_private_key(65537, 2048)
+    key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    key.chmod(0o600)
+    wal = WalArchive(replace(in_folder(tmp_path / "bucket").bucket, ring=load_key_ring([key], "k1")))
+    wal.fill()
+    wal.roll()
+    wal.fill()
+
+    def run(*words):
+        return tierd(capsys, *words, "--remote", wal.bucket.url)
+
+    assert [row["stop"] for row in json.loads(run("ls", "--json").out)["topics"][0]["partitions"]] == [2, 2]
+    assert cat(run, code=1) == ["0v0", "1v0"]
+    assert cat(run, f"--set=remote.encryption.key.files={key}") == ["0v0", "0v1", "1v0", "1v1"]
+
+
+def test_export_metadata_fails_while_records_are_in_no_segment(mixed, wal, run):
+    words = "export-metadata", "--dry-run", "--to", "unused"
+    done = run(*words)
+    assert done.code == 1
+    assert "the newest records of t-0 and 1 more partition are left out" in done.err
+    wal.roll()
+    assert run(*words).code == 0
 
 
 def list_offsets(result):

@@ -395,20 +395,24 @@ class Catalog:
     def mark_copy_finished(self, *segments: CatalogSegment) -> None:
         """Record the segments as committed (COPY_FINISHED), and advance the remote end offset past them."""
         with self._commit() as db:
-            for segment in segments:
-                _check_transition(db, segment, CopyState.COPY_FINISHED)
-                _insert(db, replace(segment, state=CopyState.COPY_FINISHED, due_ms=None))
-                _advance_copied_to(db, segment.remote.part, segment.remote.topic, segment.remote.next_base)
+            _finish_copies(db, segments)
 
     def mark_delete_started(self, *segments: CatalogSegment, due_ms: int | None = None) -> None:
         """Record the segments as DELETE_STARTED. Their objects are kept until *due_ms*, by the bucket's clock."""
         if not segments:
             return
         with self._commit() as db:
-            for segment in segments:
-                _check_transition(db, segment, CopyState.DELETE_STARTED)
-                _insert(db, replace(segment, state=CopyState.DELETE_STARTED, due_ms=due_ms, is_kept=False))
-                _mark_head_dirty(db, segment.remote.part)
+            _start_deletes(db, segments, due_ms)
+
+    def replace_segments(
+        self, hidden: Sequence[CatalogSegment], removed: Sequence[CatalogSegment], added: Sequence[CatalogSegment]
+    ) -> None:
+        """Mark these as DELETE_STARTED, DELETE_FINISHED and COPY_FINISHED at once, so that no reader sees a gap."""
+        if hidden or removed or added:
+            with self._commit() as db:
+                _start_deletes(db, hidden, None)
+                _finish_deletes(db, removed)
+                _finish_copies(db, added)
 
     def discard_unsent(self, segment: CatalogSegment) -> None:
         """Remove the COPY_STARTED row of an upload that stored nothing."""
@@ -418,9 +422,7 @@ class Catalog:
     def mark_delete_finished(self, *segments: CatalogSegment) -> None:
         """Remove the rows of deleted segments. All their objects must be confirmed deleted."""
         with self._commit() as db:
-            for segment in segments:
-                _check_transition(db, segment, CopyState.DELETE_FINISHED)
-                db.execute(_DELETE_SEGMENT, _segment_key(segment.remote))
+            _finish_deletes(db, segments)
 
     def accept_gaps(self, part: PartitionId, spans: Sequence[Span], segments: Sequence[CatalogSegment]) -> None:
         """Record *spans* as accepted gaps and remove the rows of *segments* atomically. Their objects are kept."""
@@ -664,6 +666,26 @@ class Catalog:
                 "UPDATE topics SET dirty = 0 WHERE topic_id = ? AND config = ? AND partitions = ? AND deleted_ms IS ?",
                 (state.topic_id.raw, json.dumps(state.config, sort_keys=True), state.partitions, state.deleted_ms),
             )
+
+
+def _finish_copies(db: sqlite3.Connection, segments: Sequence[CatalogSegment]) -> None:
+    for segment in segments:
+        _check_transition(db, segment, CopyState.COPY_FINISHED)
+        _insert(db, replace(segment, state=CopyState.COPY_FINISHED, due_ms=None))
+        _advance_copied_to(db, segment.remote.part, segment.remote.topic, segment.remote.next_base)
+
+
+def _start_deletes(db: sqlite3.Connection, segments: Sequence[CatalogSegment], due_ms: int | None) -> None:
+    for segment in segments:
+        _check_transition(db, segment, CopyState.DELETE_STARTED)
+        _insert(db, replace(segment, state=CopyState.DELETE_STARTED, due_ms=due_ms, is_kept=False))
+        _mark_head_dirty(db, segment.remote.part)
+
+
+def _finish_deletes(db: sqlite3.Connection, segments: Sequence[CatalogSegment]) -> None:
+    for segment in segments:
+        _check_transition(db, segment, CopyState.DELETE_FINISHED)
+        db.execute(_DELETE_SEGMENT, _segment_key(segment.remote))
 
 
 def _open_reader(path: Path) -> sqlite3.Connection:

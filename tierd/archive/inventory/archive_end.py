@@ -41,10 +41,9 @@ def find_stop(inventory: BucketInventory, topic: ArchivedTopic, numbers: Collect
 
 def _find_point_ms(inventory: BucketInventory, part: PartitionId, log_end: int) -> int:
     """A point of a mirror's write-ahead log counts if the segments, which end at *log_end*, have all of its records."""
-    logged = {} if inventory.wal_ends is None else inventory.wal_ends.points
-    wal_points = filter(None, (inventory.coverage.wal_points.get(part), logged.get(part)))
-    reached_ms = (point.time_ms for point in wal_points if point.end <= log_end)
-    return max([inventory.coverage.recovery_points.get(part, 0), *reached_ms])
+    logged = inventory.coverage.wal_points.get(part)
+    reached_ms = logged.time_ms if logged is not None and logged.end <= log_end else 0
+    return max(inventory.coverage.recovery_points.get(part, 0), reached_ms)
 
 
 def _find_activity_ms(inventory: BucketInventory, topic: ArchivedTopic, number: int) -> int:

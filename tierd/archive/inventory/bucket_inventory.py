@@ -28,8 +28,6 @@ from tierd.archive.listing.reported_coverage import ReportedCoverage, count_part
 from tierd.archive.listing.vanished_partitions import VanishedPartition, find_vanished
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.archive.wal.logged_ends import LoggedEnds, read_logged_ends
-from tierd.archive.wal.presence import has_wal
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers, subtract, uncovered
@@ -125,8 +123,6 @@ class BucketInventory:
     catalog: Catalog
     segment_cache: SegmentCache = NO_CACHE
     """Receives what a scan reads of segments."""
-    wal_ends: LoggedEnds | None = None
-    """Where the write-ahead log ends the partitions. None if the bucket has none."""
     coverage: ReportedCoverage = field(default_factory=ReportedCoverage)
     vanished: Mapping[PartitionId, VanishedPartition] = field(default_factory=dict)
     """The partitions of live topics whose objects are all missing. Their offsets are lost, as far as they are known."""
@@ -224,9 +220,7 @@ class BucketInventory:
     ) -> dict[Uuid, ArchivedTopic]:
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
         coverage = group.submit(ReportedCoverage.load, bucket, group) if self._options.reads_coverage else None
-        probe = group.submit(has_wal, bucket) if self._options.reads_wal else None
         metadata = self._read_metadata(group, names)
-        wal_ends = group.submit(read_logged_ends, bucket, self._claims.known) if probe and probe.result() else None
         self.coverage = ReportedCoverage() if coverage is None else coverage.result()
 
         # Objects are listed after the heads, which must not be newer.
@@ -251,7 +245,6 @@ class BucketInventory:
         self._add_holders(bucket, scanned, metadata.heads)
         self._add_reported_ends(scanned, with_head=metadata.heads.keys())
 
-        self.wal_ends = None if wal_ends is None else wal_ends.result()
         self.heads = metadata.heads
         self.erased_heads = {part: head for part, head in self.heads.items() if head.erased_to or head.erased_all}
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
@@ -331,7 +324,8 @@ class BucketInventory:
         self, bucket: Bucket, scanned: dict[PartitionId, PartitionInventory], heads: Mapping[PartitionId, HeadSummary]
     ) -> None:
         """Name the nodes of watch mode that may still have the missing offsets of the *scanned* partitions."""
-        awaiting = {part: item for part, item in scanned.items() if item.view.awaited and heads[part].node is not None}
+        watched = {part for part, head in heads.items() if head.node is not None}
+        awaiting = {part: item for part, item in scanned.items() if item.view.awaited and part in watched}
         self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
 

@@ -3,15 +3,14 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
+from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_depth import FOR_REFRESH, ScanDepth
-from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
-from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.errors import ArchiveNotFound, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
@@ -21,6 +20,9 @@ from tierd.remote.status.failures import is_unavailability
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.remote.transfer.priority import Priority
+
+if TYPE_CHECKING:
+    from tierd.archive.wal.view.follower import WalFollower
 
 log = logging.getLogger(__name__)
 
@@ -73,10 +75,12 @@ class BucketPoller:
         *,
         forget: Callable[[Uuid], None],
         purge_cache: Callable[[], Awaitable[None]] | None = None,
+        wal: "WalFollower | None" = None,
     ) -> None:
         """*forget* receives each segment that is no longer readable. *purge_cache* is awaited after a scan that finds
-        an erasure for the first time."""
+        an erasure for the first time. With *wal*, the *inventory* must be that of its bucket."""
         self._inventory = inventory
+        self._wal = wal
         self._interval_s = interval_ms / 1000
         self._forget = forget
         self._purge_cache = purge_cache
@@ -98,7 +102,7 @@ class BucketPoller:
 
     @property
     def bucket(self) -> Bucket:
-        return self._inventory.bucket
+        return self._inventory.bucket if self._wal is None else self._wal.plain
 
     @property
     def topics(self) -> tuple[ArchivedTopic, ...]:
@@ -124,21 +128,19 @@ class BucketPoller:
 
         Raises StartRefused if nothing was ever archived there, RemoteUnavailable or DiskFull.
         """
-        await self._scan(Priority.METADATA, ScanOptions(reads_wal=True))
-        if self._inventory.wal_ends is not None:
-            log.warning("records that are only in the bucket's write-ahead log are not served; %s", WAL_ADVICE)
+        await self._scan(Priority.METADATA)
         if not self._topics and not self._inventory.has_owner:
             url = self._inventory.bucket.url
             raise ArchiveNotFound(f"{url} contains no archived topics; {advise_on_empty_location(url)}")
         self._pending = PendingTopicChanges()
         self._has_changes.clear()
-        self._set_error(self._inventory.error)
+        self._set_error(self._find_error())
         return tuple(self._topics.values())
 
     async def initial_scan(self) -> None:
         """Like `open`, but accept an empty bucket, and queue all topics as changes instead of returning them."""
         await self._scan(Priority.METADATA)
-        self._set_error(self._inventory.error)
+        self._set_error(self._find_error())
         self._has_changes.set()  # the broker also needs to know that the bucket is empty
 
     async def run(self, *, incremental: bool = False) -> None:
@@ -164,7 +166,7 @@ class BucketPoller:
                 self._on_scan_failed(error)
             else:
                 self._log_throttle.well("scan")
-                self._set_error(self._inventory.error)
+                self._set_error(self._find_error())
 
     def retry_failed_scan(self) -> None:
         if self._error is not None:
@@ -176,7 +178,7 @@ class BucketPoller:
 
     def log_config_warnings(self) -> None:
         """Log bucket settings, such as lifecycle rules, that make objects unavailable to readers. Blocking."""
-        bucket = self._inventory.bucket
+        bucket = self.bucket
         try:
             config = read_bucket_config(bucket.store)
         except TierdError as error:
@@ -200,14 +202,12 @@ class BucketPoller:
     async def _scan(
         self,
         priority: Priority,
-        options: ScanOptions = DEFAULT_OPTIONS,
         *,
         incremental: bool = False,
         depth: ScanDepth | None = None,
     ) -> None:
         async with self._scanning:
-            scan = partial(self._inventory.scan, options, incremental=incremental, depth=depth)
-            await self._scan_inventory(priority, scan)
+            await self._scan_inventory(priority, partial(self._refresh, incremental, depth))
             heads = self._inventory.erased_heads
             versions = {part: _get_erasure_version(head) for part, head in heads.items()}
             if erased := {part: head for part, head in heads.items() if versions[part] != self._erased.get(part)}:
@@ -215,6 +215,13 @@ class BucketPoller:
                 if self._purge_cache is not None:
                     await self._purge_cache()
                 self._erased.update(versions)
+
+    def _refresh(self, incremental: bool, depth: ScanDepth | None) -> dict[Uuid, ArchivedTopic]:
+        with nullcontext() if self._wal is None else self._wal.refreshing():
+            return self._inventory.scan(incremental=incremental, depth=depth)
+
+    def _find_error(self) -> str | None:
+        return self._inventory.error or (None if self._wal is None else self._wal.error)
 
     async def _scan_inventory(self, priority: Priority, scan: Callable[[], dict[Uuid, ArchivedTopic]]) -> None:
         try:

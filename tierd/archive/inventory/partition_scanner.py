@@ -117,9 +117,8 @@ class PartitionScanner:
         if head is not None and head.kept_from is not None:
             view = replace(view, kept_from=head.kept_from)
         losses = LossMap.of(head)
-        if head is not None:  # without one, no gap can be accepted
-            view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, losses)))
-            view = replace(view, remote=replace(view.remote, accepted=losses.gap_spans))
+        awaited = tuple(self._pending_gaps(view.remote.lost, authoritative, losses))
+        view = replace(view, awaited=awaited, remote=replace(view.remote, accepted=losses.gap_spans))
         if losses.purged:
             view = replace(view, remote=replace(view.remote, purged=losses.purged_spans))
             self.catalog.purged.add(part, losses.purged_spans)
@@ -259,14 +258,9 @@ class PartitionScanner:
         withdrawn = [row for key, row in visible.items() if key not in wanted]
         rewritten = [row for row in authoritative if _differs(row, visible.get(row.remote.segment_id))]
         superseded = [row for key, row in rows.items() if key not in wanted and key not in known]
-        if withdrawn or superseded:
-            self.catalog.mark_delete_started(*withdrawn, *superseded)
         obsolete = [*hidden, *(row for row in withdrawn if row.remote.segment_id not in rows)]
-        if obsolete:
-            self.catalog.mark_delete_finished(*obsolete)
         new = [row for row in authoritative if row.remote.segment_id not in visible]
-        if new or rewritten:
-            self.catalog.mark_copy_finished(*new, *rewritten)
+        self.catalog.replace_segments([*withdrawn, *superseded], obsolete, [*new, *rewritten])
         return tuple(row.remote.segment_id for row in (*withdrawn, *rewritten))
 
     def _end(self, broken: Sequence[ListedSegment], selection: SegmentSelection, head: Head | None) -> int:

@@ -14,7 +14,6 @@ class ScanOptions:
     reads_coverage: bool = False
     """Whether it sets `coverage`, and includes the partitions that only the node reports show."""
     reads_wal: bool = False
-    """Whether it sets `wal_ends`."""
     rebuilds_pages: bool = False
     """Whether a complete scan replaces a head's unreadable page from the manifests."""
 

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tierd.archive.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.archive.inventory.bucket_inventory import BucketInventory
@@ -21,11 +21,13 @@ from tierd.archive.records.events import MissingCause, MissingRecords, RecordBlo
 from tierd.archive.records.key_lookup import look_up_key
 from tierd.archive.records.listing import ArchiveListing, list_topics
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered, select_deleted
-from tierd.archive.records.partition_log import PartitionCut, load_partition_log
+from tierd.archive.records.partition_log import PartitionCut, PartitionLog, load_partition_log
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.unverified import select_unverified
+from tierd.archive.records.wal_source import OpenedWal, WalSource, may_need_wal
 from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.archive.wal.view.scope import ViewScope
 from tierd.base.errors import (
     Archived,
     ArchiveNotFound,
@@ -34,7 +36,8 @@ from tierd.base.errors import (
     TopicNotArchived,
     UsageError,
 )
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import subtract
 from tierd.base.text import counted
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.object_keys import TopicFileKey
@@ -60,21 +63,32 @@ class ArchiveReader:
         read_depth: ScanDepth | None = FOR_READING,
         listing_depth: ScanDepth | None = FOR_LISTING,
         cuts: Mapping[PartitionId, PartitionCut] = MappingProxyType({}),
+        wal: WalSource | None = None,
     ) -> None:
-        """A depth of None scans completely. Each read looks up in *cuts* where it must end those partitions."""
+        """A depth of None scans completely. Each read looks up in *cuts* where it must end those partitions.
+
+        With *wal*, reads and listings include the write-ahead log. Omit it if *inventory* already shows that.
+        """
         self.inventory: Final = inventory
         self.include_deleted: Final = include_deleted
         self.scan_options: Final = scan_options
         self._read_depth = read_depth
         self._listing_depth = listing_depth
         self._cuts = cuts
+        self.wal: Final = wal
+        self._expected_ids: frozenset[Uuid] = frozenset()
+        self._view: _View | None = None
         self._contents: ArchiveContents | None = None
         self._names: frozenset[str] | None = None
         """The names to which the last scan was limited."""
 
     def forget_scan(self) -> None:
         """Make the next call scan the bucket again. Planned reads are not affected."""
-        self._contents = None
+        self._contents = self._view = None
+
+    def expect_reads(self, topics: Iterable[ArchivedTopic]) -> None:
+        """Announce reads of several topics with one selection, so that they share one download of the WAL."""
+        self._expected_ids = frozenset(topic.topic_id for topic in topics)
 
     def contents(self, names: Iterable[str] | None) -> ArchiveContents:
         """Scan once for several topics, or for all. Later calls for any of them reuse the scan."""
@@ -100,6 +114,15 @@ class ArchiveReader:
 
         The older objects of a large archive are listed only with *check*, or if a page of a head is corrupt.
         """
+        if self.wal is not None:
+            names = None if name is None else stored_names(name)
+            opened = self.wal.open(ViewScope(wants=lambda topic, _: names is None or topic in names, has_records=False))
+            if opened.inventory is not None:
+                return self._read_from(opened.inventory).listing(name, check=check).with_unknown_end(opened.unknown_end)
+            return self._list_segments(name, check).with_unknown_end(opened.unknown_end)
+        return self._list_segments(name, check)
+
+    def _list_segments(self, name: str | None, check: bool) -> ArchiveListing:
         if not check:
             with suppress(CorruptFile):
                 return self._list(name, self._listing_depth)
@@ -146,26 +169,54 @@ class ArchiveReader:
         assert decoder is not None or not selection.decoding
         decoder = decoder if selection.decoding else None
         topic, contents = self.topic(name), self.contents([name])
-        count = len(topic.partitions)
-        numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
-        if numbers and numbers[-1] >= count:
-            partitions = f"{counted(count, 'partition')}, numbered from 0"
-            raise UsageError(f"topic {name!r} has no partition {numbers[-1]}: the archive has {partitions}")
-        logs = [load_partition_log(contents, topic, number) for number in numbers]
+        logs = _load_logs(contents, topic, selection)
+        notices: list[str] = []
+        reached = {**resume_at, **(bounds.end_offsets if bounds else {})}
+        if self.wal is not None and (needing := _list_needing_wal(topic, logs, selection, reached)):
+            view = self._open_view(self.wal, topic, selection)
+            if view.reader is not None:
+                topic, contents = view.reader.topic(name), view.reader.contents([name])
+                logs = _load_logs(contents, topic, selection)
+            unknown_end = view.opened.unknown_end
+            logs = [replace(log, unknown_end=unknown_end) if log.partition in needing else log for log in logs]
+            notices += view.opened.warnings
+        bucket = contents.inventory.bucket
         logs = [log.with_cut(self._cuts.get(PartitionId(topic.topic_id, log.partition))) for log in logs]
         notes = [
             *find_not_covered(contents, [topic], selection),
             *_describe_deletions(contents, topic, selection, resume_at),
         ]
-        logs, notices = look_up_key(self.inventory.bucket, topic, logs, selection)
-        notices += _corruption_notices(self.inventory)
+        logs, key_notices = look_up_key(bucket, topic, logs, selection)
+        notices += (*key_notices, *_corruption_notices(contents.inventory))
         unverified = select_unverified(contents, topic, selection)
-        arguments = self.inventory.bucket, logs, selection, resume_at, notices, notes, unverified
+        arguments = bucket, logs, selection, resume_at, notices, notes, unverified
         if not selection.latest_per_key:
             return RecordReader(*arguments, decoder=decoder)
         from tierd.archive.records.latest_reader import LatestReader
 
         return LatestReader(*arguments, decoder=decoder, bounds=bounds, skipped=skipped)
+
+    def _open_view(self, wal: WalSource, topic: ArchivedTopic, selection: Selection) -> "_View":
+        """Return a view with the selected partitions of *topic*. Later reads of them reuse it."""
+        view = self._view
+        if view is None or topic.topic_id not in view.topic_ids or view.partitions not in (None, selection.partitions):
+            self._view = None
+            ids = self._expected_ids if topic.topic_id in self._expected_ids else frozenset([topic.topic_id])
+            opened = wal.open(ViewScope(wants=lambda _, topic_id: topic_id in ids, partitions=selection.partitions))
+            reader = None if opened.inventory is None else self._read_from(opened.inventory)
+            if reader is not None and len(ids) > 1:
+                reader.contents(self._names)
+            view = self._view = _View(ids, selection.partitions, opened, reader)
+        return view
+
+    def _read_from(self, inventory: BucketInventory) -> "ArchiveReader":
+        return ArchiveReader(
+            inventory,
+            include_deleted=self.include_deleted,
+            scan_options=self.scan_options,
+            read_depth=self._read_depth,
+            listing_depth=self._listing_depth,
+        )
 
     def check_resumable(
         self,
@@ -224,6 +275,32 @@ class ArchiveReader:
         if not self.inventory.has_owner:
             url = self.inventory.bucket.url
             raise ArchiveNotFound(f"{url} contains no archive; {advise_on_empty_location(url)}")
+
+
+class _View(NamedTuple):
+    topic_ids: frozenset[Uuid]
+    partitions: tuple[int, ...] | None
+    opened: OpenedWal
+    reader: ArchiveReader | None
+
+
+def _load_logs(contents: ArchiveContents, topic: ArchivedTopic, selection: Selection) -> list[PartitionLog]:
+    count = len(topic.partitions)
+    numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
+    if numbers and numbers[-1] >= count:
+        partitions = f"{counted(count, 'partition')}, numbered from 0"
+        raise UsageError(f"topic {topic.name!r} has no partition {numbers[-1]}: the archive has {partitions}")
+    return [load_partition_log(contents, topic, number) for number in numbers]
+
+
+def _list_needing_wal(
+    topic: ArchivedTopic, logs: Sequence[PartitionLog], selection: Selection, reached: Mapping[int, int]
+) -> set[int]:
+    def is_needed(log: PartitionLog) -> bool:
+        lost = subtract(topic.partitions[log.partition].remote.lost, log.losses.gap_spans)
+        return may_need_wal(log, lost, selection, reached.get(log.partition, 0))
+
+    return {log.partition for log in logs if is_needed(log)}
 
 
 def _find_first_offset(reader: "RecordReader") -> int | None:

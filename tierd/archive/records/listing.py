@@ -11,6 +11,7 @@ from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.records.not_covered import NotCovered
+from tierd.archive.records.partition_log import UnknownEnd
 from tierd.archive.records.time_range import find_time_range
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
@@ -21,6 +22,7 @@ from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.transfer.task_group import TaskGroup
+from tierd.remote.wrappers.overlay import find_local_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,8 @@ class PartitionInfo:
     """The offsets that only `include_deleted` reads."""
     is_checked: bool = True
     """False if only the newest objects were listed. The other fields then rely on the head, and omit lost objects."""
+    is_max_timestamp_exact: bool = True
+    """False if the newest records are only in the write-ahead log. The time of their append then stands in."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +78,7 @@ class TopicInfo:
     """The keys of its corrupt metadata objects. The other fields may then be wrong."""
     is_refetched: bool = False
     """Whether `tierd refetch` has replaced this history of a mirrored topic."""
+    is_max_timestamp_exact: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +88,13 @@ class ArchiveListing:
     """The keys of all corrupt metadata objects that were found."""
     now_ms: int
     not_covered: tuple[NotCovered, ...] = ()
+    unknown_end: UnknownEnd | None = None
+
+    def with_unknown_end(self, end: UnknownEnd | None) -> "ArchiveListing":
+        if end is None:
+            return self
+        topics = tuple(replace(topic, unreadable=(*topic.unreadable, end.key)) for topic in self.topics)
+        return replace(self, topics=topics, unknown_end=end)
 
 
 def list_topics(
@@ -121,6 +133,7 @@ def _describe_topic(contents: ArchiveContents, topic: ArchivedTopic, parts: tupl
         min_timestamp_ms=min((p.min_timestamp_ms for p in parts if p.min_timestamp_ms is not None), default=None),
         max_timestamp_ms=max((p.max_timestamp_ms for p in parts if p.max_timestamp_ms is not None), default=None),
         is_min_timestamp_exact=all(part.is_min_timestamp_exact for part in parts),
+        is_max_timestamp_exact=all(part.is_max_timestamp_exact for part in parts),
         size_bytes=sum(part.size_bytes for part in parts),
         deleted_ms=None if tombstone is None else tombstone.deleted_ms,
         deadline=None if tombstone is None else min(deadlines, default=None),
@@ -156,6 +169,7 @@ def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number:
         gaps=tuple(gaps),
         deleted=deleted.select(),
         is_checked=listed_from <= view.log_start,
+        is_max_timestamp_exact=not any(find_local_file(bucket.store, segment.log_key) for segment in segments),
     )
 
 

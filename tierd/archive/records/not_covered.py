@@ -11,11 +11,9 @@ from itertools import count
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.archive_end import find_end_ms, find_stop
-from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.deleted_records import DeletedRange, describe_deleted_topic
 from tierd.archive.records.plan import latest_record_ms, may_match
 from tierd.archive.records.selection import Selection
-from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.clock import format_timestamp
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted, printable
@@ -44,7 +42,6 @@ class NotCoveredKind(StrEnum):
     UNKNOWN_START = "unknown_start"
     UNKNOWN_PARTITIONS = "unknown_partitions"
     UNUSABLE_OBJECTS = "unusable_objects"
-    IN_WAL = "in_wal"
     NOT_EVALUATED = "not_evaluated"
     DOUBTFUL_EXPRESSION = "doubtful_expression"
     COMPACTED_STATE = "compacted_state"
@@ -111,8 +108,7 @@ def find_not_covered(
         if not is_displaced(topic.original_name, topic.topic_id):  # nothing is ever appended to it
             found.append(_describe_compacted_start(contents, topic, selection))
             found.append(_describe_unknown_start(contents, topic, selection))
-            if (end := _describe_end(contents, topic, selection, bounded)) is not None:
-                found += [end, describe_wal_records(contents.inventory, topic, end.partitions)]
+            found.append(_describe_end(contents, topic, selection, bounded))
             found.append(_describe_unknown_partitions(contents, topic, selection))
     return list(filter(None, found))
 
@@ -134,27 +130,6 @@ def describe_early_cut(topic: str, partition: int, offset: int, timestamp_ms: in
     return NotCovered(kind=kind, topic=topic, partitions=(partition,), time_ms=timestamp_ms, message=message)
 
 
-def describe_wal_records(
-    inventory: BucketInventory, topic: ArchivedTopic, numbers: Collection[int]
-) -> NotCovered | None:
-    """Name the offsets of these partitions that only the write-ahead log has. Scan with `reads_wal`."""
-    newer = {}
-    logged_ends = {} if inventory.wal_ends is None else inventory.wal_ends.offsets
-    for number in numbers:
-        logged_end = logged_ends.get(PartitionId(topic.topic_id, number), 0)
-        if logged_end > topic.partitions[number].log_end:
-            newer[number] = logged_end
-    if not newer:
-        return None
-    first = min(newer)
-    more = f", and {counted(len(newer) - 1, 'more partition')}" if len(newer) > 1 else ""
-    message = (
-        f"newer records are in the write-ahead log ({topic.name}-{first} up to offset {newer[first] - 1}{more}); "
-        f"{WAL_ADVICE}"
-    )
-    return NotCovered(kind=NotCoveredKind.IN_WAL, topic=topic.name, partitions=tuple(newer), message=message)
-
-
 def summarize_not_covered(notes: Sequence[NotCovered]) -> Iterator[str]:
     """Yield a bounded number of lines for *notes*."""
     for kind in NotCoveredKind:
@@ -162,9 +137,6 @@ def summarize_not_covered(notes: Sequence[NotCovered]) -> Iterator[str]:
         if kind is NotCoveredKind.ARCHIVE_END and len(found) > _MAX_LISTED_ENDS:
             first = min(found, key=lambda note: note.time_ms or 0)
             yield f"{first}; the archives of {len(found) - 1} more topics end no earlier (--json lists them)"
-            continue
-        if kind is NotCoveredKind.IN_WAL and len(found) > 1:
-            yield f"newer records of {len(found)} topics are in the write-ahead log; {WAL_ADVICE}"
             continue
         yield from map(str, found[:_MAX_LISTED])
         if more := len(found[_MAX_LISTED:]):
@@ -324,17 +296,13 @@ def _describe_end(
     if not ends_ms:
         return None
     time_ms, kind = min(ends_ms.values()), NotCoveredKind.ARCHIVE_END
-    is_in_wal = describe_wal_records(contents.inventory, topic, ends_ms) is not None
-    when = _describe_times(ends_ms.values(), is_in_wal=is_in_wal)
+    when = _describe_times(ends_ms.values())
     subject = f"topic {topic.name}"
     if len(ends_ms) == 1:
         subject = f"{topic.name}-{min(ends_ms)}"
         when += f", before offset {topic.partitions[min(ends_ms)].log_end}"
     message = f"the archive of {subject} ends {when}; any later records have not been uploaded"
-    if is_in_wal:
-        has_segments = any(topic.partitions[number].log_end for number in ends_ms)
-        message = f"the segments of {subject} end {when}" if has_segments else f"{subject} has no segments yet"
-    elif not any(partition.log_end for partition in topic.partitions):
+    if not any(partition.log_end for partition in topic.partitions):
         message = f"topic {topic.name} has no archived records: {message}"
     if (stopped := find_stop(contents.inventory, topic, ends_ms.keys())) is not None:
         kind = NotCoveredKind.ARCHIVING_STOPPED
@@ -369,14 +337,10 @@ def _describe_unknown_partitions(
     return NotCovered(kind=NotCoveredKind.UNKNOWN_PARTITIONS, topic=topic.name, partitions=(), message=message)
 
 
-def _describe_times(ends_ms: Collection[int], *, is_in_wal: bool) -> str:
-    """Describe the times at which the partitions end.
-
-    If the write-ahead log has newer records, there may be a recovery point that the segments do not reach.
-    """
+def _describe_times(ends_ms: Collection[int]) -> str:
+    """Describe the times at which the partitions end."""
     if not (known := list(filter(None, ends_ms))):
-        return "at an unknown time" if is_in_wal else "at an unknown time (it has no recovery point)"
+        return "at an unknown time (it has no recovery point)"
     first, last = format_timestamp(min(known)), format_timestamp(max(known))
     when = f"at {first}" if first == last else f"between {first} and {last}, depending on the partition"
-    others = "some partitions" if is_in_wal else "those without a recovery point"
-    return when if len(known) == len(ends_ms) else f"{when}, and at an unknown time in {others}"
+    return when if len(known) == len(ends_ms) else f"{when}, and at an unknown time in those without a recovery point"

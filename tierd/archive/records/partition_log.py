@@ -40,6 +40,15 @@ class PartitionCut(NamedTuple):
     """By producer id, the offset from which its transactions count as aborted."""
 
 
+class UnknownEnd(NamedTuple):
+    """Why the write-ahead log may have later records than a reader gets."""
+
+    cause: MissingCause
+    detail: str
+    key: str
+    """That of the unreadable object, or of the folder."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionLog:
     """A partition with offsets [log_start, log_end), which include the missing ranges at both ends."""
@@ -64,6 +73,7 @@ class PartitionLog:
     cut: PartitionCut | None = None
     has_vanished: bool = False
     """Whether all of its objects are missing, so that they may have had offsets after `log_end` too."""
+    unknown_end: UnknownEnd | None = None
     purged_to: int = 0
     """For a repartition topic, Kafka has deleted the offsets below this one."""
 

@@ -177,14 +177,21 @@ def _steps(log: PartitionLog, requested: Selection, start: int, stop: int) -> It
                 read = SegmentRead(row, offset, end, is_unlikely=is_unlikely, window=window, is_lost=is_lost)
                 yield from _narrow(read, log, selection, is_hiding=segment.base in hiding)
             offset = end
+            if passes_horizon(segment, horizon_ms):
+                return
             if horizon_ms is not None and horizon_ms <= latest_plausible_ms(segment.append_ms):
-                # Equal bounds may belong to a segment that has only transaction markers.
-                if horizon_ms <= (segment.smallest_timestamp_ms or -1) < (segment.largest_timestamp_ms or -1):
-                    return
                 # The largest timestamp may be that of a transaction marker, which says nothing about the records.
                 is_unlikely |= (segment.largest_timestamp_ms or -1) >= horizon_ms
         if offset < last:
             yield from _gaps(window, selection, offset, last, is_too_old=False)
+
+
+def passes_horizon(segment: RemoteSegment, horizon_ms: int | None) -> bool:
+    """Return whether the bounds of *segment* show that a read with this horizon needs no later offset."""
+    if horizon_ms is None or horizon_ms > latest_plausible_ms(segment.append_ms):
+        return False
+    # Equal bounds may belong to a segment that has only transaction markers.
+    return horizon_ms <= (segment.smallest_timestamp_ms or -1) < (segment.largest_timestamp_ms or -1)
 
 
 def _narrow(read: SegmentRead, log: PartitionLog, selection: Selection, *, is_hiding: bool) -> Iterator[SegmentRead]:

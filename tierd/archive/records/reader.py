@@ -50,7 +50,6 @@ _AT_THE_END = (
     NotCoveredKind.ARCHIVE_END,
     NotCoveredKind.ARCHIVING_STOPPED,
     NotCoveredKind.OPEN_TRANSACTION,
-    NotCoveredKind.IN_WAL,
 )
 _MAX_JOINED_OFFSETS = 10_000
 """Missing ranges that are further apart are not joined, so that a read reports an error soon after it occurs."""
@@ -443,6 +442,8 @@ def _unknown_bounds(log: PartitionLog, selection: Selection) -> Iterator[Missing
     is_start_inside = (selection.from_offset or 0) >= log.log_start
     if log.has_vanished and not is_end_inside:
         yield MissingRecords(log.topic, log.partition, log.log_end, None, MissingCause.GAP, VANISHED)
+    if log.unknown_end is not None and not is_end_inside:
+        yield MissingRecords(log.topic, log.partition, log.log_end, None, log.unknown_end.cause, log.unknown_end.detail)
     if log.corrupt_head is not None and not (is_start_inside and is_end_inside):
         detail = f"{log.corrupt_head} is corrupt, so the partition's bounds and gaps are unknown; run `tierd verify`"
     elif log.corrupt_manifest is not None and not is_end_inside:

@@ -8,8 +8,9 @@ from typing import Any
 
 import click
 
-from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.records.not_covered import NotCovered, describe_wal_records
+from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, name_partitions, summarize_not_covered
+from tierd.archive.wal.plan import plan_conversion
+from tierd.archive.wal.presence import has_wal
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
@@ -31,7 +32,7 @@ from tierd.cli.common.options import (
 )
 from tierd.cli.common.output import format_offsets, print_json, progress_bar, size
 from tierd.cli.common.parameter_types import IntegerType
-from tierd.cli.common.read_notes import print_not_covered
+from tierd.cli.common.read_notes import print_message
 from tierd.config.load import CommandLineOptions, load
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.directory_lock import DirectoryLock
@@ -93,7 +94,7 @@ def export_metadata(
     below the log start offset are marked as being deleted, and deleted topics as deleted. Stop the writer of the bucket
     first. The export makes one GET request per segment.
 
-    Exits with 1 if the manifest of a segment cannot be read; that segment is not exported.
+    Exits with 1 if records are left out: those of a segment whose manifest cannot be read, or of the write-ahead log.
     """
     settings = load(replace(options, data=(to,), is_standalone=True))
     url, target = require_bucket_url(settings), settings.data_dirs[0]
@@ -101,8 +102,9 @@ def export_metadata(
     act_as_owner([target], read=input_paths(settings))
     with scan_bucket(settings, url) as inventory:
         export = plan_export(inventory, topics)
-        notes = _find_wal_records(inventory, export)
-        print_not_covered(notes)
+        notes = _find_wal_records(inventory.bucket, export)
+        for line in summarize_not_covered(notes):
+            print_message("tierd", line)
         document = _document(inventory.bucket, export, partitions, dry_run=dry_run)
         document["not_covered"] = list(map(asdict, notes))
         unreadable: Sequence[SkippedSegment] = ()
@@ -115,14 +117,26 @@ def export_metadata(
     else:
         _print_report(export, unreadable, target, partitions, dry_run=dry_run)
         click.echo(f"configure the plugin with rsm.config.key.prefix={document['key_prefix']}")
-    return Exit.FAILED if unreadable else Exit.DONE
+    return Exit.FAILED if unreadable or notes else Exit.DONE
 
 
-def _find_wal_records(inventory: BucketInventory, export: ExportPlan) -> list[NotCovered]:
-    exported = {partition.part.topic_id for partition in export.partitions}
-    topics = (topic for topic in inventory.topics.values() if topic.topic_id in exported)
-    notes = (describe_wal_records(inventory, topic, range(len(topic.partitions))) for topic in topics)
-    return list(filter(None, notes))
+def _find_wal_records(bucket: Bucket, export: ExportPlan) -> list[NotCovered]:
+    """Name the records that only the write-ahead log has. Kafka cannot read them, and would reuse their offsets."""
+    names = {partition.part.topic_id: partition.topic for partition in export.partitions}
+    plan = plan_conversion(bucket, lambda _, part: part.topic_id in names) if has_wal(bucket) else None
+    numbers: dict[str, list[int]] = {}
+    for part in sorted(part for part, item in plan.partitions.items() if item.added) if plan else ():
+        numbers.setdefault(names[part.topic_id], []).append(part.partition)
+    return [
+        NotCovered(
+            kind=NotCoveredKind.ARCHIVE_END,
+            topic=topic,
+            partitions=tuple(logged),
+            message=f"the newest records of {name_partitions(topic, logged)} are left out, because they are in no "
+            "segment yet; run `tierd copy --wait --roll` before you stop the bucket's writer, and export again",
+        )
+        for topic, logged in numbers.items()
+    ]
 
 
 def _check_topic_absent(target: Path) -> None:

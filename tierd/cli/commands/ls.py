@@ -74,7 +74,7 @@ def ls(archive: Archive, topic: str | None, check: bool, as_json: bool, thaw: Th
             from tierd.archive.records.recorded_erasures import list_erasures
             from tierd.archive.versions.later_changes import list_later_changes
 
-            document["erasures"] = list(map(asdict, list_erasures(archive.reader.inventory)))
+            document["erasures"] = list(map(asdict, list_erasures(archive.reader.contents(None).inventory)))
             document["later_changes"] = list(map(asdict, list_later_changes(archive.reader.inventory.bucket)))
         print_json(document)
     else:
@@ -128,6 +128,7 @@ def _shared_cells(info: TopicInfo | PartitionInfo, gaps: int) -> list[str]:
         "-" if time_ms is None else format_timestamp(time_ms).removesuffix(" UTC")
         for time_ms in (info.min_timestamp_ms, info.max_timestamp_ms)
     )
+    newest = newest if info.is_max_timestamp_exact else f"~{newest}"
     is_estimate = info.min_timestamp_ms is not None and not info.is_min_timestamp_exact
     return [size(info.size_bytes), str(gaps), f"~{oldest}" if is_estimate else oldest, newest]
 
@@ -146,6 +147,8 @@ def _problems(listing: ArchiveListing) -> Iterator[str]:
     for topic in listing.topics:
         for part in topic.partitions:
             yield from (f"{topic.name}-{part.partition}: {_describe_gap(gap)}" for gap in part.gaps)
+    if listing.unknown_end is not None:
+        yield listing.unknown_end.detail
     for key in listing.unreadable:
         yield f"{key} is corrupt, so offsets, gaps and deletions may be wrong; run `tierd verify`"
 

@@ -1,6 +1,7 @@
 """Assembles the tierer of archive mode, whose reader and bucket poller are also part of watch mode."""
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
@@ -12,13 +13,20 @@ from tierd.tierer.read_handlers import ReadHandlers
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.remote_reads import RemoteReader
 
+if TYPE_CHECKING:
+    from tierd.archive.wal.view.follower import WalFollower
+
 
 async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:
+    from tierd.archive.wal.view.follower import WalFollower  # watch mode does not need it
+
     ring = load_key_ring(options.remote.encryption.key_files)
     resources = await process.open_resources(options, ring, read_only=True)
-    inventory = BucketInventory(resources.bucket, resources.catalog)
+    wal = WalFollower(resources.bucket, options.state_dir, process.disk)
+    process.cleanup.callback(wal.close)
+    inventory = BucketInventory(wal.bucket, resources.catalog)
     # The catalog shows a new gap before the broker knows that consumers must wait there.
-    _, poller = serve_inventory(process, options, inventory, inventory.is_skippable, skip_gaps=False)
+    _, poller = serve_inventory(process, options, inventory, inventory.is_skippable, skip_gaps=False, wal=wal)
     process.cleanup.callback(resources.store.close)
     call_after_outages(resources, poller.retry_failed_scan)
     register_archive_handlers(process, poller)
@@ -31,6 +39,7 @@ def serve_inventory(
     is_skippable_gap: GapPredicate,
     *,
     skip_gaps: bool = True,
+    wal: "WalFollower | None" = None,
 ) -> tuple[RemoteReader, BucketPoller]:
     """Serve reads of all partitions in the bucket, and create the poller that keeps *inventory* up to date."""
     process.cleanup.callback(inventory.catalog.close)
@@ -40,10 +49,11 @@ def serve_inventory(
         options.remote.refresh_interval_ms,
         forget=reader.forget,
         purge_cache=partial(reader.purge, inventory.catalog.find_committed),
+        wal=wal,
     )
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)
     register_poller_handlers(process, poller)
-    serve_recovery_status(process, options, inventory.bucket, inventory.catalog, list_scanned=lambda: poller.topics)
+    serve_recovery_status(process, options, poller.bucket, inventory.catalog, list_scanned=lambda: poller.topics)
     return reader, poller

@@ -114,6 +114,8 @@ class TxnIndexLocator:
         self._is_skippable_gap = is_skippable_gap
         self._source = source
         self._scanned: OrderedDict[PartitionId, _ScannedRange] = OrderedDict()
+        self.versions: dict[PartitionId, object] = {}
+        """A partition's value is replaced whenever its segments change."""
 
     async def locate(self, part: PartitionId, base: int) -> LocatedIndexes:
         """Describe the segments from *base* on."""
@@ -140,6 +142,7 @@ class TxnIndexLocator:
 
     def invalidate(self, part: PartitionId, bases: Span) -> None:
         """Record that segments with these base offsets were added, changed or removed. Thread-safe."""
+        self.versions[part] = object()
         if (scanned := self._scanned.get(part)) is not None:
             scanned.changes.append(bases)
 
@@ -153,20 +156,39 @@ async def collect_aborted(
     indexes: RemoteIndexCache,
     holes: Sequence[Span] = (),
 ) -> AbortedTxnCollector:
-    """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*."""
-    collected, load = AbortedTxnCollector(start, stop, holes=holes), indexes.aborted
+    """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*.
+
+    Segments with other bounds may replace those of the write-ahead log at any time. The search is then repeated, so
+    that it misses no index.
+    """
+    while True:
+        version = locator.versions.get(first.part)
+        current = source.covering(first.part, first.base) or first
+        collected = AbortedTxnCollector(start, stop, holes=holes)
+        await _collect_once(current, collected, locator, source, indexes)
+        if locator.versions.get(first.part) is version:
+            return collected
+
+
+async def _collect_once(
+    first: RemoteSegment,
+    collected: AbortedTxnCollector,
+    locator: TxnIndexLocator,
+    source: SegmentSource,
+    indexes: RemoteIndexCache,
+) -> None:
+    load = indexes.aborted
     if first.layout.transaction is not None and collected.add(await load(first)):
-        return collected
+        return
     bases, before_gap = await locator.locate(first.part, first.base)
     for base in bases[bisect_right(bases, first.base) :]:
         segment = source.covering(first.part, base)
         if segment is None:  # it was removed during this call, and may have left a gap
             locator.invalidate(first.part, (base, base + 1))
-            return await collect_aborted(first, start, stop, locator, source, indexes, holes)
+            return
         if segment.layout.transaction is not None and collected.add(await load(segment)):
             if before_gap is None or base <= before_gap.base:
-                return collected
+                return
             break
     if before_gap is not None:
         collected.add(await indexes.aborted_by_gap(before_gap))
-    return collected

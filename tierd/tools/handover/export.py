@@ -8,7 +8,6 @@ from functools import partial
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.config.topic_names import find_unmatched, matches_any
@@ -105,7 +104,7 @@ def plan_export(inventory: BucketInventory, wanted: Sequence[str]) -> ExportPlan
     Topics that Kafka never tiers, such as `__remote_log_metadata` itself, are excluded. Raises UsageError for an
     unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable, DiskFull.
     """
-    found = {topic.name: topic for topic in inventory.scan(ScanOptions(reads_wal=True)).values()}
+    found = {topic.name: topic for topic in inventory.scan().values()}
     if not found and not inventory.deleted:
         url = inventory.bucket.url
         raise StartRefused(f"{url} contains no segments; {advise_on_empty_location(url)}")

@@ -40,7 +40,7 @@ class ArchivedSchemas:
         self._versions: dict[tuple[str, str, int], list[Schema]] = {}
         self._subjects: set[str] = set()
         reader.forget_scan()
-        reader = ArchiveReader(reader.inventory, include_deleted=True, scan_options=reader.scan_options)
+        reader = ArchiveReader(reader.inventory, include_deleted=True, scan_options=reader.scan_options, wal=reader.wal)
         try:
             found = reader.topic(topic)
         except UsageError as error:

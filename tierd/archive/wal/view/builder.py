@@ -9,11 +9,13 @@ from pathlib import Path
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
-from tierd.archive.wal.plan import retry_if_changed
+from tierd.archive.wal.outline import outline_wal
+from tierd.archive.wal.plan import WalPlan, retry_if_changed
 from tierd.archive.wal.view.documents import WalDocuments, build_documents, find_logged_ms
 from tierd.archive.wal.view.partition_objects import build_head_object, list_segment_objects
 from tierd.archive.wal.view.report import WalPartition, WalReport
-from tierd.archive.wal.view.snapshot import BucketSnapshot, TopicFilter, confirm_absence, is_current, take_snapshot
+from tierd.archive.wal.view.scope import TopicFilter, ViewScope, WalView
+from tierd.archive.wal.view.snapshot import BucketSnapshot, confirm_absence, is_current, take_snapshot
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, merge_spans
@@ -32,30 +34,43 @@ _MAX_MESSAGE_CHARS = 1000
 
 @contextmanager
 def open_converted_view(
-    bucket: Bucket, wants: TopicFilter, parent: Path | None, on_progress: Callable[[int, int], None]
-) -> Iterator[tuple[Bucket, WalReport | None]]:
+    bucket: Bucket, scope: ViewScope, parent: Path | None, on_progress: Callable[[int, int], None]
+) -> Iterator[WalView]:
     """See `open_wal_view`."""
     disk = PosixDisk()
     if parent is not None:
         make_directory(disk, parent)
     with ExitStack() as scratch:
 
-        def convert() -> tuple[Bucket, WalReport | None]:
+        def convert(plan: WalPlan) -> WalConversion:
             scratch.close()  # that of the previous attempt
-            snapshot = take_snapshot(bucket, wants)
             directory = scratch.enter_context(open_scratch_directory(parent or choose_scratch_parent()))
-            syncing = nullcontext(lambda _: None) if parent is None else _sync_in_background(bucket, disk)
-            with syncing as sync, stoppable_group(snapshot.bucket) as (pinned, group):
-                building = group.submit(build_documents, pinned, snapshot.plan, wants)
-                conversion = convert_wal(
-                    bucket, snapshot.plan, directory, disk, on_segment=sync, on_progress=on_progress
-                )
-                documents = building.result()
-            if documents.failures:
-                confirm_absence(bucket, snapshot.first_needed)
-            return _build_overlay(snapshot, conversion, documents, wants), _build_report(conversion, documents)
+            if not scope.has_records:
+                return outline_wal(bucket, plan, directory)
+            with nullcontext(lambda _: None) if parent is None else _sync_in_background(bucket, disk) as sync:
+                return convert_wal(bucket, plan, directory, disk, on_segment=sync, on_progress=on_progress)
 
-        yield retry_if_changed(convert)
+        view, _ = retry_if_changed(lambda: build_view(bucket, scope, convert))
+        yield view
+
+
+def build_view(
+    bucket: Bucket, scope: ViewScope, convert: Callable[[WalPlan], WalConversion]
+) -> tuple[WalView, WalConversion]:
+    """Make one attempt at a view. Raise WalChanged, the bucket's errors, and those of *convert*."""
+    snapshot = take_snapshot(bucket, scope.wants, has_groups=scope.has_groups)
+    plan = snapshot.plan
+    if (numbers := scope.partitions) is not None:
+        plan = replace(plan, partitions={p: item for p, item in plan.partitions.items() if p.partition in numbers})
+    with stoppable_group(snapshot.bucket) as (pinned, group):
+        building = group.submit(build_documents, pinned, plan, scope.wants, has_groups=scope.has_groups)
+        conversion = convert(plan)
+        documents = building.result()
+    if documents.failures:
+        confirm_absence(bucket, snapshot.first_needed)
+    overlay = _build_overlay(snapshot, conversion, documents, scope.wants)
+    unknown_end = bucket.keys.wal_object(plan.tail.last) if plan.has_unknown_end else None
+    return WalView(overlay, _build_report(conversion, documents), unknown_end), conversion
 
 
 @contextmanager

@@ -6,7 +6,8 @@ from tierd.archive.listing.reported_coverage import list_credible_points, read_c
 from tierd.archive.wal.group_offsets import read_wal_groups
 from tierd.archive.wal.mirror_section_reader import build_node_reports, build_source_files, find_coverage, find_sections
 from tierd.archive.wal.plan import WalPlan, read_plan
-from tierd.archive.wal.view.snapshot import TopicFilter, is_mirrored
+from tierd.archive.wal.view.scope import TopicFilter
+from tierd.archive.wal.view.snapshot import is_mirrored
 from tierd.base.errors import CorruptFile
 from tierd.remote.metadata.coverage_report import COVERAGE, group_recovery_points
 from tierd.remote.metadata.json_document import NewerFormat
@@ -27,7 +28,7 @@ class WalDocuments:
     failures: list[str] = field(default_factory=list)
 
 
-def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter) -> WalDocuments:
+def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter, *, has_groups: bool = True) -> WalDocuments:
     """Build the metadata objects that the write-ahead log adds to the bucket.
 
     *bucket* must have no report that is newer than the cut. Raise its errors or NewerFormat.
@@ -36,15 +37,17 @@ def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter) -> WalDoc
     unselected = {part.topic_id for part, state in plan.tail.state.items() if not wants(state.topic, part.topic_id)}
     try:
         sections = find_sections(plan.tail)
-        if sections is not None:
+        if has_groups and sections is not None:
             found.logged |= build_source_files(bucket, sections)
         coverage = find_coverage(sections, plan.tail.stored_ms)
         found.reports |= build_node_reports(bucket, coverage, lambda part: part.topic_id not in unselected)
     except NewerFormat:
         raise
     except CorruptFile as error:
-        found.failures.append(f"the group offsets and recovery points in the write-ahead log are unreadable: {error}")
-    if (groups := read_wal_groups(bucket, plan.tail, plan.claims)) is not None:
+        if has_groups:  # otherwise, the older recovery points only understate how recent the records are
+            what = "the group offsets and recovery points in the write-ahead log"
+            found.failures.append(f"{what} are unreadable: {error}")
+    if has_groups and (groups := read_wal_groups(bucket, plan.tail, plan.claims)) is not None:
         found.logged[bucket.keys.numbered(Series.GROUPS, groups.epoch, _LAST_SEQUENCE)] = groups.encode()
         if not groups.is_complete:
             found.failures.append("offset commits were in a missing or corrupt WAL object; groups may resume too early")

@@ -48,7 +48,10 @@ def list_segment_objects(keys: Keys, segment: ConvertedSegment, stored_ms: int) 
 
 
 def build_head_object(bucket: Bucket, wal: WalPlan, partition: ConvertedPartition, *, has_head: bool) -> LocalObject:
-    """A stored head is read again each time, so that a reader can tell expired segments from lost ones."""
+    """A stored head is read again each time, so that a reader can tell expired segments from lost ones.
+
+    It is listed without an ETag, so that no scan relies on an earlier one.
+    """
     plan = partition.plan
     key = bucket.keys.head(plan.topic, plan.part.topic_id, plan.part.partition)
     extend = partial(_extend_head, bucket, wal, partition)
@@ -61,7 +64,7 @@ def build_head_object(bucket: Bucket, wal: WalPlan, partition: ConvertedPartitio
             return bucket.store.get(key)
         return HEAD.encode(head or extend(_create_head(wal, partition)))
 
-    return LocalObject(ObjectInfo(key=key, size=0, etag="converted", modified_ms=wal.cut_ms or 0), encode)
+    return LocalObject(ObjectInfo(key=key, size=0, etag="", modified_ms=wal.cut_ms or 0), encode)
 
 
 def _create_head(wal: WalPlan, partition: ConvertedPartition) -> Head:

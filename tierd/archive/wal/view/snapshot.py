@@ -7,7 +7,7 @@ In the meantime, the daemon may store newer reports and group offsets, which the
 they replace. The view would then have neither, so `confirm_absence` makes it start over.
 """
 
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,6 +16,7 @@ from tierd.archive.listing.reported_coverage import ignoring_unreadable
 from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan
 from tierd.archive.wal.stored_logs import StoredLog
 from tierd.archive.wal.tail import is_void, list_wal_objects, read_first_needed
+from tierd.archive.wal.view.scope import TopicFilter
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.claims import is_mirror_run
@@ -26,8 +27,6 @@ from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.tables import PartitionState
 from tierd.remote.wrappers.overlay import LocalObject, OverlayStore
-
-TopicFilter = Callable[[str, Uuid], bool]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,11 +53,11 @@ def is_mirrored(plan: WalPlan) -> bool:
     return is_mirror_run(plan.claims, plan.tail.state_position.epoch)
 
 
-def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
+def take_snapshot(bucket: Bucket, wants: TopicFilter, *, has_groups: bool = True) -> BucketSnapshot:
     """Raise the bucket's errors or NewerFormat."""
     store, keys = bucket.store, bucket.keys
     first_needed = read_first_needed(bucket)
-    pinned = _pin_documents(bucket)  # early, because a report is only true of a later listing
+    pinned = _pin_documents(bucket, has_groups)  # early, because a report is only true of a later listing
     with bucket.transfers.group() as group:
         files = group.submit(list_topic_keys, store, keys)
         heads = group.submit(list_heads, store, keys)
@@ -135,14 +134,11 @@ def _plan_outside_state(plan: WalPlan, existing: Sequence[PartitionKey]) -> Mapp
     return build_plan(tail, plan.claims, plan.outside_state).partitions
 
 
-def _pin_documents(bucket: Bucket) -> Bucket:
+def _pin_documents(bucket: Bucket, has_groups: bool) -> Bucket:
     """Later files are hidden. The newest of each series is kept in memory, because the daemon prunes them."""
     store, keys = bucket.store, bucket.keys
-    series = (
-        keys.numbered_folder(Series.GROUPS),
-        keys.kafka_folder(KafkaSeries.GROUPS),
-        keys.kafka_folder(KafkaSeries.TOPICS),
-    )
+    groups = (keys.numbered_folder(Series.GROUPS), keys.kafka_folder(KafkaSeries.GROUPS)) if has_groups else ()
+    series = (*groups, keys.kafka_folder(KafkaSeries.TOPICS))
     replaced = (keys.nodes_folder, keys.coverage)
 
     def list_keys(prefix: str) -> list[str]:

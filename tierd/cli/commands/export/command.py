@@ -148,6 +148,7 @@ def _match_topics(archive: Archive, topics: TopicArguments, to: Path | BucketLoc
     found = match_topics(archive.reader, topics.wanted, topics.excluded, partial(print_message, "note"))
     if _has_export(to, archive):
         raise StartRefused(f"{to} has the export of one topic, which folders of others would mix with; choose another")
+    archive.reader.expect_reads(found)
     return found
 
 

@@ -2,14 +2,10 @@
 
 from typing import TYPE_CHECKING, Any
 
-from tierd import moved_names
-
 if TYPE_CHECKING:
     from tierd.api import open_archive as open_archive
 
 __version__ = "0.4.0"
-
-moved_names.install()
 
 
 def __getattr__(name: str) -> Any:
@@ -23,4 +19,4 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     """List `open_archive` before its first use, and leave out what this module imports for itself."""
-    return sorted({*globals(), "open_archive"} - {"Any", "TYPE_CHECKING", "moved_names"})
+    return sorted({*globals(), "open_archive"} - {"Any", "TYPE_CHECKING"})

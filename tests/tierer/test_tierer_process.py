@@ -284,7 +284,7 @@ import pathlib, socket, sys
 from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.rpc import pack, unpack
 from tierd.ipc.codec import encode
-from tierd.remote.view import Claim, ClaimState, RemotePartition
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.tierer import messages as m
 from tierd.tiering.model.options import OpenReport
 

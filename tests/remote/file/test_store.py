@@ -280,8 +280,8 @@ from pathlib import Path
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
 from tierd.remote.errors import PreconditionFailed
-from tierd.remote.file import FileStore
-from tierd.storage.disk import PosixDisk
+from tierd.remote.file.store import FileStore
+from tierd.storage.fs.posix_disk import PosixDisk
 
 store = FileStore(Path(sys.argv[1]), disk=PosixDisk(), clock=SystemClock())
 for _ in range(20):

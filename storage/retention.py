@@ -2,7 +2,8 @@
 
 `tierd/tiering/retention/manager.py` explains how the plans are carried out. There are two of them:
 
-- *Total retention* (`retention.ms`, `retention.bytes`) deletes a segment from both tiers, uploaded or not.
+- *Total retention* (`retention.ms`, `retention.bytes`) deletes a segment from both tiers. The plan does not wait for
+  an upload, which only delays its execution.
 - *Local retention* (`local.retention.ms`, `local.retention.bytes`) deletes only the local file, and only if the bucket
   has its offsets.
 

@@ -15,7 +15,6 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "active": "no action needed: it is uploaded when it rolls (segment.bytes, segment.ms) or its oldest record "
         "reaches tierd.archive.max.age.ms; `tierd copy --wait --roll` uploads it now",
         "unflushed": "no action needed: it will be flushed shortly; if this persists, check the log for disk errors",
-        "passed": "no action needed: it has expired and will be deleted shortly; later segments are uploaded then",
         "pinned": "end the transaction: commit or abort it in its producer, or abort it with kafka-transactions.sh; "
         "its coordinator, if it has one, aborts it after transaction.timeout.ms",
         "cleaning": NOTHING,

@@ -81,7 +81,6 @@ class WaitReason(StrEnum):
 
     ACTIVE = "active"
     UNFLUSHED = "unflushed"
-    EXPIRED = "passed"
     OPEN_TRANSACTION = "pinned"
     CLEANING = "cleaning"
     UNCLEANED = "uncleaned"

@@ -134,6 +134,9 @@ class FileTier:
     async def record_deletion(self, part: PartitionId, offset: int) -> None:
         pass
 
+    async def upload_now(self, ends: dict[PartitionId, int]) -> dict[PartitionId, str]:
+        return {}
+
     async def publish_head(self, part: PartitionId) -> None:
         if self.error is not None:
             raise self.error("the bucket is unavailable")

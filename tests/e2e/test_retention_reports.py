@@ -54,7 +54,7 @@ def test_wrong_limit_is_announced_and_its_deletes_are_shown(tmp_path, capsys):
     assert "topic t: retention" not in daemon.log.read_text()
     (change,) = json.loads(check(*WRONG, "--json").out)["retention"]["changes"]
     assert (change["offsets"], change["delete_delay_ms"]) == (40, DAY_MS)
-    assert change["remote_bytes"] == change["archived_bytes"] > change["never_uploaded_bytes"] > 1000
+    assert change["remote_bytes"] == change["archived_bytes"] > change["never_uploaded_bytes"] == 0
     assert "cannot be taken back" in check(*WRONG, "--set", "tierd.delete.delay.ms=0").err
 
     with running(data, url, *QUICK, *WRONG) as daemon:

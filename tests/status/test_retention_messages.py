@@ -31,7 +31,7 @@ def test_topics_that_lose_the_most_are_named():
     assert first.startswith("topic t1000: retention changes from unlimited to 12 minutes or 2.0 KiB per partition;")
     assert "(50.0%); raising the limit within 1 day (by 1970-01-01T00:00:00Z)" in first
     assert last.startswith("the limits of 990 more topics expire 1980 offsets")
-    assert last.endswith("990 B that were never uploaded")
+    assert last.endswith("990 B whose upload is turned off")
 
 
 def test_routine_retention_of_many_topics_is_one_message():

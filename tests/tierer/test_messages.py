@@ -237,6 +237,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.GetProducerState(PART), LogSeed(b"\0\xff", b"0\n0\n")),
         (m.RecordDeletion(PART, 5), None),
         (m.PublishHead(PART), None),
+        (m.UploadNow({PART: 5}), {PART: "why"}),
         (m.HoldUploads(PART), None),
         (m.CompareSegments(view), (ComparedSegment(0, 9), ComparedSegment(5, 9, (3, 9), 6))),
         (m.VerifyRange(PART, 5, 7), True),

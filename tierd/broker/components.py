@@ -23,6 +23,7 @@ from tierd.broker.groups.offset_backup import OffsetBackup, OffsetBackupStore
 from tierd.broker.groups.offset_changes import OffsetChanges
 from tierd.broker.groups.offset_expiration import OffsetExpiration
 from tierd.broker.groups.transactional_offsets import TransactionalOffsets
+from tierd.broker.maintenance.deletion_uploads import DeletionUploader
 from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
@@ -87,12 +88,13 @@ class BrokerComponents:
         self.lookup_threads = ThreadPoolExecutor(2, "lookups")
 
         self.users = CredentialStore(registry)
-        self.topics = TopicManager(partitions, tier, clock)
+        uploader = DeletionUploader(self.housekeeping, tier, None if self.wal is None else self.wal.sync)
+        self.topics = TopicManager(partitions, tier, clock, uploader)
         self.mirrored_logs = MirroredLogs(
             partitions, self.topics, tier, appended=self.housekeeping.appended, flush=self.housekeeping.flush
         )
         self.moves = LogDirMover(partitions, tier)
-        self.delete_records = DeleteRecords(partitions, tier)
+        self.delete_records = DeleteRecords(partitions, tier, uploader)
         self.log_cleaner = None if worker is None else self._create_log_cleaner(worker)
 
         self.remote_reads = None if tier is None else RemoteReadManager(tier, clock, self.counters)

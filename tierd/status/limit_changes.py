@@ -43,8 +43,8 @@ class LimitChange:
     remote_bytes: int
     archived_bytes: int
     """The size in the bucket before the change."""
-    never_uploaded_bytes: int | None
-    """None if Kafka's files were not examined."""
+    never_uploaded_bytes: int
+    """The size of the records that expire without an upload, because the topic's uploads are turned off."""
     delete_delay_ms: int
     reversible_until_ms: int | None
     """When the first objects are deleted if the limits apply now. None if there is nothing to take back."""
@@ -52,14 +52,14 @@ class LimitChange:
 
 def describe_limit_changes(changes: Sequence[LimitChange]) -> Iterator[str]:
     """Yield a message for each of the topics that lose the most, and one for all others."""
-    ranked = sorted(changes, key=lambda item: (-item.remote_bytes - (item.never_uploaded_bytes or 0), item.topic))
+    ranked = sorted(changes, key=lambda item: (-item.remote_bytes - item.never_uploaded_bytes, item.topic))
     for change in ranked[:_MAX_TOPICS]:
         yield f"topic {change.topic}: {'; '.join(_list_clauses(change))}"
     if others := ranked[_MAX_TOPICS:]:
         expired = counted(sum(change.offsets for change in others), "offset")
         expired += f", with {size(sum(change.remote_bytes for change in others))} in the bucket"
-        if never_uploaded_bytes := sum(change.never_uploaded_bytes or 0 for change in others):
-            expired += f" and {size(never_uploaded_bytes)} that were never uploaded"
+        if never_uploaded_bytes := sum(change.never_uploaded_bytes for change in others):
+            expired += f" and {size(never_uploaded_bytes)} whose upload is turned off"
         yield f"the limits of {counted(len(others), 'more topic')} expire {expired}"
 
 
@@ -74,8 +74,6 @@ def _list_clauses(change: LimitChange) -> Iterator[str]:
         yield from _describe_expired(change)
     else:
         yield "nothing is beyond it yet"
-    if change.never_uploaded_bytes is None:
-        yield "Kafka's records beyond it that are not uploaded yet are not counted, and will never be archived"
 
 
 def _describe_expired(change: LimitChange) -> Iterator[str]:
@@ -86,8 +84,8 @@ def _describe_expired(change: LimitChange) -> Iterator[str]:
     yield expired
     if change.reversible_until_ms is not None:
         deadline = f"within {spell_ms(change.delete_delay_ms)} (by {format_time(change.reversible_until_ms)})"
-        yield f"raising the limit {deadline} keeps the archived records for --include-deleted, but not for consumers"
-    elif change.remote_bytes:
+        yield f"raising the limit {deadline} keeps the records for --include-deleted, but not for consumers"
+    elif not change.delete_delay_ms:
         yield "that cannot be taken back, because tierd.delete.delay.ms is 0"
     if change.never_uploaded_bytes:
-        yield f"{size(change.never_uploaded_bytes)} were never uploaded and cannot be recovered"
+        yield f"{size(change.never_uploaded_bytes)} cannot be recovered, because the topic's uploads are turned off"

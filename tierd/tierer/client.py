@@ -299,6 +299,9 @@ class TiererClient:
     async def publish_head(self, part: PartitionId) -> None:
         await self.call(m.PublishHead(part))
 
+    async def upload_now(self, ends: dict[PartitionId, int]) -> dict[PartitionId, str]:
+        return await self.call_while_responsive(m.UploadNow(ends))
+
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
         await self.call(m.HoldUploads(part))
         return self.remotes.get(part)

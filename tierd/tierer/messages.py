@@ -467,6 +467,13 @@ class PublishHead(Request[None]):
 
 
 @dataclass(frozen=True)
+class UploadNow(Request[dict[PartitionId, str]]):
+    """A request to upload the closed segments that start below *ends*. The reply says why any are not uploaded."""
+
+    ends: dict[PartitionId, int]
+
+
+@dataclass(frozen=True)
 class HoldUploads(Request[None]):
     """A request that returns once the partition has no running upload and the outcome of earlier ones is known."""
 

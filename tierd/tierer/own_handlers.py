@@ -73,6 +73,7 @@ class OwnModeHandlers:
             m.CompareSegments.handled_by(lambda request, _: tierer.compare_segments(request.view)),
             m.RecordDeletion.handled_by(lambda request, _: tierer.record_deletion(request.part, request.offset)),
             m.PublishHead.handled_by(lambda request, _: tierer.publish_head(request.part)),
+            m.UploadNow.handled_by(lambda request, _: tierer.scheduler.upload_now(request.ends)),
             m.HoldUploads.handled_by(lambda request, _: tierer.scheduler.wait_until_idle(request.part)),
             m.VerifyRange.handled_by(self._verify_range),
             m.WriteBackup.handled_by(lambda request, _: tierer.backups.write(request.series, request.raw)),

@@ -28,12 +28,13 @@ def preview(*, delete_all: bool = False, **settings: Any) -> ChangePreview:
     [
         ({"retention_ms": 100}, None),
         ({"retention_ms": 85}, (20, 0, 200, 0, 10)),
-        ({"retention_ms": 65}, (40, 200, 300, 100, 30)),  # the open transaction at 25 only delays this
-        ({"retention_ms": 5}, (50, 300, 300, 200, 40)),
-        ({"retention_bytes": 1}, (40, 200, 300, 100, 30)),
-        ({"retention_bytes": 0}, (50, 300, 300, 200, 40)),
+        ({"retention_ms": 65}, (40, 200, 300, 0, 30)),  # the open transaction at 25 only delays this
+        ({"retention_ms": 5}, (50, 300, 300, 0, 40)),
+        ({"retention_bytes": 1}, (40, 200, 300, 0, 30)),
+        ({"retention_bytes": 0}, (50, 300, 300, 0, 40)),
         ({"retention_ms": 5, "cleanup_policy": frozenset({"compact"})}, None),
-        ({"delete_all": True}, (50, 300, 300, 200, 40)),
+        ({"delete_all": True}, (50, 300, 300, 0, 40)),
+        ({"retention_ms": 65, "remote_log_copy_disable": True}, (40, 200, 300, 100, 30)),
     ],
 )
 def test_deleted_range(change: dict[str, Any], expected: tuple[int, ...] | None) -> None:

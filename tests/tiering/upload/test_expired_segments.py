@@ -1,4 +1,4 @@
-"""Segments that expire before upload are skipped, and all others are uploaded."""
+"""A segment expires only after its upload, so that the delete delay covers it."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -9,7 +9,6 @@ from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity, run_
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.upload.scheduler import may_have_expired
 
 
 def _bytes_after(view: PartitionView, number: int) -> int:
@@ -17,30 +16,32 @@ def _bytes_after(view: PartitionView, number: int) -> int:
     return sum(segment.size_bytes for segment in view.closed[number + 1 :]) + view.active_bytes
 
 
-def test_segments_beyond_retention_bytes_are_not_uploaded(tmp_path: Path) -> None:
+@pytest.mark.parametrize("lag_ms", [0, 100 * 365 * DAY_MS])
+def test_segments_beyond_the_limit_are_uploaded_and_then_expire(tmp_path: Path, lag_ms: int) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
-        harness.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_after(view, 1)))
+        settings = replace(SETTINGS, retention_bytes=_bytes_after(view, 1), tierd_copy_lag_ms=lag_ms)
+        harness.local.views[view.id] = replace(view, settings=settings)
+        harness.tierer.context.paused = "held"
         await harness.open(run_identity())
-        assert (await harness.copy()).outcome is CommandOutcome.DONE
-        retained = [segment.base for segment in view.closed[2:]]
-        assert harness.local.views[view.id].log_start == retained[0]
-        assert [row.remote.base for row in harness.catalog.segments(view.id)] == retained
-        assert len([key for key in harness.objects() if key.endswith(".log")]) == len(retained)
+        await harness.tierer.retention.tick()
+        assert harness.local.views[view.id].log_start == 0
+        harness.tierer.context.paused = None
+        await harness.copy()
+        await harness.tierer.retention.tick()
+        assert harness.local.views[view.id].log_start == view.closed[2].base
+        released = [row.remote.base for row in harness.catalog.segments(view.id) if row.released_ms is not None]
+        assert released == [segment.base for segment in view.closed[:2]]
 
     run_with_tierer(tmp_path, work)
 
 
-def test_segments_beyond_retention_ms_are_not_uploaded(tmp_path: Path) -> None:
+def test_segments_expire_without_an_upload_if_uploads_are_turned_off(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
-        view = harness.adopt("codec-none-0")
-        age_ms = harness.clock.now_ms() - max(segment.age_anchor_ms for segment in view.closed)
-        harness.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_ms=max(0, age_ms) + DAY_MS))
-        harness.clock.advance(2 * DAY_MS + abs(age_ms))
+        view = harness.adopt("codec-none-0", replace(SETTINGS, retention_bytes=0, remote_log_copy_disable=True))
         await harness.open(run_identity())
-        assert (await harness.copy()).outcome is CommandOutcome.DONE
-        assert harness.objects() == set()
-        assert harness.local.views[view.id].log_start == view.active_base
+        await harness.tierer.retention.tick()
+        assert (harness.local.views[view.id].log_start, harness.objects()) == (view.active_base, set())
 
     run_with_tierer(tmp_path, work)
 
@@ -54,24 +55,5 @@ def test_everything_is_uploaded_while_the_clock_is_untrusted(tmp_path: Path) -> 
         assert (await harness.copy()).outcome is CommandOutcome.DONE
         assert harness.local.remotes[view.id].copied_to == view.active_base
         assert harness.local.views[view.id].log_start == 0
-
-    run_with_tierer(tmp_path, work)
-
-
-@pytest.mark.parametrize("more", [-1, 0, 1])
-def test_size_limit_boundary(tmp_path: Path, more: int) -> None:
-    async def work(harness: TiererHarness) -> None:
-        view = harness.adopt("codec-none-0")
-        view = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_after(view, 0) + more))
-        assert may_have_expired(view, None, 0) is (more <= 0)
-
-    run_with_tierer(tmp_path, work)
-
-
-@pytest.mark.parametrize("more", [0, 1])
-def test_time_limit_boundary(tmp_path: Path, more: int) -> None:
-    async def work(harness: TiererHarness) -> None:
-        view = harness.adopt("codec-none-0", replace(SETTINGS, retention_ms=1000))
-        assert may_have_expired(view, None, view.closed[0].age_anchor_ms + 1000 + more) is (more > 0)
 
     run_with_tierer(tmp_path, work)

@@ -12,8 +12,10 @@ from typing import Any
 
 from tierd.base.errors import TierdError
 from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.maintenance.deletion_uploads import DeletionUploader
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.config.topic_names import is_repartition_topic
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -26,7 +28,8 @@ _RETRY_DELAY_S = 5.0
 class DeleteRecords:
     """Handles DeleteRecords requests. `close` cancels the pending writes of the new log start offsets to the bucket."""
 
-    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None) -> None:
+    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, uploader: DeletionUploader) -> None:
+        self._uploader = uploader
         self._partitions = partitions
         self._tier = tier
         self._publishing: dict[Partition, asyncio.Task[None]] = {}
@@ -43,6 +46,8 @@ class DeleteRecords:
                 rows.append((topic.name, index, partition))
                 if isinstance(partition, Partition):
                     targets[partition] = max(target, targets.get(partition, 0))
+        # Kafka Streams purges what it has consumed every 30 seconds, which is no mistake that anyone would take back.
+        await self._uploader.upload({p: end for p, end in targets.items() if not is_repartition_topic(p.name.topic)})
         passed = [partition for partition, target in targets.items() if 0 < target <= partition.log.log_start]
         failed = await self._move(targets)
         moved = {partition: target for partition, target in targets.items() if partition not in failed}

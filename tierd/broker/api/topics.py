@@ -118,28 +118,26 @@ class DeleteTopics:
         self._on_deleted = deleted
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
-        rows = []
-        for name, topic_id in _requested_topics(request):
-            if (name is None) is (topic_id is None):  # With both, one could be authorized and the other deleted.
-                reason = "Neither topic name nor id were specified." if name is None else _BOTH
-                rows.append(_delete_row(name, topic_id, ErrorCode.INVALID_REQUEST, reason))
-                continue
-            topic = self._find(name, topic_id)
-            if topic is None:
-                code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if topic_id is None else ErrorCode.UNKNOWN_TOPIC_ID
-                rows.append(_delete_row(name, topic_id, code, "This server does not host this topic."))
-                continue
-            try:
-                await self._topics.delete(topic)
-            except TopicError as error:
-                rows.append(_delete_row(topic.name, UUID(bytes=topic.id.raw), error.code, error.message))
-            except (DiskFull, OSError) as error:
-                log.error("cannot delete topic", extra={"topic": topic.name, "why": str(error)})
-                rows.append(_delete_row(topic.name, topic_id, ErrorCode.KAFKA_STORAGE_ERROR, str(error)))
-            else:
-                rows.append(_delete_row(topic.name, UUID(bytes=topic.id.raw), ErrorCode.NONE, None))
-                await delete_group_offsets(topic, self._on_deleted)
-        return {"responses": rows}
+        deletions = (self._delete(name, topic_id) for name, topic_id in _requested_topics(request))
+        return {"responses": await asyncio.gather(*deletions)}  # concurrently, because each waits for uploads
+
+    async def _delete(self, name: str | None, topic_id: UUID | None) -> dict[str, object]:
+        if (name is None) is (topic_id is None):  # With both, one could be authorized and the other deleted.
+            reason = "Neither topic name nor id were specified." if name is None else _BOTH
+            return _delete_row(name, topic_id, ErrorCode.INVALID_REQUEST, reason)
+        topic = self._find(name, topic_id)
+        if topic is None:
+            code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if topic_id is None else ErrorCode.UNKNOWN_TOPIC_ID
+            return _delete_row(name, topic_id, code, "This server does not host this topic.")
+        try:
+            await self._topics.delete(topic)
+        except TopicError as error:
+            return _delete_row(topic.name, UUID(bytes=topic.id.raw), error.code, error.message)
+        except (DiskFull, OSError) as error:
+            log.error("cannot delete topic", extra={"topic": topic.name, "why": str(error)})
+            return _delete_row(topic.name, topic_id, ErrorCode.KAFKA_STORAGE_ERROR, str(error))
+        await delete_group_offsets(topic, self._on_deleted)
+        return _delete_row(topic.name, UUID(bytes=topic.id.raw), ErrorCode.NONE, None)
 
     def _find(self, name: str | None, topic_id: UUID | None) -> Topic | None:
         if topic_id is not None:

@@ -102,6 +102,9 @@ class RemoteTier(Protocol):
     async def has_conditional_writes(self) -> bool:
         """Return whether the object store enforces If-Match and If-None-Match."""
 
+    async def upload_now(self, ends: dict[PartitionId, int]) -> dict[PartitionId, str]:
+        """Upload the closed segments that start below *ends*, and return why that is not possible for a partition."""
+
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
         """Suspend uploads for compaction: wait until no upload of *part* is in progress, then return its remote state.
 

@@ -53,6 +53,7 @@ class Partition:
         "frozen_read",
         "id",
         "internal",
+        "is_being_deleted",
         "load_errors",
         "log",
         "logged_end",
@@ -88,6 +89,8 @@ class Partition:
         """The last remote read that reached an archive storage class, unless its offset has been read since."""
         self.load_errors: tuple[str, ...] = ()
         """For an internal topic: what the coordinator could not read during its last load."""
+        self.is_being_deleted = False
+        """The deletion of its topic is durable, so its last upload does not wait for open transactions."""
         self.deleted = False
         self.offline = False
         """Its data directory has failed. It is unavailable until the next startup."""
@@ -194,7 +197,8 @@ class Partition:
             log.error("cannot read partition", extra={"partition": str(self), "why": str(error)})
             return
         self.view_error = None
-        tier.partition_changed(replace(self._reported, cleaning=True) if self.are_uploads_held else self._reported)
+        view = replace(self._reported, last_stable=self._reported.log_end) if self.is_being_deleted else self._reported
+        tier.partition_changed(replace(view, cleaning=True) if self.are_uploads_held else view)
 
     @property
     def needs_notification(self) -> bool:

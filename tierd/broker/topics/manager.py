@@ -15,8 +15,10 @@ from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import ID_BYTES, Uuid
 from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.maintenance.deletion_uploads import DeletionUploader
 from tierd.broker.partitions.bucket_support import try_probe
 from tierd.broker.partitions.manager import PartitionManager, Topic
+from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import TopicRow
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_names import collision_key, find_name_error
@@ -45,8 +47,11 @@ class TopicError(TierdError):
 class TopicManager:
     """Validates and applies topic changes. Event loop thread only."""
 
-    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, clock: Clock) -> None:
+    def __init__(
+        self, partitions: PartitionManager, tier: RemoteTier | None, clock: Clock, uploader: DeletionUploader
+    ) -> None:
         self._partitions = partitions
+        self._uploader = uploader
         self._tier = tier
         self._clock = clock
         self._changes = partitions.changes
@@ -203,7 +208,13 @@ class TopicManager:
             raise TopicError(ErrorCode.POLICY_VIOLATION, reason)
 
     async def delete(self, topic: Topic) -> None:
-        """Delete the topic. Raise TopicError if it is internal, read-only or already deleted."""
+        """Upload the topic's records and delete it. Raise TopicError if it is internal, read-only or already deleted.
+
+        Most records are uploaded without the lock. The others, which arrive meanwhile or follow an open transaction,
+        are uploaded once the deletion is durable.
+        """
+        self.check_deletable(topic)
+        await self._uploader.upload(_list_log_ends(topic), is_last_attempt=False)
         self.check_deletable(topic)
         await self._changes.run_shielded(self._delete(topic))
 
@@ -214,6 +225,9 @@ class TopicManager:
                 raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' is already deleted.")
             now_ms = self._clock.now_ms()
             await self._changes.in_thread(registry.mark_deleted, topic.id, now_ms)
+            for partition in topic.partitions.values():
+                partition.is_being_deleted = True
+            await self._uploader.upload(_list_log_ends(topic))
             await self._remove(topic)
             for row in await self._changes.in_thread(registry.deleted):
                 if row.id == topic.id:
@@ -322,6 +336,10 @@ class TopicManager:
         else:
             assert row.deleted_ms is not None
             self._tier.topic_deleted(row.name, row.id, row.partitions, row.deleted_ms)
+
+
+def _list_log_ends(topic: Topic) -> dict[Partition, int]:
+    return {partition: partition.log.log_end for partition in topic.partitions.values()}
 
 
 def _missing_partitions(topic: Topic) -> list[int]:

@@ -56,7 +56,7 @@ _OPERATION_CLAUSE = re.compile(r": cannot [^:;]*(?=: )")
 _TOPIC_COLUMNS = ("topic", "partitions", "local", "remote", "lag", "state")
 _OFFSET_COLUMNS = ("log\nstart", "local\nstart", "remote\nend", "log\nend")
 _PARTITION_COLUMNS = ("\npartition", *_OFFSET_COLUMNS, "local\nsize", "remote\nsize", "\nlag", "\nwaiting")
-_SHORT_REASONS: dict[str, str] = {WaitReason.OPEN_TRANSACTION: "transaction", WaitReason.EXPIRED: "expired"}
+_SHORT_REASONS: dict[str, str] = {WaitReason.OPEN_TRANSACTION: "transaction"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 _POLL_S = 0.2
 _MAX_IDLE_POLLS = 10
 """After this many polls without a change, the busy partitions are replanned, because a wait can end with time alone."""
-_TRANSIENT_REASONS = frozenset({WaitReason.UNFLUSHED, WaitReason.CLEANING, WaitReason.EXPIRED})
+_TRANSIENT_REASONS = frozenset({WaitReason.UNFLUSHED, WaitReason.CLEANING})
 """Conditions that clear by themselves shortly, so `copy` waits for them."""
 
 

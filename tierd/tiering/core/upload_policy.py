@@ -29,8 +29,6 @@ class UploadInputs:
     retrying: str | None = None
     """A description of the last failure and the next retry."""
     retry_awaits_bucket: bool = False
-    expired_below: int = 0
-    """Segments below this offset have expired and are not uploaded."""
     uncompacted_below: int = 0
     """Segments that start below this offset do not wait for compaction."""
     expedited_below: int = 0
@@ -72,8 +70,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
     uploaded_to = max(inputs.copied_to or 0, view.log_start)
     for segment in pending[:limit]:
         waiting = (
-            _wait_for_expiry(segment, inputs)
-            or _wait_for_gap(view, segment, uploaded_to)
+            _wait_for_gap(view, segment, uploaded_to)
             or _wait_for_purge_check(inputs, segment.next_base)
             or _wait_for_stability(view, segment)
             or _wait_for_cut(view, segment)
@@ -160,16 +157,6 @@ def find_blocker(view: PartitionView, inputs: UploadInputs, *, include_pauses: b
     if not inputs.loaded:
         return Waiting(WaitReason.LOADING, "the partition's remote state is not known yet")
     return None
-
-
-def _wait_for_expiry(segment: SegmentView, inputs: UploadInputs) -> Waiting | None:
-    """Return a reason to wait if the segment has expired and will be deleted without an upload, or else None.
-
-    Later segments also wait until the log start offset has advanced, so that uploads stay contiguous.
-    """
-    if segment.next_base > inputs.expired_below:
-        return None
-    return Waiting(WaitReason.EXPIRED, f"segment {segment.base} has expired and will be deleted without being uploaded")
 
 
 def _wait_for_gap(view: PartitionView, segment: SegmentView, uploaded_to: int) -> Waiting | None:

@@ -101,12 +101,13 @@ class BaseTierer:
             self.publisher.ensure_head_current,
             self.publisher.store_topic_first,
             self._record_upload,
-            self._on_expired_before_upload,
         )
         self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock)
         self.integrity = IntegrityChecker(self.context, self._schedule_repair)
         self.presence = PresenceCheck(self.context, self.publisher, self.integrity, self.scheduler)
-        self.retention = RetentionManager(self.context, self.publisher, self.integrity, self.disk_space.is_low)
+        self.retention = RetentionManager(
+            self.context, self.publisher, self.integrity, self.scheduler.expedite, self.disk_space.is_low
+        )
         self.reclaimer = SpaceReclaimer(self.context, self.retention, self.publisher)
         self.dropper = EmergencyDropper(self.context, self.scheduler, self.retention, self._disk)
         self.copy_command = CopyCommand(self.context, self.scheduler, self.publisher, self.presence)
@@ -119,7 +120,7 @@ class BaseTierer:
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause_lock = asyncio.Lock()
         self.context.failures.add_source(self._retention_failures)
-        self.context.policies.on_change = self._on_policy_changed
+        self.context.policies.on_change = self.context.views.apply_policy
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         """Start the periodic jobs. Each of *extra_jobs* is given with its interval in milliseconds."""
@@ -201,13 +202,6 @@ class BaseTierer:
 
     def _schedule_repair(self, part: PartitionId) -> None:
         self.scheduler.wake(part)
-
-    def _on_policy_changed(self, part: PartitionId) -> None:
-        self.context.views.apply_policy(part)
-        self.scheduler.wake(part)  # a segment that had expired before its upload may be needed after all
-
-    def _on_expired_before_upload(self, part: PartitionId) -> None:
-        self._spawn(self.retention.apply_now(part))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(work)

@@ -29,7 +29,7 @@ class RemovedRange:
     local_bytes: int
     remote_bytes: int
     local_only_bytes: int
-    """The part of `local_bytes` that has not been uploaded."""
+    """The part of `local_bytes` that is not in the bucket, and that will not be uploaded before its removal."""
     min_timestamp_ms: int | None = None
     """The smallest timestamp of the first segment. It is recorded only for uploaded segments."""
     max_timestamp_ms: int | None
@@ -85,6 +85,8 @@ def _measure(log: ChangedLog, remote: Sequence[SegmentView], start: int, stop: i
     stored = log.view.closed if log.active is None else (*log.view.closed, log.active)
     local, uploaded = ([s for s in tier if start < s.next_base <= stop] for tier in (stored, remote))
     spans = merge_spans((segment.base, segment.next_base) for segment in remote)
+    if log.view.settings.is_uploaded:
+        spans = [(0, log.view.log_end)]
     timestamps = (segment.largest_timestamp_ms for segment in (*local, *uploaded))
     return RemovedRange(
         partition=log.view.name.partition,

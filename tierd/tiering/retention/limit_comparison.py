@@ -49,7 +49,8 @@ class LimitComparison:
         expired = list(filter(None, map(self._find_expired, views)))
         remote_bytes = sum(found.remote_bytes for found in expired)
         delay_ms = DAY_MS if self.is_watch_mode else new.tierd_delete_delay_ms
-        has_local_logs = not self._is_from_scan(views[0])
+        never_uploaded_bytes = sum(found.local_only_bytes for found in expired)
+        is_reversible = delay_ms and (remote_bytes or (expired and new.is_uploaded))
         return LimitChange(
             topic=name,
             topic_id=str(topic_id),
@@ -60,9 +61,9 @@ class LimitComparison:
             offsets=sum(found.stop - found.start for found in expired),
             remote_bytes=remote_bytes,
             archived_bytes=max(remote_bytes, sum(self.catalog.bytes_above(view.id, view.log_start) for view in views)),
-            never_uploaded_bytes=sum(found.local_only_bytes for found in expired) if has_local_logs else None,
+            never_uploaded_bytes=never_uploaded_bytes,
             delete_delay_ms=delay_ms,
-            reversible_until_ms=self.now_ms + delay_ms if remote_bytes and delay_ms else None,
+            reversible_until_ms=self.now_ms + delay_ms if is_reversible else None,
         )
 
     def _resolve_previous(self, name: str, topic_id: Uuid, policy: SourcePolicy) -> TopicSettings | None:

@@ -31,10 +31,11 @@ old it is, and so do all later ones. `evictor.py` confirms the copies.
 Expiry moves the log start offset
 ---------------------------------
 
-*Total retention* (`retention.ms`, `retention.bytes`) deletes records from both tiers. As in Kafka, it does not wait for
-an upload, so a segment can expire without ever having been in the bucket. The steps are:
+*Total retention* (`retention.ms`, `retention.bytes`) deletes records from both tiers. A segment expires only after its
+upload, unless the topic's uploads are turned off, so that the delete delay covers every record. The steps are:
 
-1. `move_log_start` computes the new offset, and confirms the cleanup policy and ownership.
+1. `move_log_start` computes the new offset, and confirms the cleanup policy and ownership. It has the segments that
+   exceed a limit uploaded at once, and leaves them to a later run.
 2. The catalog records that a limit is the cause. Only then can the delete of the objects be cancelled later.
 3. The broker persists the offset, and deletes the local segments below it. Consumers can no longer read the records.
 4. `record_log_start` *releases* the remote segments below the offset, which starts `tierd.delete.delay.ms`.
@@ -66,7 +67,7 @@ The clock is wrong
 A limit is lowered by mistake
     If it is raised within the delete delay, the remote segments are *kept*: their deletes are cancelled
     (`cancelled_deletes.py`; `archive/catalog/kept_segments.py` uses the word for another rule). The log start offset
-    does not move back, so only `--include-deleted` reads them. The segments that had not been uploaded are lost.
+    does not move back, so only `--include-deleted` reads them.
 A default limit covers a compacted topic of a Kafka cluster
     The limit applies only if Kafka confirms that it deletes from that topic too (`core/source_policies.py`).
 The bucket is full, and rejects the writes of the head and the claim
@@ -129,9 +130,11 @@ class RetentionManager:
         context: TiererContext,
         publisher: MetadataPublisher,
         integrity: IntegrityChecker,
+        expedite_uploads: Callable[[dict[PartitionId, int]], None],
         is_low_on_space: Callable[[Path], bool] = lambda _: False,
     ) -> None:
         self._context = context
+        self._expedite_uploads = expedite_uploads
         self._is_low_on_space = is_low_on_space
         self._integrity = integrity
         self._schedule = RetentionSchedule(context.clock)
@@ -286,7 +289,7 @@ class RetentionManager:
         return view if view is not None and view.settings.remote_storage_enable else None
 
     async def after_upload(self, part: PartitionId) -> None:
-        """Evict a segment that only waited for its upload, or release one that expired during the upload.
+        """Evict a segment that only waited for its upload, or release one that was deleted during the upload.
 
         No request is sent unless a segment is due. Uploads that finish during an eviction share the next one.
         """
@@ -392,6 +395,12 @@ class RetentionManager:
         verdict = context.clock_guard.check()
         remote = self._read_remote_segments(view, verdict.now_ms)
         target = log_start_target(view, remote, now_ms=verdict.now_ms, verdict=verdict)
+        row = context.catalog.partition(view.id)
+        uploaded_to = max(view.log_start, 0 if row is None else row.copied_to or 0)
+        if target > uploaded_to and not view.settings.remote_log_copy_disable:
+            self._expedite_uploads({view.id: target})
+            uploaded = replace(view, last_stable=uploaded_to)  # no plan passes the last stable offset
+            target = log_start_target(uploaded, remote, now_ms=verdict.now_ms, verdict=verdict)
         if target <= view.log_start:
             return
         await self.limit_changes.report()  # logs a changed limit before it deletes anything

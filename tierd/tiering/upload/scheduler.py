@@ -30,7 +30,6 @@ from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.failure_tracker import is_reportable
-from tierd.tiering.core.retention_policy import log_start_target
 from tierd.tiering.core.upload_policy import (
     UploadInputs,
     UploadPlan,
@@ -51,8 +50,11 @@ _RECHECK_S = 10.0
 _REBUILT_POLL_S = 0.5
 _DELETION_NOTICE_MS = 5_000
 """A missing segment file is no error if the broker reports within this time that it deleted the segment."""
-_EXPIRY_REQUEST_INTERVAL_MS = 1000
-"""The minimum interval between requests to delete a partition's expired segments."""
+_UPLOAD_POLL_S = 0.02
+_PROGRESSING = frozenset(
+    {WaitReason.COPYING, WaitReason.QUOTA, WaitReason.RETRYING, WaitReason.UNFLUSHED, WaitReason.CLEANING}
+)
+"""The waits that end by themselves while the bucket works."""
 MAX_UPLOADS_PER_PARTITION = 8
 _MIN_SENDING = 2
 """This many segments may be sent regardless of the window, so that one that hangs does not block all others."""
@@ -82,7 +84,6 @@ class PartitionUploadState:
     failed_ms: int = 0
     timer: asyncio.TimerHandle | None = None
     """Set during the backoff after a failure."""
-    expiry_requested_ms: int = -_EXPIRY_REQUEST_INTERVAL_MS
 
 
 @dataclass(slots=True)
@@ -101,7 +102,7 @@ class UploadScheduler:
 
     Runs on the event loop; the uploads run on the transfer scheduler.
 
-    *on_copied* is called after each commit, and *on_expired* when a partition's next segment has expired before upload.
+    *on_copied* is called after each commit.
     """
 
     def __init__(
@@ -110,17 +111,15 @@ class UploadScheduler:
         ensure_head_current: Callable[[PartitionId], Awaitable[bool]],
         store_topic_first: Callable[[PartitionId], Awaitable[None]],
         on_copied: Callable[[PartitionId], None],
-        on_expired: Callable[[PartitionId], None] = lambda _: None,
     ) -> None:
         self._context = context
         self._ensure_head_current = ensure_head_current
         self._store_topic_first = store_topic_first
         self._on_copied = on_copied
-        self._on_expired = on_expired
         self.runner = UploadRunner(context, self._count_bytes)
         self._queue: OrderedDict[PartitionId, None] = OrderedDict()
         self._attempts: dict[PartitionId, PartitionUploadState] = {}
-        """Only partitions with an upload in progress, a failure or an expired segment have an entry."""
+        """Only partitions with an upload in progress or a failure have an entry."""
         self._running: set[asyncio.Task[None]] = set()
         self._sending: dict[_Upload, int] = {}
         """The size of each segment whose data is not in the bucket yet."""
@@ -198,11 +197,37 @@ class UploadScheduler:
             self.wake(part)
 
     def expedite(self, ends: dict[PartitionId, int]) -> None:
-        """Upload the segments that start below these offsets without the optional waits, because the WAL has them."""
+        """Upload the segments that start below these offsets without the optional waits."""
         for part, end in ends.items():
             if part in self._context.views and end > self._expedited_below.get(part, 0):
                 self._expedited_below[part] = end
                 self.wake(part)
+
+    async def upload_now(self, ends: dict[PartitionId, int]) -> dict[PartitionId, str]:
+        """Expedite the closed segments that start below these offsets, and wait until each is uploaded or stuck.
+
+        Return why a partition is stuck. A new failure counts, because an attempt already repeats its requests.
+        """
+        failures = {part: self.failures(part) for part in ends}
+        for part in ends.keys() & self._attempts.keys():
+            self._end_backoff(part, self._attempts[part])
+        self.expedite(ends)
+        self._start_uploads()
+        stuck = {}
+        for part, end in ends.items():
+            while (waiting := self._find_wait_below(part, end)) is not None:
+                if waiting.reason not in _PROGRESSING or self.failures(part) > failures[part]:
+                    stuck[part] = waiting.detail
+                    break
+                await asyncio.sleep(_UPLOAD_POLL_S)
+        return stuck
+
+    def _find_wait_below(self, part: PartitionId, end: int) -> Waiting | None:
+        if part not in self._context.views or not any(segment.base < end for segment in self.uncopied(part)[:1]):
+            return None
+        if self._context.stopping:
+            return Waiting(WaitReason.PAUSED, "tierd is shutting down")
+        return why_waiting(self._context.views[part], self._inputs(part))
 
     def forget(self, part: PartitionId) -> None:
         self._expedited_below.pop(part, None)
@@ -309,9 +334,7 @@ class UploadScheduler:
         attempt.streak = 0
         if plan.until_ms is not None:
             self._defer(part, range(inputs.now_ms, plan.until_ms))
-        if plan.waiting is not None and plan.waiting.reason is WaitReason.EXPIRED:
-            self._request_expiry(part, attempt)
-        elif attempt.error is None:
+        if attempt.error is None:
             del self._attempts[part]
         return None
 
@@ -400,7 +423,6 @@ class UploadScheduler:
             quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _describe_retry(attempt),
             retry_awaits_bucket=is_unavailability(attempt.error),
-            expired_below=expired_below(self._context, self._context.views[part], row.copied_to if row else None),
             uncompacted_below=self._uncompacted_below.get(part, 0),
             expedited_below=self._expedited_below.get(part, 0),
             paused=None if self._context.paused is None else str(self._context.paused),
@@ -452,13 +474,6 @@ class UploadScheduler:
         self._sending[upload] = segment.size_bytes
         if attempt.streak:
             self._queue[view.id] = None
-
-    def _request_expiry(self, part: PartitionId, attempt: PartitionUploadState) -> None:
-        """Run retention early: an expired segment blocks the later ones until the log start offset passes it."""
-        now_ms = self._context.clock.monotonic_ms()
-        if now_ms >= attempt.expiry_requested_ms + _EXPIRY_REQUEST_INTERVAL_MS:
-            attempt.expiry_requested_ms = now_ms
-            self._on_expired(part)
 
     def _defer(self, part: PartitionId, waiting_ms: range) -> None:
         """Queue the partition once the wall clock, which may step in either direction, has left *waiting_ms*."""
@@ -690,29 +705,3 @@ def _describe_retry(attempt: PartitionUploadState) -> str:
         return failed
     left_s = max(0.0, attempt.timer.when() - asyncio.get_running_loop().time())
     return f"{failed}; retrying in {left_s:.0f} s"
-
-
-def expired_below(context: TiererContext, view: PartitionView, copied_to: int | None) -> int:
-    """Return the offset below which segments have expired and need no upload, or 0 while deletion is suspended."""
-    now_ms = context.clock.now_ms()
-    if not view.settings.remote_storage_enable or not may_have_expired(view, copied_to, now_ms):
-        return 0
-    if not context.held:
-        return 0
-    verdict = context.clock_guard.check()
-    target = log_start_target(view, context.catalog.views(view.id), now_ms=verdict.now_ms, verdict=verdict)
-    return target if target > view.log_start else 0
-
-
-def may_have_expired(view: PartitionView, copied_to: int | None, now_ms: int) -> bool:
-    """Return whether the next segment to upload may have expired. This quick test uses only the local log."""
-    settings, segment = view.settings, next(iter(uncopied(view, copied_to)), None)
-    if segment is None or not settings.deletes:
-        return False
-    keep_ms, keep_bytes = settings.retention_ms, settings.retention_bytes
-    if keep_ms is not None and max(0, segment.age_anchor_ms) + keep_ms < now_ms:
-        return True
-    if keep_bytes is None:
-        return False
-    later_bytes = sum(later.size_bytes for later in view.closed if later.base >= segment.next_base) + view.active_bytes
-    return later_bytes >= keep_bytes

@@ -156,15 +156,8 @@ def _format_deleted(preview: _Document) -> Iterator[str]:
     yield "records to be deleted:" if not preview["unknown"] else "records to be deleted, at least:"
     yield from _format_ranges(preview["name"], preview["deleted"])
     if local_only := sum(row["local_only_bytes"] for row in preview["deleted"]):
-        if preview.get("has_wal"):  # A daemon of an earlier release does not send it.
-            yield (
-                f"{size(local_only)} are in no uploaded segment, so the delete delay does not cover them; "
-                "in a versioned bucket, --as-of reads them from the write-ahead log; "
-                "`tierd copy --wait --roll` uploads them first"
-            )
-        else:
-            yield f"{size(local_only)} exist only on local disk and cannot be recovered"
-    if any(row["remote_bytes"] for row in preview["deleted"]):
+        yield f"{size(local_only)} exist only on local disk and cannot be recovered"
+    if any(row["remote_bytes"] or row["local_bytes"] > row["local_only_bytes"] for row in preview["deleted"]):
         if delay_ms := preview["delete_delay_ms"]:
             yield (
                 f"the objects are removed from the bucket after {show_ms(delay_ms)} (tierd.delete.delay.ms); "

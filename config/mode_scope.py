@@ -17,7 +17,6 @@ _DAEMON_SETTINGS: Final = (
         # `serving` refuses watch.bootstrap and watch.kafka.config.
         (
             "watch.client*",
-            "watch.compacted",
             "watch.deleted.*",
             "watch.log.*",
             "watch.pin*",
@@ -76,7 +75,7 @@ WATCH_TOPIC_SETTINGS: Final = frozenset(
 )
 """The settings that apply to the archive in watch mode. Kafka's own settings govern the local log."""
 _READ_BY_UPLOADS: Final = frozenset({"index.interval.bytes", "max.compaction.lag.ms"})
-_CHECKED_ON_PRODUCE: Final = ("max.message.bytes", "message.timestamp.*", "tierd.validate.records")
+_CHECKED_ON_PRODUCE: Final = ("max.message.bytes", "message.timestamp.*")
 _NEVER_READ: Final = frozenset(
     {"compression.type", "min.insync.replicas", "remote.log.delete.on.disable"}
     | {name for name, rule in BY_NAME.items() if rule.field is None}

@@ -1,6 +1,9 @@
 """The settings that earlier releases had. Each is refused (see `problems.Refusal`), and a daemon ignores it."""
 
-REMOVED: dict[str, str] = {}
+REMOVED: dict[str, str] = {
+    "tierd.validate.records": "delete it, because every produced record is validated",
+    "watch.compacted": "delete it, because compacted topics are archived unless watch.topics.exclude names them",
+}
 """What to do instead, as one sentence, by the name of the daemon or topic setting."""
 
 

@@ -57,14 +57,13 @@ def _describe_selection(source: KafkaSource) -> str:
 
 def _describe_watch_mode(settings: Settings) -> Iterator[str]:
     watch, layers = settings.watch, settings.topic_defaults
-    excluded = "internal" if watch.compacted else "internal and compacted"
     yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
     yield f"Kafka log directories (read-only): {', '.join(map(str, watch.log_dirs))}; state: {settings.state_dir}"
-    yield f"bucket: {settings.remote.url}; {_describe_selection(watch)}; {excluded} topics are skipped"
+    yield f"bucket: {settings.remote.url}; {_describe_selection(watch)}; internal topics are skipped"
     schemas = layers.resolve_watched(SCHEMAS_TOPIC)
-    if watch.wants(SCHEMAS_TOPIC) and schemas.remote_storage_enable and not schemas.remote_log_copy_disable:
+    if watch.wants(SCHEMAS_TOPIC) and schemas.is_uploaded:
         kept = "" if schemas.lets_go else ", with unlimited retention"
-        yield f"{SCHEMAS_TOPIC}: archived if it exists, even if it is compacted{kept}"
+        yield f"{SCHEMAS_TOPIC}: archived if it exists{kept}"
     if (age_ms := layers.resolve_watched("").tierd_archive_max_age_ms) is None:
         yield "active segments: uploaded only when Kafka closes them (tierd.archive.max.age.ms=-1)"
     else:
@@ -101,8 +100,6 @@ def find_warnings(settings: Settings) -> list[str]:
             "watch.pin=descriptors: segments that Kafka deletes before they are uploaded are lost if tierd or the "
             "machine stops; use watch.pin=links to keep them"
         )
-    if settings.remote.wal_interval_ms is not None and settings.remote.url is None:
-        warnings.append("remote.wal.interval.ms has no effect without remote.url: all records are lost with the host")
     return warnings
 
 

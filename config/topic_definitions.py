@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tierd.base.errors import UsageError
+from tierd.config.removed_settings import REMOVED
 from tierd.config.topic_settings import MIB, TopicSettings
 from tierd.config.value_types import (
     BYTES,
@@ -178,7 +179,7 @@ RULES: tuple[TopicRule, ...] = (
         "tierd.archive.max.age.ms",
         _NO_LIMIT_MS,
         "Age at which the active segment rolls so that it can be uploaded; in watch mode, at which its stable part is "
-        "uploaded. Without remote.wal.interval.ms, it limits the data lost with the host.",
+        "uploaded. Without a write-ahead log, it limits the data lost with the host.",
     ),
     _rule(
         "tierd.copy.lag.ms",
@@ -189,11 +190,6 @@ RULES: tuple[TopicRule, ...] = (
         "tierd.delete.delay.ms",
         Number(0, unit=MILLIS),
         "How long expired data and deleted topics remain in the bucket.",
-    ),
-    _rule(
-        "tierd.validate.records",
-        Choice(("batch", "full")),
-        "batch checks each batch's header, sizes, CRC and codec. full also decodes every record.",
     ),
     _ignored_rule("compression.gzip.level", Number(-1, 9), -1, "gzip level."),
     _ignored_rule("compression.lz4.level", Number(1, 17), 9, "lz4 level."),
@@ -210,9 +206,9 @@ def check_overrides(overrides: Mapping[str, str]) -> dict[str, str]:
     """Validate each of a client's settings, and return them in Kafka's format for the registry.
 
     Raise TopicConfigError with Kafka's message for the first that is unknown or out of range. `TopicDefaults.check`
-    also finds conflicts between settings.
+    also finds conflicts between settings. A removed setting is dropped, because stored topics may have it.
     """
-    return {name: _validate(name, text) for name, text in overrides.items()}
+    return {name: _validate(name, text) for name, text in overrides.items() if name not in REMOVED}
 
 
 def _validate(name: str, text: str) -> str:

@@ -165,10 +165,10 @@ class TopicDefaults:
         if not settings.waits_for_bucket:
             return None
         if not self.has_own_wal:
-            need = "own mode with a bucket and remote.wal.interval.ms"
+            need = "own mode with a bucket, and a remote.wal.interval.ms other than 0"
         elif not self.has_conditional_writes:
             need = "a server with conditional writes, and remote.s3.allow.unconditional.writes=false"
-        elif not settings.remote_storage_enable or settings.remote_log_copy_disable:
+        elif not settings.is_uploaded:
             need = "a topic that is archived (remote.storage.enable=true and remote.log.copy.disable=false)"
         else:
             return None

@@ -48,7 +48,6 @@ class TopicSettings:
     tierd_archive_max_age_ms: int | None = HOUR_MS
     tierd_copy_lag_ms: int = 0
     tierd_delete_delay_ms: int = DAY_MS
-    tierd_validate_records: str = "batch"
 
     @property
     def roll_bytes(self) -> int:
@@ -78,6 +77,10 @@ class TopicSettings:
         return (
             self.max_compaction_lag_ms if self.segment_ms is None else min(self.segment_ms, self.max_compaction_lag_ms)
         )
+
+    @property
+    def is_uploaded(self) -> bool:
+        return self.remote_storage_enable and not self.remote_log_copy_disable
 
     @property
     def compacted(self) -> bool:

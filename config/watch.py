@@ -118,15 +118,6 @@ class Watch(Section):
         tuple[str, ...],
         Setting("watch.topics.exclude", Patterns(), "Topics to skip. Internal topics are always skipped."),
     ] = ()
-    compacted: Annotated[
-        bool,
-        Setting(
-            "watch.compacted",
-            Boolean(),
-            "Also upload compacted topics other than _schemas. Each segment is uploaded as it was when first seen "
-            "closed.",
-        ),
-    ] = False
     deleted_topics_retention: Annotated[
         bool,
         Setting(
@@ -192,7 +183,7 @@ class Watch(Section):
 
 
 def is_topic_selected(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
-    """Return whether *topic* is selected by name. Whether it is compacted must be checked with the cluster."""
+    """Return whether *topic* is selected by name."""
     return topic not in LOCAL_ONLY_TOPICS and matches_any(topic, include) and not matches_any(topic, exclude)
 
 

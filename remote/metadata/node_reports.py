@@ -103,7 +103,7 @@ class ReportedSelection:
     include: tuple[str, ...]
     exclude: tuple[str, ...]
     compacted: bool
-    """Whether compacted topics are archived."""
+    """Whether compacted topics are archived. Only a release up to 0.4.0 can leave them out."""
     untiered: tuple[str, ...] = ()
     """The topics that have `remote.storage.enable=false`."""
     limited: tuple[Id, ...] = ()
@@ -114,7 +114,7 @@ class ReportedSelection:
         if not is_archived_by_name(topic, self.include, self.exclude):
             return "the include and exclude patterns leave it out"
         if is_compacted and not self.compacted and topic != SCHEMAS_TOPIC:
-            return "it is compacted, and watch.compacted is false"
+            return "it is compacted, and a node runs a release that leaves such topics out"
         return "remote.storage.enable is false" if topic in self.untiered else None
 
 

@@ -53,8 +53,9 @@ class NodeScope:
     include: tuple[str, ...]
     exclude: tuple[str, ...]
     compacted: bool
+    """Whether compacted topics are archived. Only a release up to 0.4.0 can leave them out."""
     left_out: tuple[LeftOutTopic, ...] = ()
-    """The topics on its broker that pass the patterns, but are compacted or not tiered."""
+    """The topics on its broker that pass the patterns, but are not archived."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

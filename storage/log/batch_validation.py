@@ -44,43 +44,28 @@ def check_batch(
 ) -> BatchHeader:
     """Validate the single batch in *records* and return its header. Trailing bytes shorter than a batch are ignored.
 
-    *internal* batches come from tierd itself and may be control batches or of any size. Every record is decoded with
-    `tierd.validate.records=full`, in compacted topics, and if the header's timestamps are missing or out of range; a
-    wrong max timestamp is then corrected in place. Raises AppendRefused and the errors of *looking*.
+    *internal* batches come from tierd itself, and may be control batches or of any size. Of all others, every record is
+    decoded, and a wrong max timestamp is corrected in place, so that nothing that goes by time relies on a client's
+    header. Raises AppendRefused and the errors of *looking*.
     """
     header = _check_framing(records)
-    if not internal:
-        _check_client_batch(records, header, settings)
-    elif not check_crc(records, 0, header.size_bytes):
-        raise CorruptBatch(f"{where}: the CRC of the batch does not match")
-    checks = _required_checks(header, settings, now_ms, internal=internal, where=where)
-    if checks is not None:
-        result = looking(records, header, checks)
-        result.check()
-        largest_ms = result.largest_ms
-        create_time = settings.message_timestamp_type == "CreateTime"
-        if create_time and largest_ms is not None and largest_ms != header.max_timestamp_ms:
-            _set_max_timestamp(records, header, largest_ms)
+    if internal:
+        if not check_crc(records, 0, header.size_bytes):
+            raise CorruptBatch(f"{where}: the CRC of the batch does not match")
+        return header
+    _check_client_batch(records, header, settings)
+    has_create_time = settings.message_timestamp_type == "CreateTime"
+    between_ms = _find_timestamp_limits(settings, now_ms) if has_create_time else ()
+    result = looking(records, header, RecordChecks(where, between_ms, settings.compacted))
+    result.check()
+    if has_create_time and result.largest_ms is not None and result.largest_ms != header.max_timestamp_ms:
+        _set_max_timestamp(records, header, result.largest_ms)
     return header
 
 
-def _required_checks(
-    header: BatchHeader, settings: TopicSettings, now_ms: int, *, internal: bool, where: str
-) -> RecordChecks | None:
-    """Return the record-level checks that the settings and the header's timestamps call for, or None."""
-    between: tuple[int, ...] = ()
-    if settings.message_timestamp_type == "CreateTime":
-        max_ms = now_ms + settings.message_timestamp_after_max_ms
-        before_ms = settings.message_timestamp_before_max_ms
-        min_ms = now_ms - (int64.MAX if before_ms is None else before_ms)
-        # A missing or impossible max timestamp (Sarama up to 1.45.0 sends -1) fails this test too.
-        if not (
-            min_ms <= header.base_timestamp_ms <= header.max_timestamp_ms <= max_ms and header.max_timestamp_ms >= 0
-        ):
-            between = (min_ms, max_ms)
-    compacted = settings.compacted and not internal
-    decode = compacted or (not internal and settings.tierd_validate_records == "full")
-    return RecordChecks(where, between, decode, compacted) if between or decode else None
+def _find_timestamp_limits(settings: TopicSettings, now_ms: int) -> tuple[int, int]:
+    before_ms = settings.message_timestamp_before_max_ms
+    return now_ms - (int64.MAX if before_ms is None else before_ms), now_ms + settings.message_timestamp_after_max_ms
 
 
 def _check_framing(records: memoryview) -> BatchHeader:

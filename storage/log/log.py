@@ -692,7 +692,7 @@ class Log:
         """Append the single batch in *records*, assigning its offset and leader epoch in place.
 
         *internal* marks a batch from tierd itself, whose sequence numbers are ignored. *in_transaction* means that the
-        coordinator has added this partition to the producer's transaction. *looking* validates the records if needed.
+        coordinator has added this partition to the producer's transaction. *looking* validates a client's records.
         Raises AppendRefused, DiskFull, StorageFailed and the errors of *looking*; the batch is then not in the log.
         """
         settings = self._settings

@@ -30,14 +30,12 @@ _MAX_RECORD_ERRORS: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class RecordChecks:
-    """The checks to apply to each record of a batch."""
+    """What each record of a batch must satisfy, besides being well-formed and at the next offset."""
 
     where: str
     """The partition name, for error messages."""
     between_ms: tuple[int, ...] = ()
-    """The minimum and maximum allowed timestamp; empty if the header shows that all are in range."""
-    decode: bool = False
-    """Whether the records must decode and have consecutive offsets."""
+    """The minimum and maximum allowed timestamp; empty if the broker replaces the timestamps."""
     keys: bool = False
     """Whether every record must have a key."""
 
@@ -115,7 +113,7 @@ def validate_batch_bytes(batch: memoryview, look: RecordChecks) -> ValidationRes
 def _accept(batch: memoryview, header: BatchHeader, checks: RecordChecks, limit_bytes: int) -> ValidationResult | None:
     """Return the result if the C module finds that all records pass. Otherwise `_validate` must decide."""
     records = summarize_records(batch, header, limit_bytes)
-    if records is None or (checks.decode and not records.is_dense) or (checks.keys and not records.has_keys):
+    if records is None or not records.is_dense or (checks.keys and not records.has_keys):
         return None
     min_ms, max_ms = checks.between_ms or (-inf, inf)
     if records.smallest_ms < min_ms or records.largest_ms > max_ms:
@@ -142,14 +140,11 @@ def _validate(
             out_of_range.append(_out_of_range(i, time_ms, min_ms, max_ms))
             if len(out_of_range) == _MAX_RECORD_ERRORS:
                 break
-        if checks.decode:
-            if record.offset != header.base_offset + i:
-                delta = record.offset - header.base_offset
-                return ValidationResult(
-                    out_of_range=tuple(out_of_range), broken=f"record {i} of the batch has offset delta {delta}"
-                )
-            if record.key is None and checks.keys:
-                keyless.append(i)
+        if (delta := record.offset - header.base_offset) != i:
+            broken = f"record {i} of the batch has offset delta {delta}"
+            return ValidationResult(out_of_range=tuple(out_of_range), broken=broken)
+        if record.key is None and checks.keys:
+            keyless.append(i)
     text = f"Compacted topic cannot accept message without key in topic partition {checks.where}"
     keyless_errors = tuple([RecordError(i, text) for i in keyless[:_MAX_RECORD_ERRORS]])
     return ValidationResult(largest, tuple(out_of_range), None, len(keyless), keyless_errors)

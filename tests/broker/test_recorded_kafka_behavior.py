@@ -23,7 +23,6 @@ DEVIATIONS = {
     "records garbage": ErrorCode.INVALID_RECORD,
 }
 """Kafka does not respond to the first, and returns UNKNOWN_SERVER_ERROR for the others."""
-ACCEPTED_UNLESS_FULL = {"gzip claimed, plain payload", "records garbage"}
 _RECORDED_ID = 0x177A
 _HEADER = 61
 
@@ -98,11 +97,9 @@ def records_of(case: dict[str, Any], producer_id: int) -> bytes | None:
             return with_producer_id(bytes.fromhex(case["records"]), producer_id)
 
 
-@pytest.mark.parametrize("validate", ["full", "batch"])
-def test_recorded_produce_cases_match_kafka(tmp_path: Path, validate: str) -> None:
+def test_recorded_produce_cases_match_kafka(tmp_path: Path) -> None:
     differ = []
-    overrides = {"tierd.validate.records": validate}
-    with running(tmp_path, set_overrides=overrides) as broker, Client(broker.address) as client:
+    with running(tmp_path) as broker, Client(broker.address) as client:
         producer_id = client.call(22, 4, transactional_id=None, transaction_timeout=60_000).producer_id
         for case in cases():
             if "create" in case:
@@ -117,7 +114,7 @@ def test_recorded_produce_cases_match_kafka(tmp_path: Path, validate: str) -> No
                     version=case.get("v", 9),
                     **fields,
                 )
-                got, want = _compared(case, answer, validate)
+                got, want = _compared(case, answer)
             else:
                 continue
             if got != want:
@@ -125,13 +122,9 @@ def test_recorded_produce_cases_match_kafka(tmp_path: Path, validate: str) -> No
     assert not differ
 
 
-def _compared(case: dict[str, Any], answer: Any, validate: str) -> tuple[object, object]:
+def _compared(case: dict[str, Any], answer: Any) -> tuple[object, object]:
     name = case["case"]
     errors = [[error.batch_index, error.batch_index_error_message] for error in getattr(answer, "record_errors", ())]
-    if validate == "batch":
-        # Offsets run ahead by the two batches that only `full` refuses.
-        want = 0 if name in ACCEPTED_UNLESS_FULL else DEVIATIONS.get(name, case.get("error"))
-        return answer.error_code, want
     if name in DEVIATIONS:
         return (answer.error_code, answer.base_offset), (DEVIATIONS[name], -1)
     numbers = [index for index, _ in case["record_errors"]]

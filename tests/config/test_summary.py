@@ -21,6 +21,7 @@ def test_default_summary_has_unlimited_remote_retention() -> None:
     assert summary() == [
         "data: /d; state: /s",
         "bucket: file:/archive; a segment is uploaded when it rolls, at 1GiB or after 1h",
+        "write-ahead log: new records are uploaded every 5s",
         "local retention: 1d (only uploaded segments are evicted)",
         "remote retention: unlimited",
     ]

@@ -63,7 +63,7 @@ def test_default_port_moves_for_a_local_bootstrap_address(tmp_path):
         ("", "listeners.SECOND.address=:9092", "listeners.SECOND.address"),
         ("", "listeners.SECOND.allow.anonymous=true", "listeners.SECOND.address"),
         ("", "http.address=:9092", "http.address"),
-        ("listeners=A://:9092,B://:9192", "watch.compacted=true", "listener.address"),
+        ("listeners=A://:9092,B://:9192", "watch.topics.exclude=x", "listener.address"),
     ],
 )
 def test_address_of_the_broker_is_refused(load_watch, properties, setting, path):

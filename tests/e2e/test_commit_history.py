@@ -103,7 +103,6 @@ def test_offsets_are_exact_until_the_topic_is_denied(tmp_path, capsys):
         listed = json.loads(daemon.run_tierd("ls", "--remote", url, "--json", env=released, timeout_s=START_S).stdout)
         assert [topic["name"] for topic in listed["topics"]] == ["sink", "source"]
 
-        create(kafka, "app-sums-changelog", cleanup_policy="compact")
         sources = {"mirror": f"--bootstrap={kafka.address}", "watch": f"--kafka-config={kafka.configuration}"}
         for (mode, item), operation in zip(daemons.items(), (AclOperation.READ, AclOperation.DESCRIBE), strict=True):
             with denied(kafka, (ResourceType.TOPIC, OFFSETS, operation)):
@@ -111,4 +110,3 @@ def test_offsets_are_exact_until_the_topic_is_denied(tmp_path, capsys):
                 item.run_command("copy", "--wait")
                 found = doctor(capsys, f"--mode={mode}", sources[mode], f"--remote={item.remote}", *item.location_args)
                 assert (found.problems["kafka commits"], found.problems["archive"]) == ("warn", "warn")
-                assert ("kafka streams" in found.problems) == (mode == "watch")

@@ -72,7 +72,7 @@ class Archive:
     def start(self, *sets):
         sets = (*OFTEN, *self.limits, f"{self.mode}.topics.include={self.prefix}*", *sets)
         if self.mode == "watch":
-            self.daemon = self._stack.enter_context(watching(self.kafka, self.home, "watch.compacted=true", *sets))
+            self.daemon = self._stack.enter_context(watching(self.kafka, self.home, *sets))
             return
         extra, remote = [f"--set={item}" for item in sets], f"file:{self.home / 'bucket'}"
         self.run(MirrorDaemon(self.home / "mirror", remote, extra=extra, bootstrap=self.kafka.address))

@@ -142,7 +142,7 @@ def test_compaction_and_transactions_make_no_difference(kafka, start, capsys, mo
         producer.flush()
         (producer.commit_transaction if is_committed else producer.abort_transaction)()
     until("the last marker is written", lambda: len(read_to_end(address, name, isolation="read_committed")) == 20)
-    daemon = start(mode, name, *(["watch.compacted=true"] if mode == "watch" else []))
+    daemon = start(mode, name)
     until("the partition is known", lambda: daemon.status()["partitions"])
     daemon_ops.copy(daemon, roll=True)
     found = compare(capsys, daemon.remote, address, "--topic", name, "--deep")

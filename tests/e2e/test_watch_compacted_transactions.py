@@ -47,7 +47,7 @@ def test_aborted_record_stays_hidden(tmp_path, minio_bucket, capsys, monkeypatch
             assert not producer.flush(60)
 
         def archive(*options):
-            settings = [*bucket.set_args, "--set=watch.compacted=true", "--set=watch.topics.include=kv"]
+            settings = [*bucket.set_args, "--set=watch.topics.include=kv"]
             watcher = WatchDaemon(
                 tmp_path / "tierd",
                 bucket.url,

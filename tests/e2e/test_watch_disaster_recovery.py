@@ -45,7 +45,7 @@ from tierd.remote.metadata.node_reports import read_nodes
 pytestmark = [pytest.mark.full, pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
 
 MAX_AGE_MS = 2000
-TIERDS = {"tierd.archive.max.age.ms": str(MAX_AGE_MS), "remote.groups.interval.ms": "1s", "watch.compacted": "true"}
+TIERDS = {"tierd.archive.max.age.ms": str(MAX_AGE_MS), "remote.groups.interval.ms": "1s"}
 CLEANER = {"log.cleaner.enable": "true", "log.cleaner.backoff.ms": "500", "log.cleaner.dedupe.buffer.size": "4000000"}
 SHORT_RETENTION = {"log.retention.ms": "1", "log.retention.check.interval.ms": "200", "log.initial.task.delay.ms": "0"}
 SETTINGS = {
@@ -318,7 +318,7 @@ def check_records(part: Part, restored: list[Row], loss: Loss, through_ms: float
 
 def check_can_be_archived(broker: kafka.Kafka, home: Path, capsys) -> None:
     """Archive the restored broker to a new bucket, as the last step of a recovery does."""
-    with watching(broker, home, "watch.compacted=true", "watch.topics.exclude=expiring") as watcher:
+    with watching(broker, home, "watch.topics.exclude=expiring") as watcher:
         watcher.run_command("copy", "--wait", "--roll")
         watcher.run_command("verify", "--deep")
     result = tierd(capsys, "restore", "--remote", watcher.remote, "--to", home / "preview", "--dry-run", "--json")

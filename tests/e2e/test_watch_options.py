@@ -116,15 +116,14 @@ def test_topics_are_selected_by_name_policy_and_permissions(kafka: Kafka, tmp_pa
     admin.create_acls([rule])[rule].result(START_S)
     with watching(kafka, tmp_path, "watch.topics.include=shop-*", "watch.topics.exclude=*-tmp", WEB) as watcher:
         wanted.must_be_archived(watcher)
-        wait_for_status(watcher, "topic shop-secret: archived even if compacted")
+        wait_for_status(watcher, "topic shop-secret: the settings are not archived")
         watcher.run_command("copy", "--wait")
         until("the active segment of _schemas is uploaded", lambda: copied(watcher).get("_schemas") == 5 or None)
         excluded = {row["topic"]: row["reason"] for row in watcher.status()["excluded_topics"]}
-        assert excluded.items() >= {"shop-tmp": "excluded", "other": "not included", "shop-state": "compacted"}.items()
-        assert "set watch.compacted=true" in watcher.run_command("why", "shop-state-0").stdout
-        assert "not archived (cleanup.policy=compact): shop-state" in watcher.log.read_text()
+        assert excluded.items() >= {"shop-tmp": "excluded", "other": "not included"}.items()
+        assert "watch.topics.exclude" in watcher.run_command("why", "shop-tmp-0").stdout
     archived = {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")}
-    assert archived == {"shop-orders", "shop-secret", "_schemas"}
+    assert archived == {"shop-orders", "shop-secret", "shop-state", "_schemas"}
 
 
 def test_fleet_shows_archive_lag_and_groups_are_warned(kafka: Kafka, tmp_path: Path) -> None:
@@ -144,7 +143,7 @@ def test_fleet_shows_archive_lag_and_groups_are_warned(kafka: Kafka, tmp_path: P
 
 def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "state", cleanup_policy="compact", min_compaction_lag_ms=str(2**40))
-    with watching(kafka, tmp_path, "watch.topics.include=state", "watch.compacted=true") as watcher:
+    with watching(kafka, tmp_path, "watch.topics.include=state") as watcher:
         watcher.run_command("pause")
         topic.fill(key=b"one")
         end = int(topic.logs[-1].stem)

@@ -262,7 +262,7 @@ def test_produce_validation():
         raw = random_batch(random, 0)
         raw = mutate_batch(random, raw) if seed % 2 else raw
         between_ms = random.choice([(), (T0_MS - 4000, T0_MS + 9000), (-(2**64), 2**64)])
-        checks = RecordChecks("t-0", between_ms, random.random() < 0.7, random.random() < 0.5)
+        checks = RecordChecks("t-0", between_ms, random.random() < 0.5)
         if isinstance(header := outcome(parse_header, raw), tuple) or header.is_legacy:
             continue
         result = assert_same(seed, validate_records, memoryview(raw), header, checks)
@@ -277,7 +277,7 @@ def test_zstd_match_beyond_the_window_is_refused():
     raw = encode_batch([Record(0, T0_MS, None, value), Record(1, T0_MS, None, value)])
     frame = packer.compress(raw[61:]) + packer.flush()
     raw = with_payload(raw[:22] + bytes([Codec.ZSTD]) + raw[23:], frame[:5] + bytes([7 << 3]) + frame[6:])  # 128 KiB
-    assert assert_same(0, validate_records, memoryview(raw), parse_header(raw), RecordChecks("t-0", (), True)).broken
+    assert assert_same(0, validate_records, memoryview(raw), parse_header(raw), RecordChecks("t-0")).broken
 
 
 @pytest.mark.parametrize(
@@ -294,7 +294,7 @@ def test_zstd_match_beyond_the_window_is_refused():
 )
 def test_inline_validation_is_limited_by_size(codec, count, value_bytes, key, is_inline):
     raw = encode_batch([Record(n, T0_MS, key, bytes(value_bytes)) for n in range(count)], codec=codec)
-    arguments = memoryview(raw), parse_header(raw), RecordChecks("t-0", (), True, True)
+    arguments = memoryview(raw), parse_header(raw), RecordChecks("t-0", (), True)
     assert (outcome(validate_records_inline, *arguments) == validate_records(*arguments)) == is_inline
 
 

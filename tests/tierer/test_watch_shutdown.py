@@ -74,7 +74,6 @@ def options(tmp_path: Path) -> Iterator[TiererOptions]:
             pin_max_bytes=None,
             include=("*",),
             exclude=(),
-            compacted=False,
             rescan_ms=100,
             client={"bootstrap.servers": f"127.0.0.1:{offline_cluster.getsockname()[1]}"},
         )

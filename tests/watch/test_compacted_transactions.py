@@ -92,7 +92,7 @@ class Table(FakeClusterClient):
             log_dir = self.cluster.brokers[node].files.path
             store = open_store(f"file:{self.root}/bucket", RemoteSettings(), disk=PosixDisk(), clock=self.clock).store
             harness = WatchTiererHarness(self.root, store, log_dir, node, "127.0.0.1:1", "*", clock=self.clock)
-            harness.tierer.pipeline.poller.cluster, harness.tierer.pipeline.broker.include_compacted = self, True
+            harness.tierer.pipeline.poller.cluster = self
             try:
                 await harness.tierer.join_archive()
                 for _ in range(cycles):

@@ -40,15 +40,13 @@ def topics(leader: int | None, topic_id: Uuid = PART.topic_id) -> dict[str, Clus
     return {"orders": topic}
 
 
-@pytest.mark.parametrize(("name", "is_archived"), [("_schemas", True), ("_schemas2", False)])
-def test_schemas_topic_is_archived_although_it_is_compacted(name: str, is_archived: bool) -> None:
-    broker = BrokerState(2, include_compacted=False, topics={name: replace(topics(2)["orders"], compacted=True)})
-    assert broker.leads(replace(REPLICA, name=TopicPartition(name, 0))) is is_archived
+def test_compacted_topic_is_archived() -> None:
+    assert BrokerState(2, topics={"orders": replace(topics(2)["orders"], compacted=True)}).leads(REPLICA)
 
 
 def test_leadership_requires_the_same_topic_id() -> None:
     def broker(topics: dict[str, ClusterTopic]) -> BrokerState:
-        return BrokerState(2, include_compacted=False, topics=topics)
+        return BrokerState(2, topics=topics)
 
     assert broker(topics(2)).leads(REPLICA)
     assert not broker(topics(1)).leads(REPLICA)

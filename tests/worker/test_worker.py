@@ -173,9 +173,9 @@ def test_validation_in_the_worker_matches_local_validation(memfd: bool, monkeypa
     good, bad = (bytes(encode_batch(rows, codec=Codec.ZSTD)) for rows in (keyless[:7], keyless))
     broken = good[:-5] + bytes(5)
     checks = [
-        RecordChecks("t-0", decode=True, keys=True),
+        RecordChecks("t-0", keys=True),
         RecordChecks("t-0", (3, 5)),
-        RecordChecks("t-0", (0, 9000), decode=True),
+        RecordChecks("t-0", (0, 9000)),
     ]
 
     async def work(client: WorkerClient) -> None:

@@ -5,8 +5,8 @@ from functools import cached_property
 
 from tierd.base.text import counted
 from tierd.config.modes import KafkaSource
-from tierd.config.topic_names import OFFSETS_TOPIC, SCHEMAS_TOPIC, find_streams_owner, is_repartition_topic
-from tierd.config.watch import Watch, is_topic_selected
+from tierd.config.topic_names import OFFSETS_TOPIC, SCHEMAS_TOPIC
+from tierd.config.watch import is_topic_selected
 from tierd.doctor.commit_history import judge_offsets_topic
 from tierd.doctor.results import Result, Status, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S
@@ -52,7 +52,6 @@ class KafkaProbes:
             "kafka schemas": self.check_schemas,
             "kafka groups": self.check_groups,
             "kafka commits": self.check_commits,
-            "kafka streams": self.check_streams_topics,
             "kafka cluster": self.check_cluster,
             "kafka acls": self.check_access,
         }
@@ -128,16 +127,6 @@ class KafkaProbes:
                 f"if there are any, check the brokers, and give {self.table}.client a login that mirror mode supports",
             )
         return result
-
-    def check_streams_topics(self) -> Result:
-        """Changelogs are compacted, and watch mode skips such topics by default."""
-        source, groups = self._source, self.listing.groups
-        internal = [name for name in self.listing.topics if find_streams_owner(name, groups) and source.wants(name)]
-        changelogs = [name for name in internal if not is_repartition_topic(name)]
-        if changelogs and isinstance(source, Watch) and not source.compacted:
-            risk = f"Kafka Streams would lose its state, because compacted topics are skipped: {list_names(changelogs)}"
-            return warned(risk, "set watch.compacted=true")
-        return passed(f"selected {counted(len(internal), 'changelog or repartition topic')}")
 
     def check_commits(self) -> Result:
         topic = self._client.describe_topics([OFFSETS_TOPIC])[OFFSETS_TOPIC]

@@ -6,7 +6,6 @@ from functools import partial
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.base.offset_ranges import Span
-from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
 from tierd.tiering.upload.kafka_log import KafkaLog
@@ -24,7 +23,6 @@ class BrokerState:
 
     node: int | None
     """The broker id."""
-    include_compacted: bool
     is_selected: Callable[[str], bool] = lambda _: True
     """Returns whether a topic name is selected for archiving."""
     is_included: Callable[[str], bool] = lambda _: True
@@ -76,9 +74,9 @@ class BrokerState:
         return placement is not None and (placement.leader is None or self.node in placement.in_sync)
 
     def is_in_sync(self, replica: Replica) -> bool:
-        """Whether the replica is to be archived and the cluster lists it as in sync, even if its id is provisional."""
+        """Whether the cluster lists the replica as in sync, even if its id is provisional."""
         placement = self.get_placement(replica)
-        return placement is not None and self.node in placement.in_sync and self.is_wanted(replica)
+        return placement is not None and self.node in placement.in_sync
 
     def get_placement(self, replica: Replica) -> Placement | None:
         """Return the partition's leader and in-sync replicas, or None if the cluster does not have this partition."""
@@ -86,8 +84,8 @@ class BrokerState:
         return None if topic is None else topic.partitions.get(replica.id.partition)
 
     def _placement(self, replica: Replica) -> Placement | None:
-        """Like `get_placement`, but also None if the replica is not archived, or cannot be yet."""
-        return self.get_placement(replica) if self.is_wanted(replica) and not replica.is_provisional else None
+        """Like `get_placement`, but also None if the replica cannot be archived yet."""
+        return None if replica.is_provisional else self.get_placement(replica)
 
     def _get_topic(self, replica: Replica) -> ClusterTopic | None:
         """Return the cluster's metadata for the replica's topic, or None.
@@ -99,24 +97,13 @@ class BrokerState:
             return None
         return topic
 
-    def is_wanted(self, replica: Replica) -> bool:
-        return not self.skips_as_compacted(replica.name.topic, self._get_topic(replica))
-
     def needs_pins(self, replica: Replica) -> bool:
         """Return False if the replica's topic is not archived, so that its pins would never be released."""
-        return self.is_wanted(replica) and self.is_tiered(replica.name.topic)
+        return self.is_tiered(replica.name.topic)
 
     def would_archive(self, topic: KafkaTopicSettings) -> bool:
         """Return whether a topic with these archived settings is selected. This broker need not have a replica."""
-        is_skipped = topic.is_compacted and not self._accepts_compacted(topic.topic)
-        return self.is_selected(topic.topic) and self.is_tiered(topic.topic) and not is_skipped
-
-    def skips_as_compacted(self, name: str, topic: ClusterTopic | None) -> bool:
-        """Return whether the topic is left out because of its cleanup policy."""
-        return topic is not None and topic.compacted and not self._accepts_compacted(name)
-
-    def _accepts_compacted(self, name: str) -> bool:
-        return self.include_compacted or name == SCHEMAS_TOPIC
+        return self.is_selected(topic.topic) and self.is_tiered(topic.topic)
 
     def skips_as_unlisted(self, name: str) -> bool:
         """Return whether the cluster does not list a topic that no include pattern asks for, which is no failure.

@@ -119,20 +119,12 @@ class WatchPipeline:
 
     async def catch_up(self) -> None:
         """Like `run_once`, but wait briefly for partitions in a transient state, then report those that remain."""
-        await self._recheck_skipped_topics()
         for attempt in range(_CATCH_UP_ATTEMPTS):
             await asyncio.sleep(_CATCH_UP_PAUSE_S if attempt else 0)
             await self.run_once()
             if self.poller.error or not self.unarchived.has_unreported():
                 break
         self.unarchived.end_grace_periods()
-
-    async def _recheck_skipped_topics(self) -> None:
-        """A topic that is cached as compacted may no longer be."""
-        broker = self.broker
-        if skipped := [name for name, topic in broker.topics.items() if broker.skips_as_compacted(name, topic)]:
-            async with self._polling:
-                await self.poller.refresh_metadata(self._pinned_topics(), skipped)
 
     async def resolve_ids(self) -> None:
         async with self._resolving:

@@ -170,9 +170,7 @@ class WatchTierer(BaseTierer):
         context, watch = self.context, self.context.options.watch
         assert watch is not None
         assert isinstance(context.ownership, LeaderOwnership)
-        broker = BrokerState(
-            context.options.node_id, watch.compacted, watch.is_selected, watch.is_included, changes=changes
-        )
+        broker = BrokerState(context.options.node_id, watch.is_selected, watch.is_included, changes=changes)
         broker.is_tiered = TieredTopics(lambda: context.options.topics).is_tiered
         broker.assigned_ids = load_assigned_ids(context.catalog)
         dropped = DroppedPins(context.catalog)

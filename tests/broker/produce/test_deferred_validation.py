@@ -40,7 +40,7 @@ MANY = 300_000
 FUTURE = 4_000_000_000_000
 CASES: list[tuple[dict[str, str], int, ErrorCode]] = [
     ({}, FUTURE, ErrorCode.INVALID_TIMESTAMP),
-    ({"tierd_validate_records": "full"}, T0, ErrorCode.NONE),
+    ({}, T0, ErrorCode.NONE),
     ({"cleanup_policy": "compact"}, T0, ErrorCode.NONE),
 ]
 
@@ -177,7 +177,7 @@ def test_received_batch_is_appended_after_its_client_disconnects(
     broker: RunningBroker, validator: BlockingValidator
 ) -> None:
     with Client(broker.address) as client:
-        client.create("t", tierd_validate_records="full")
+        client.create("t")
         send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
         wait_for_validation(broker, validator)
     broker.call(validator.released.set)
@@ -188,7 +188,7 @@ def test_received_batch_is_appended_after_its_client_disconnects(
 def test_shutdown_waits_for_queued_batches(tmp_path: Path) -> None:
     validator = BlockingValidator()
     with running(tmp_path, validator=validator) as broker, Client(broker.address) as client:
-        client.create("t", tierd_validate_records="full")
+        client.create("t")
         send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
         wait_for_validation(broker, validator)
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(), broker._loop)
@@ -219,7 +219,7 @@ def test_errors_are_the_same_for_inline_and_deferred_validation(
         late = client.produce("times", batch(count, t0=FUTURE))
         assert late.error_code == ErrorCode.INVALID_TIMESTAMP
         assert len(late.record_errors) == min(count, 100)
-        client.create("full", tierd_validate_records="full")
+        client.create("full")
         whole = batch(count, codec=Codec.ZSTD)
         refused = client.produce("full", with_crc(whole[:61] + bytes(len(whole) - 61)))
         assert refused.error_code == ErrorCode.INVALID_RECORD
@@ -237,7 +237,7 @@ def with_crc(raw: bytes) -> bytes:
 def test_wrong_max_timestamp_is_corrected(broker: RunningBroker, validator: BlockingValidator, count: int) -> None:
     broker.call(validator.released.set)
     with Client(broker.address) as client:
-        client.create("t", tierd_validate_records="full")
+        client.create("t")
         raw = batch(count)
         wrong = with_crc(raw[:35] + (T0 + 10_000).to_bytes(8, "big") + raw[43:])
         assert client.produce("t", wrong).error_code == ErrorCode.NONE
@@ -247,7 +247,7 @@ def test_wrong_max_timestamp_is_corrected(broker: RunningBroker, validator: Bloc
 def test_batch_resent_during_validation_is_a_duplicate(broker: RunningBroker, validator: BlockingValidator) -> None:
     raw = batch(MAX_INLINE_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0)
     with Client(broker.address) as first, Client(broker.address) as second:
-        first.create("t", tierd_validate_records="full")
+        first.create("t")
         send_produce(first, "t", raw)
         wait_for_validation(broker, validator)
         send_produce(second, "t", raw)
@@ -269,7 +269,7 @@ def test_topic_deleted_during_validation_rejects_the_batch(broker: RunningBroker
 
 def test_settings_changed_during_validation_are_applied(broker: RunningBroker, validator: BlockingValidator) -> None:
     with Client(broker.address) as first, Client(broker.address) as second:
-        first.create("t", tierd_validate_records="full")
+        first.create("t")
         send_produce(first, "t", keyless(MAX_INLINE_RECORDS + 1))
         wait_for_validation(broker, validator)
         configs = [{"name": "cleanup.policy", "config_operation": 0, "value": "compact"}]
@@ -371,7 +371,7 @@ def test_transaction_that_ended_during_validation_rejects_the_batch(
     produce._txn_check = TransactionCheck(broker.partitions, Coordinator(ongoing))
     raw = batch(MAX_INLINE_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0, attributes=0x10)
     with Client(broker.address) as client:
-        client.create("t", tierd_validate_records="full")
+        client.create("t")
         send_produce(client, "t", raw, transactional_id="x")
         broker.call(validator.released.set)
         assert produced(client).error_code == error

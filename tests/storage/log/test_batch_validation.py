@@ -1,4 +1,4 @@
-"""Replays 62 recorded Produce requests with `tierd.validate.records=full`, except those decided outside storage."""
+"""Replays 62 recorded Produce requests, except those decided outside storage."""
 
 import json
 import struct
@@ -12,7 +12,7 @@ from crc32c import crc32c
 from kit.builders.logs import DataDirectory
 from kit.golden import golden
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.topic_settings import TopicSettings
+from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.storage.errors import (
     AppendRefused,
     BatchTooLarge,
@@ -23,16 +23,17 @@ from tierd.storage.errors import (
     ProducerFenced,
     TransactionRefused,
 )
-from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch import check_crc, encode_batch, parse_header
+from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
 from tierd.storage.log.append import AppendResult
 
-FULL = TopicSettings(tierd_validate_records="full", remote_storage_enable=False)
+UNTIERED = TopicSettings(remote_storage_enable=False)
 TOPICS = {
-    "pc": replace(FULL, max_message_bytes=20000),
-    "pcl": replace(FULL, message_timestamp_type="LogAppendTime"),
-    "pcc": replace(FULL, cleanup_policy=frozenset({"compact"})),
-    "pcz": replace(FULL, compression_type="zstd"),
+    "pc": replace(UNTIERED, max_message_bytes=20000),
+    "pcl": replace(UNTIERED, message_timestamp_type="LogAppendTime"),
+    "pcc": replace(UNTIERED, cleanup_policy=frozenset({"compact"})),
+    "pcz": replace(UNTIERED, compression_type="zstd"),
 }
 CODES: dict[type[AppendRefused], int] = {
     CorruptBatch: 2,
@@ -84,12 +85,10 @@ def test_produce_results_match_those_of_kafka(tmp_path: Path) -> None:
     assert asked == 54
 
 
-@pytest.mark.parametrize("validate", ["batch", "full"])
 @pytest.mark.parametrize(("count", "fits"), [(60, True), (61, False), (2**31 - 1, False)])
-def test_record_count_must_fit_an_uncompressed_payload(validate: str, count: int, fits: bool, tmp_path: Path) -> None:
+def test_record_count_must_fit_an_uncompressed_payload(count: int, fits: bool, tmp_path: Path) -> None:
     """Kafka finds the mismatch by decoding the records. The count and payload size alone reveal it too."""
-    settings = replace(FULL, tierd_validate_records=validate)
-    log = DataDirectory(tmp_path).open().create(TopicPartition("t", 0), Uuid(bytes(16)), settings)
+    log = DataDirectory(tmp_path).open().create(TopicPartition("t", 0), Uuid(bytes(16)), UNTIERED)
     log.begin(0, 0)
     raw = bytearray(encode_batch([Record(i, NOW_MS, None, None) for i in range(60)]))
     struct.pack_into(">i", raw, 23, count - 1)
@@ -111,3 +110,46 @@ def check_texts(row: dict[str, Any], refused: AppendRefused) -> None:
     if row["record_errors"] and isinstance(refused, InvalidRecord | InvalidTimestamp):
         assert [[e.batch_index, e.message] for e in refused.record_errors] == row["record_errors"]
         assert refused.message == row["message"]
+
+
+def create_log(root, **settings):
+    log = DataDirectory(root).open().create(TopicPartition("t", 0), Uuid(bytes(16)), replace(UNTIERED, **settings))
+    log.begin(0, 0)
+    return log
+
+
+def with_crc(raw):
+    struct.pack_into(">I", raw, 17, crc32c(raw[21:]))
+    return memoryview(raw)
+
+
+@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("claimed_ms", [NOW_MS - 3 * DAY_MS, NOW_MS - 60_000, NOW_MS + 1_000])
+def test_max_timestamp_is_taken_from_the_records(codec, claimed_ms, tmp_path):
+    """KafkaJS omits the records without an explicit timestamp, and kafka-go sends the last one."""
+    times = (NOW_MS - 3 * DAY_MS, NOW_MS, NOW_MS - 60_000)
+    raw = bytearray(encode_batch([Record(i, at_ms, None, b"v") for i, at_ms in enumerate(times)], codec=codec))
+    struct.pack_into(">q", raw, 35, claimed_ms)
+    log = create_log(tmp_path)
+    log.append(with_crc(raw), now_ms=NOW_MS)
+    assert log.active_view().largest_timestamp_ms == parse_header(raw).max_timestamp_ms == NOW_MS
+    assert check_crc(raw, 0, len(raw))
+
+
+@pytest.mark.parametrize("codec", Codec)
+def test_timestamp_limits_apply_to_every_record(codec, tmp_path):
+    raw = encode_batch([Record(0, NOW_MS, None, b"v"), Record(1, NOW_MS - 3 * DAY_MS, None, b"v")], codec=codec)
+    with pytest.raises(InvalidTimestamp) as caught:
+        create_log(tmp_path, message_timestamp_before_max_ms=DAY_MS).append(with_crc(bytearray(raw)), now_ms=NOW_MS)
+    assert [error.batch_index for error in caught.value.record_errors] == [1]
+
+
+@pytest.mark.parametrize("codec", Codec)
+@pytest.mark.parametrize("timestamp_type", ["CreateTime", "LogAppendTime"])
+def test_undecodable_records_with_a_valid_crc_are_rejected(codec, timestamp_type, tmp_path):
+    raw = bytearray(encode_batch([Record(0, NOW_MS, None, b"value")], codec=codec))
+    raw[61:] = b"\xff" * (len(raw) - 61)
+    log = create_log(tmp_path, message_timestamp_type=timestamp_type)
+    with pytest.raises(InvalidRecord):
+        log.append(with_crc(raw), now_ms=NOW_MS)
+    assert log.log_end == 0

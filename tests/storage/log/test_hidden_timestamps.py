@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kit.builders.legacy import with_max_timestamp, write_partition
-from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch, by_time, largest_timestamp, log_bytes
+from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, by_time, largest_timestamp, log_bytes
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.builders.remote_log import FAR, PART, RemoteLog, indexed, reader_of, run
 from kit.harnesses.restore import RestoreHarness
@@ -82,13 +82,6 @@ def test_produce_checks_the_record_timestamps(tmp_path):
     with pytest.raises(InvalidTimestamp) as refused:
         log.append(memoryview(bytearray(raw)), now_ms=T0)
     assert ([error.batch_index for error in refused.value.record_errors], log.log_end) == ([1], 0)
-
-
-def test_produce_does_not_decode_a_batch_with_a_plausible_header(tmp_path):
-    data_dir = DataDirectory(tmp_path)
-    log = data_dir.new_log(data_dir.open())
-    log.append(batch(3), now_ms=T0, looking=lambda *_: pytest.fail("the records were decoded"))
-    assert log.log_end == 3
 
 
 def test_local_time_lookups(tmp_path, stored):

@@ -90,9 +90,7 @@ class Fleet:
             failures=self.failures,
             options=SimpleNamespace(node_id=node, mirror=None, watch=None),
         )
-        ids = SimpleNamespace(
-            log_dirs=SimpleNamespace(cluster_id="cluster"), broker=BrokerState(node, False), inventory=self
-        )
+        ids = SimpleNamespace(log_dirs=SimpleNamespace(cluster_id="cluster"), broker=BrokerState(node), inventory=self)
         reader = MetadataReader(self.kafka, self.clocks[node], lambda topic: topic != "excluded")
         archiver = MetadataArchiver(context, reader, WatchedCluster(ids, AsyncMock()))
         archiver._is_started = True

@@ -12,6 +12,7 @@ from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.base.ids import TopicPartition
 from tierd.remote.metadata.heads import update_head
+from tierd.remote.metadata.watch_scope import update_watch_scope
 
 SECOND = TopicPartition("orders", 1)
 LATE = TopicPartition("late", 0)
@@ -87,12 +88,10 @@ def test_node_that_joins_later_knows_which_topics_are_older_than_the_archive(tmp
     assert asyncio.run(run()) == ([] if is_older else [("late", 0, 0, 4)], [])
 
 
-@pytest.mark.parametrize("cause", ["pattern", "pattern, never seen", "compacted", "untiered"])
+@pytest.mark.parametrize("cause", ["pattern", "pattern, never seen", "untiered"])
 @with_watched_replica()
 async def test_topic_that_is_included_later_has_no_gap(watched, cause):
-    if cause == "compacted":
-        watched.cluster.settings["compacted"] = True
-    elif cause == "untiered":
+    if cause == "untiered":
         watched.defaults["remote.storage.enable"] = "false"
     else:
         watched.options["exclude"] = ("late",)
@@ -102,12 +101,10 @@ async def test_topic_that_is_included_later_has_no_gap(watched, cause):
         await watched.cycle()
     await watched.stop()
     lose_start(watched, replica)
-    watched.cluster.settings.clear()
     watched.options.clear()
     watched.defaults.pop("remote.storage.enable", None)
     await watched.start()
-    # Kafka does not tell whether it deleted the records before or after the change of the cleanup policy.
-    assert await report(watched) == ([], [("late", 0, 0, 4, "unknown start")] if cause == "compacted" else [])
+    assert await report(watched) == ([], [])
     assert sorted(head.spans for head in watched.harness.inventory.heads.values()) == [(), ((4, 6),)]
 
 
@@ -204,3 +201,18 @@ def test_offsets_in_kafkas_own_tier_are_a_gap_with_a_remedy(tmp_path, is_archive
         await watched.stop()
 
     asyncio.run(run())
+
+
+@with_watched_replica()
+async def test_compacted_topic_that_an_earlier_release_left_out_is_archived_without_a_gap(watched):
+    def leave_out_compacted(scope):
+        return replace(scope, nodes=tuple(replace(node, compacted=False) for node in scope.nodes))
+
+    await watched.cycle()
+    await watched.stop()
+    update_watch_scope(watched.store, KEYS, leave_out_compacted)
+    watched.cluster.settings["compacted"] = True
+    lose_start(watched, create(watched, LATE))
+    await watched.start()
+    assert await report(watched) == ([], [])
+    assert sorted(head.spans for head in watched.harness.inventory.heads.values()) == [(), ((4, 6),)]

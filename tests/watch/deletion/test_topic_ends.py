@@ -119,7 +119,7 @@ async def test_deleted_topic_that_only_the_settings_snapshot_shows_has_an_unknow
     )
     await watched.cycle(0 if case == "just deleted" else 600_000)
     await watched.tierer.kafka_metadata._cluster.topics_archived([topic])
-    expected = [("missed", number, 0, None, "unknown end") for number in range(2)] if case == "missed" else []
+    expected = [("missed", number, 0, None, "unknown end") for number in range(2) if case in ("missed", "compacted")]
     assert await report(watched) == ([], expected)
 
 
@@ -290,11 +290,13 @@ async def test_empty_topic_gets_its_end(watched, is_running):
 
 @pytest.mark.parametrize("pending", [0, 3])
 @with_watched_replica()
-async def test_unarchived_records_of_a_topic_that_became_compacted_are_unverified_after_its_deletion(watched, pending):
+async def test_unarchived_records_of_a_topic_that_is_no_longer_tiered_are_unverified_after_its_deletion(
+    watched, pending
+):
     await archive(watched, 2)
     watched.replica.append(pending)
     await watched.commit()
-    watched.cluster.settings = {"compacted": True}
+    watched.defaults["remote.storage.enable"] = "false"
     await watched.restart()
     watched.cluster.in_sync = frozenset({watched.node})
     await watched.cycle()

@@ -292,7 +292,6 @@ async def test_truncation_of_records_that_were_not_acknowledged_is_not_recorded(
 
 # --- tombstones ------------------------------------------------------------------------------------------------------
 def set_compacted(watched):
-    watched.options["compacted"] = True
     watched.cluster.settings |= {"compacted": True, "delete_retention_ms": RETENTION_MS}
 
 

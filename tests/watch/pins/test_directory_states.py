@@ -1,7 +1,6 @@
 """Pins and reads of Kafka directories without topic ids, with `.swap` files, or with preallocated or truncated logs."""
 
 import struct
-from dataclasses import replace
 
 import pytest
 
@@ -102,12 +101,10 @@ def test_assigned_id_follows_the_directory(directory):
 @pytest.mark.parametrize("cluster_topic_id", [NO_ID, KAFKA_ID])
 def test_replica_is_led_only_once_it_has_an_id(directory, cluster_topic_id):
     topic = ClusterTopic(id=cluster_topic_id, compacted=False, partitions={0: Placement(1, frozenset({1}))})
-    known = BrokerState(1, include_compacted=False, topics={"t": topic})
+    known = BrokerState(1, topics={"t": topic})
     assert known.is_in_sync(scan_replica(directory))
     assert not known.leads(scan_replica(directory))
     assert known.leads(scan_assigned(directory))
-    known.topics = {"t": replace(topic, compacted=True)}
-    assert not known.leads(scan_assigned(directory))
 
 
 @pytest.mark.parametrize("holder", [HardLinkHolder, DescriptorHolder])

@@ -79,7 +79,6 @@ def test_gap_is_filled_from_a_replica_that_was_compacted_around_an_election(tmp_
     async def run():
         async with fleet(tmp_path, 2) as (leader, follower):
             for node in (follower, leader):
-                node.options["compacted"] = True
                 node.cluster.settings |= {"compacted": True, "delete_retention_ms": 86_400_000}
             await leader.start()
             await settle(leader)

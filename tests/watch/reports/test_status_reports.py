@@ -228,19 +228,16 @@ def test_excluded_topics_are_listed_and_logged_once(tmp_path: Path, caplog: pyte
             broker.set_topics({**broker.topics, "o-both": compacted})
             assert {item.topic: item.detail for item in watched.tierer.exclusions.refresh()} == {
                 "__consumer_offsets": "internal to Kafka",
-                "o-both": "cleanup.policy=compact,delete",
                 "o-off": "remote.storage.enable=false",
                 "o-tmp1": "excluded by the pattern o-tmp*",
                 "payments": "no include pattern matches",
             }
-            assert len(caplog.messages) == 5
+            assert len(caplog.messages) == 4
             caplog.clear()
             broker.set_topics(broker.topics | dict.fromkeys(("_schemas", "_state"), replace(compacted, deletes=False)))
             watched.tierer.exclusions.refresh()
             watched.tierer.exclusions.refresh()
-            assert caplog.messages == [
-                "not archived (cleanup.policy=compact): _state; to archive it, set watch.compacted=true"
-            ]
+            assert caplog.messages == []
             assert watched.tierer.context.failures.current() == []
 
     caplog.set_level(logging.INFO, "tierd.watch.model")

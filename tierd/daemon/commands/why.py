@@ -89,7 +89,7 @@ class WhyHandler:
     async def _explain_exclusion(self, topic: str) -> Explanation | None:
         """Explain a topic that watch mode or mirror mode does not select."""
         for excluded in await list_excluded_topics(self._broker, self._tierer) or ():
-            if excluded.topic == topic and excluded.reason in ("excluded", "not included", "compacted"):
+            if excluded.topic == topic and excluded.reason in ("excluded", "not included"):
                 return Explanation(reason="excluded", detail=f"{excluded.detail}; to archive it, {excluded.remedy}")
         return None
 

@@ -18,7 +18,6 @@ class WatchOptions:
     pin_max_bytes: int | None
     include: tuple[str, ...]
     exclude: tuple[str, ...]
-    compacted: bool
     rescan_ms: int
     client: Mapping[str, str]
     """The properties for connecting to the cluster."""
@@ -46,7 +45,6 @@ def watch_options(watch: Watch) -> WatchOptions:
         pin_max_bytes=watch.pin_max_bytes,
         include=watch.include,
         exclude=watch.exclude,
-        compacted=watch.compacted,
         vouched=watch.vouched,
         deleted_topics_retention=watch.deleted_topics_retention,
         rescan_ms=watch.rescan_ms,

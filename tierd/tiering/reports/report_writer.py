@@ -137,7 +137,7 @@ class NodeReportWriter(ABC):
         selection = ReportedSelection(
             include=patterns.include,
             exclude=patterns.exclude,
-            compacted=options.watch is None or options.watch.compacted,
+            compacted=True,
             untiered=self._list_untiered(),
             limited=tuple(sorted(self._limited)),
         )

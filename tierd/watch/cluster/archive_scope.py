@@ -91,15 +91,15 @@ class ArchiveScope:
         options, broker = self.context.options, self.poller.broker
         assert options.watch is not None
         left_out = (
-            LeftOutTopic(topic=name, kafka_topic_id=topic.kafka_id, is_compacted=broker.skips_as_compacted(name, topic))
+            LeftOutTopic(topic=name, kafka_topic_id=topic.kafka_id)
             for name, topic in sorted(broker.topics.items())
-            if broker.skips_as_compacted(name, topic) or not broker.is_tiered(name)
+            if not broker.is_tiered(name)
         )
         return NodeScope(
             node=options.node_id,
             include=options.watch.include,
             exclude=options.watch.exclude,
-            compacted=options.watch.compacted,
+            compacted=True,
             left_out=tuple(left_out),
         )
 
@@ -137,8 +137,7 @@ class ArchiveScope:
 
     def _could_archive(self, scope: NodeScope, name: str) -> bool:
         topic = self.poller.broker.topics.get(name)
-        has_enabled_compacted = self.poller.broker.include_compacted and not scope.compacted
-        return _is_selected(scope, name) and not (has_enabled_compacted and topic is not None and topic.compacted)
+        return _is_selected(scope, name) and (scope.compacted or topic is None or not topic.compacted)
 
     def _with_node(
         self, node: NodeScope, trimmed: Collection[TrimmedTopic], has_earlier_scope: bool, stored: WatchScope | None

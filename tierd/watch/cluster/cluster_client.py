@@ -235,7 +235,7 @@ class ClusterClient:
             yield f"{topics}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
         if denied := [name for name, delay_ms in delays.items() if delay_ms is None]:
             topics = describe_names("topic", denied)
-            yield f"{topics}: archived even if compacted, because the DescribeConfigs permission is missing"
+            yield f"{topics}: the settings are not archived, because the DescribeConfigs permission is missing"
 
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
         """Query the end offsets in three rounds of requests. Omit the partitions without a responding leader."""

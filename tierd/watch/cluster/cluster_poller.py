@@ -178,14 +178,11 @@ class ClusterPoller:
         """Whether the last refresh failed, or replicas have since been added or removed."""
         return self.error is not None or self.broker.last_scan.replicas.by_topic is not self._replicas_at_refresh
 
-    async def refresh_metadata(self, pinned_topics: Iterable[str] = (), uncached: Iterable[str] = ()) -> None:
-        """Update `broker.topics` for the topics on disk and *pinned_topics*, or set `error`.
-
-        The settings of the *uncached* topics are read again.
-        """
+    async def refresh_metadata(self, pinned_topics: Iterable[str] = ()) -> None:
+        """Update `broker.topics` for the topics on disk and *pinned_topics*, or set `error`."""
         self._apply_changes()
         started_ms = self.clock.monotonic_ms()
-        replicas, stale = self.broker.last_scan.replicas, {*self._doubtful.values(), *uncached}
+        replicas, stale = self.broker.last_scan.replicas, set(self._doubtful.values())
         on_disk: dict[str, Uuid | None] = dict.fromkeys(pinned_topics)
         on_disk |= {topic: replicas.by_id[parts[-1]].kafka_topic_id for topic, parts in replicas.by_topic.items()}
         known = self.end_offsets.by_partition
@@ -252,9 +249,8 @@ class ClusterPoller:
                     continue
                 base = replica.bases[-1]
                 self._active[part] = _ActiveSegment(base, f"{replica.directory}/{file_names.log_file(base)}")
-                # If retention deletes segments of a topic that is cached as compacted, its policy may have changed.
                 # Without a topic id, only a new directory shows that a topic was created again with other settings.
-                if (replica.expired and not self.broker.is_wanted(replica)) or replica.is_provisional:
+                if replica.is_provisional:
                     self._doubtful[part] = replica.name.topic
 
     async def confirm_led(self) -> Mapping[PartitionId, int]:

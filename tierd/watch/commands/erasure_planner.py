@@ -136,8 +136,7 @@ class ErasurePlanner:
         provisional = {part for part, replica in broker.replicas.items() if replica.is_provisional}
         pinned = {pins.origin_of(part) or part for part in pins.of_topic(self.topic)}
         parts = find_partitions(self.bucket, self.topic) | (pinned - provisional)
-        known = broker.topics.get(self.topic)
-        is_archived = broker.is_selected(self.topic) and not broker.skips_as_compacted(self.topic, known)
+        is_archived = broker.is_selected(self.topic)
         if cluster.topic_id is not None and (is_archived or any(part.topic_id == cluster.topic_id for part in parts)):
             parts |= {PartitionId(cluster.topic_id, number) for number in range(cluster.partitions)}
         return parts

@@ -108,7 +108,7 @@ class UnarchivedPartitions:
             self._missing, self._missing_inputs = list(self._find_missing()), inputs
 
     def _check_replica(self, replica: Replica) -> _Finding | None:
-        if not self.broker.is_wanted(replica) or self.broker.skips_as_unlisted(replica.name.topic):
+        if self.broker.skips_as_unlisted(replica.name.topic):
             return None
         if self.broker.is_in_sync(replica) and not self.ids.is_confirmed(replica):
             return self._check_unconfirmed(replica)
@@ -195,7 +195,6 @@ class UnarchivedPartitions:
             return  # the cause is reported already, or the leaders are out of date
         found = {replica.name for replica in replicas.by_id.values() if self.broker.get_placement(replica) is not None}
         for name in sorted(led - found):
-            is_excluded = self.broker.skips_as_compacted(name.topic, self.broker.topics.get(name.topic))
-            if self.broker.is_selected(name.topic) and not is_excluded:
+            if self.broker.is_selected(name.topic):
                 reason = "this broker leads it, but no watched log directory has its log; check watch.log.dirs"
                 yield _Finding(name, reason, is_transient=True)

@@ -23,7 +23,7 @@ class ExcludedTopic:
 
     topic: str
     reason: str
-    """`internal`, `excluded`, `not included`, `compacted`, `untiered` or `copy disabled`."""
+    """`internal`, `excluded`, `not included`, `untiered` or `copy disabled`."""
     detail: str
     remedy: str | None
     """How to have the topic archived, or None if that is impossible."""

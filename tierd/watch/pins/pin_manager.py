@@ -75,7 +75,7 @@ class PinManager:
     _due: set[PartitionId] = field(default_factory=set)
     """Replicas whose pins may be incomplete or out of date."""
     _skipped: frozenset[PartitionId] = frozenset()
-    """Replicas that the last run skipped because their topic is compacted or not tiered."""
+    """Replicas that the last run skipped because their topic is not tiered."""
     _rescued: set[Replica] = field(default_factory=set)
     """Removed replicas whose closed segments have been pinned."""
     _contradicted: dict[PartitionId, dict[int, tuple[int, int]]] = field(default_factory=dict)

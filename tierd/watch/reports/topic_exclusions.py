@@ -1,8 +1,4 @@
-"""Finds the topics that watch mode leaves out. Event loop thread only.
-
-Name patterns are checked for all topics of the cluster. The cleanup policy is known only for the topics that have a
-replica on this broker; the instances on the other brokers report the rest.
-"""
+"""Finds the topics that watch mode leaves out. Event loop thread only."""
 
 from dataclasses import dataclass, field
 
@@ -39,8 +35,4 @@ class TopicExclusions:
         if name in self.poller.broker.last_scan.replicas.by_topic and self.poller.broker.skips_as_unlisted(name):
             remedy = "grant Describe on it to the user in watch.client"
             return ExcludedTopic(name, "not included", "the cluster does not list it", remedy)
-        topic = self.poller.broker.topics.get(name)
-        if topic is not None and self.poller.broker.skips_as_compacted(name, topic):
-            policy = "compact,delete" if topic.deletes else "compact"
-            return ExcludedTopic(name, "compacted", f"cleanup.policy={policy}", "set watch.compacted=true")
         return check_settings(name, options.topics.resolve_watched(name))

@@ -78,7 +78,7 @@ class UnacquiredStatus:
     def _is_responsible(self, replica: Replica) -> bool:
         broker = self.pipeline.broker
         placement = broker.get_placement(replica)
-        return (placement is None or placement.leader in (None, broker.node)) and broker.is_wanted(replica)
+        return placement is None or placement.leader in (None, broker.node)
 
     def _has_backlog(self, replica: Replica) -> bool:
         end = self._find_end(replica)

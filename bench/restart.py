@@ -34,7 +34,7 @@ def _restart(daemon: Daemon, end: Callable[[Daemon], object]) -> Sample:
 def main(rounds: int) -> None:
     click.echo(describe_machine())
     with tempfile.TemporaryDirectory(prefix="tierd-bench-") as root:
-        daemon = Daemon(Path(root, "data"), f"file:{root}/bucket", extra=["--set", "remote.wal.interval.ms=5s"])
+        daemon = Daemon(Path(root, "data"), f"file:{root}/bucket")
         try:
             daemon.start().run_command("topics", "create", "t", "--partitions", str(_PARTITIONS))
             runs = {ending: partial(_restart, daemon, end) for ending, end in _ENDINGS.items()}

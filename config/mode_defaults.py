@@ -113,8 +113,8 @@ def _apply_archive_defaults(draft: SettingsDraft) -> None:
 
 
 def _apply_read_only_defaults(draft: SettingsDraft) -> None:
-    """Apply the defaults of archive and watch mode: a bucket is required, topics are not auto-created, and all local
-    data is in the state directory, including the internal topics."""
+    """Apply the defaults of archive and watch mode: a bucket is required, topics are not auto-created, there is no
+    write-ahead log, and all local data is in the state directory, including the internal topics."""
     if "remote.url" not in draft.daemon:
         draft.wrong("remote.url", None, "no bucket given: pass --remote URL")
     state = draft.daemon["state"]
@@ -122,6 +122,7 @@ def _apply_read_only_defaults(draft: SettingsDraft) -> None:
         draft.sources.pop(path, None)
     draft.daemon["data"] = [state / ARCHIVE_DATA] if isinstance(state, Path) else []
     draft.daemon["auto.create.topics.enable"] = False
+    draft.daemon.setdefault("remote.wal.interval.ms", 0)
 
 
 def _apply_watch_defaults(draft: SettingsDraft) -> None:

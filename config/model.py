@@ -72,9 +72,9 @@ class RemoteSettings(Section):
         Setting(
             "remote.compression",
             Choice(("none", "zstd")),
-            "Compression of uploaded segments. Skipped if a sample shrinks little. `tierd init` writes zstd.",
+            "Compression of uploaded segments. Skipped if a sample shrinks little.",
         ),
-    ] = "none"
+    ] = "zstd"
     chunk_bytes: Annotated[
         int,
         Setting(
@@ -184,7 +184,7 @@ class RemoteSettings(Section):
             "Interval at which the new records of all partitions are uploaded to the write-ahead log in the bucket. "
             "0: no write-ahead log.",
         ),
-    ] = None
+    ] = 5_000
     wal_acks_interval_ms: Annotated[
         int,
         Setting(
@@ -215,8 +215,8 @@ class RemoteSettings(Section):
         Setting(
             "remote.sweep.versions",
             Boolean(),
-            "In a versioned bucket, sweeps also delete old versions of tierd's objects, like `tierd sweep "
-            "--purge-versions`.",
+            "In a versioned bucket, sweeps delete the old versions of all of tierd's objects, like `tierd sweep "
+            "--purge-versions`, and not only those of the write-ahead log.",
         ),
     ] = False
     index_topics: Annotated[

@@ -31,7 +31,7 @@ def main() -> None:
         servers.callback(source.kill)
         source.format()
         _create_topics_and_group(source.start().address)
-        extra = ["--set=http.address=127.0.0.1:0", "--set=remote.wal.interval.ms=5s"]
+        extra = ["--set=http.address=127.0.0.1:0"]
         mirror = MirrorDaemon(home / "data", f"file:{home / 'bucket'}", extra=extra, bootstrap=source.address)
         servers.callback(mirror.kill)
         mirror.start()

@@ -55,8 +55,6 @@ spec:
             - {name: TIERD_MIRROR_BOOTSTRAP, value: "kafka:9092"}
             - {name: TIERD_MIRROR_CLIENT_CONFIG, value: /etc/tierd/kafka/client.properties}
             - {name: TIERD_REMOTE_URL, value: "s3://archive/prod/"}
-            - {name: TIERD_REMOTE_COMPRESSION, value: zstd}
-            - {name: TIERD_REMOTE_WAL_INTERVAL_MS, value: 5s}
             # For the probes and Prometheus. Records are served only on the pod's loopback address.
             - {name: TIERD_HTTP_ADDRESS, value: "0.0.0.0:9644"}
             - {name: TIERD_LISTENER_ALLOW_ANONYMOUS, value: "true"}

@@ -1,12 +1,9 @@
 """The rows in which a new mirror archives a filled topic, and commands read that archive."""
 
-import tempfile
 import time
-import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 
 from bench.archive.results import Figure, Measurement
 from bench.archive.usage import ProcessTreeMonitor
@@ -21,15 +18,15 @@ _CONSUMER, _PRODUCE_LOOP = "consumer", "Produce loop"
 
 
 class Backlog:
-    """A filled topic, and the latest archive that a mirror with *settings* has made of it."""
+    """A filled topic, and the latest archive that a mirror has made of it."""
 
-    def __init__(self, runner: TrafficRunner, topic: str, orders: Orders, settings: Sequence[str] = ()) -> None:
-        self._runner, self._topic, self._orders, self._settings = runner, topic, orders, settings
+    def __init__(self, runner: TrafficRunner, topic: str, orders: Orders) -> None:
+        self._runner, self._topic, self._orders = runner, topic, orders
         self._prefix = ""
         runner.testbed.case = str(orders)
 
     def catch_up(self) -> Measurement:
-        used, self._prefix = self._runner.catch_up(self._topic, self._orders, *self._settings)
+        used, self._prefix = self._runner.catch_up(self._topic, self._orders)
         return used
 
     def replay(self) -> Measurement:
@@ -74,34 +71,19 @@ def _measure_transfers(runner: TrafficRunner, row: str, orders: Orders, target_m
     """Compare a catch-up with a consumer, and a replay with a Produce loop."""
     with source.create_topics(runner.address, [orders.partitions]) as (topic,):
         orders.fill(runner.address, topic)
-        default = Backlog(runner, topic, orders)
-        initialized = Backlog(runner, topic, orders, _read_init_compression(runner))
+        backlog = Backlog(runner, topic, orders)
         steps = {
             _CONSUMER: partial(runner.consume, topic, orders),
-            "Catch-up with defaults": default.catch_up,
-            "Catch-up with `init`": initialized.catch_up,
+            "Catch-up": backlog.catch_up,
             _PRODUCE_LOOP: partial(runner.produce, orders),
-            "Replay with defaults": default.replay,
-            "Replay with `init`": initialized.replay,
+            "Replay": backlog.replay,
         }
         measured = alternate(steps, runner.runs)
-    for kind, baseline in (("Catch-up", _CONSUMER), ("Replay", _PRODUCE_LOOP)):
+    for step, baseline in (("Catch-up", _CONSUMER), ("Replay", _PRODUCE_LOOP)):
         baseline_s = median_seconds(measured[baseline])
-        for step in (f"{kind} with defaults", f"{kind} with `init`"):
-            ratio, details = median_seconds(measured[step]) / baseline_s, f"{baseline} {baseline_s:.2f} s"
-            yield runner.report_seconds(row, step, measured[step])
-            yield runner.testbed.figure(row, f"{step}, time / {baseline}", ratio, None, details)
-            yield runner.report_memory(row, step, measured[step])
-    details = f"with defaults {default.stored_mb():.0f} MB, source {orders.size_mb:.0f} MB"
-    yield runner.testbed.figure(row, "MB in the bucket with `init`", initialized.stored_mb(), target_mb, details)
-
-
-def _read_init_compression(runner: TrafficRunner) -> Sequence[str]:
-    """Return the compression setting that `tierd init` writes, if any."""
-    testbed = runner.testbed
-    options = "--mode", "mirror", "--bootstrap", runner.address, "--remote", testbed.store.url("init")
-    with tempfile.TemporaryDirectory() as directory:
-        testbed.run_command(Measurement(), "init", *options, *testbed.set_arguments, "--dir", directory)
-        written = tomllib.loads(Path(directory, "tierd.toml").read_text())
-    codec = written.get("remote.compression") or written.get("remote", {}).get("compression")
-    return [f"remote.compression={codec}"] if codec else []
+        ratio, details = median_seconds(measured[step]) / baseline_s, f"{baseline} {baseline_s:.2f} s"
+        yield runner.report_seconds(row, step, measured[step])
+        yield runner.testbed.figure(row, f"{step}, time / {baseline}", ratio, None, details)
+        yield runner.report_memory(row, step, measured[step])
+    details = f"source {orders.size_mb:.0f} MB"
+    yield runner.testbed.figure(row, "MB in the bucket", backlog.stored_mb(), target_mb, details)

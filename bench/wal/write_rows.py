@@ -19,6 +19,7 @@ from kit.servers.kafka import Kafka
 
 INTERVAL_S = 5
 WITH_WAL = (f"--set=remote.wal.interval.ms={INTERVAL_S}s",)
+_WITHOUT_WAL = ("--set=remote.wal.interval.ms=0",)
 _HOURS_PER_MONTH = 720
 _PRICES_USD = {"GET": 0.0004e-3, "HEAD": 0.0004e-3, "DELETE": 0.0}
 _WRITE_PRICE_USD = 0.005e-3
@@ -59,7 +60,7 @@ def measure_produce(testbed: Testbed, scale: float) -> Iterator[Figure]:
             return _produce_and_upload(testbed, daemon, daemon.address, clients.TOPIC, orders, duration_s)
 
     for orders, duration_s in _iter_loads(testbed, scale):
-        without, with_wal = (run(orders, duration_s, options) for options in ((), WITH_WAL))
+        without, with_wal = (run(orders, duration_s, options) for options in (_WITHOUT_WAL, WITH_WAL))
         with_s, without_s = with_wal.producing.seconds, without.producing.seconds
         details = f"{orders.size_mb / with_s:.1f} MB/s against {orders.size_mb / without_s:.1f}"
         yield testbed.figure("produce", "time / without", with_s / without_s, 1.25, details)
@@ -80,7 +81,7 @@ def measure_mirror(testbed: Testbed, scale: float) -> Iterator[Figure]:
         stack.callback(kafka.kill)
         address = kafka.start().address
         for orders, duration_s in _iter_loads(testbed, scale):
-            without, with_wal = (run(address, orders, duration_s, options) for options in ((), WITH_WAL))
+            without, with_wal = (run(address, orders, duration_s, options) for options in (_WITHOUT_WAL, WITH_WAL))
             yield from _compare_cpu(testbed, "mirror", with_wal, without, 1.25)
 
 

@@ -31,7 +31,7 @@ def settings(root: Path, *, remote: bool = False, **overrides: Any) -> Settings:
         data_dirs=overrides.pop("data_dirs", (root / "data",)),
         state_dir=root / "state",
         listener=Listener(address=HostPort("127.0.0.1", 0)),
-        remote=RemoteSettings(url=f"file:{root / 'bucket'}") if remote else RemoteSettings(),
+        remote=RemoteSettings(url=f"file:{root / 'bucket'}", wal_interval_ms=None) if remote else RemoteSettings(),
         **overrides,
     )
 

@@ -28,8 +28,12 @@ def rules(**changes):
         (BucketConfig(versioning="", rules=rules(prefix="p/orders", expires=True)), None),
         (BucketConfig(rules=()), "not checked: the server does not report versioning"),
         (BucketConfig(versioning="", rules=rules(unknown_elements=("Shred",))), "not checked: lifecycle rule"),
-        (BucketConfig(versioning="Enabled"), "indefinitely"),
-        (BucketConfig(versioning="Enabled", rules=rules(prefix=FOLDER, keeps_deleted_days=7)), "until a lifecycle"),
+        (BucketConfig(versioning="Enabled", rules=()), None),
+        (BucketConfig(versioning="Enabled", lists_versions=False), "indefinitely"),
+        (
+            BucketConfig(versioning="Enabled", lists_versions=False, rules=rules(keeps_deleted_days=7)),
+            "until a lifecycle",
+        ),
         (BucketConfig(versioning="Enabled", lock="1 year"), "1 year; records are stored twice"),
         (BucketConfig(rules=rules(expires=True)), "expires its objects"),
         (BucketConfig(rules=rules(larger_than_bytes=1 << 26, moves_to=("STANDARD_IA",))), "at least 30 days"),
@@ -41,13 +45,13 @@ def test_bucket_configuration(config, warning):
     assert (warning or "every 5s") in result.detail
 
 
-@pytest.mark.parametrize("changes", [{"remote": None}, {"mode": "archive", "data": (), "state": Path("/nowhere/s")}])
-def test_setting_without_effect_is_a_warning(changes):
-    assert "remote.wal.interval.ms" in str(load_for_serving(replace(OPTIONS, **changes)).warnings)
+def test_setting_without_effect_is_a_warning():
+    options = replace(OPTIONS, mode="archive", data=(), state=Path("/nowhere/s"))
+    assert "remote.wal.interval.ms" in str(load_for_serving(options).warnings)
 
 
 @pytest.mark.parametrize(("interval", "status"), [("1d", "pass"), ("7d", "warn"), ("0", "warn")])
 def test_only_a_frequent_purge_clears_the_warning(interval, status):
-    sets = (*OPTIONS.sets, "remote.sweep.versions=true", f"remote.sweep.interval.ms={interval}")
+    sets = (*OPTIONS.sets, f"remote.sweep.interval.ms={interval}")
     config = BucketConfig(versioning="Enabled", rules=())
     assert judge_s3_wal(load(replace(OPTIONS, sets=sets)), config, FOLDER).status == status

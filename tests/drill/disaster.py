@@ -31,16 +31,15 @@ _SETTINGS = (
     "--set=remote.groups.interval.ms=15s",  # frequent snapshots would often be exact by chance
     "--set=remote.head.interval.ms=3s",
 )
-_MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s")
+_MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s", "--set=remote.wal.interval.ms=0")
 _WAL_MIRROR_SETTINGS = (
-    "--set=remote.wal.interval.ms=5s",
     # the defaults, which `MirrorDaemon` shortens
     "--set=mirror.refresh.interval.ms=10s",
     "--set=remote.head.interval.ms=10s",
 )
 _WAL_LOSS_MS = 20_000
 """The interval, the metadata refresh and five seconds."""
-_WATCH_SETTINGS = (*_SETTINGS, "--set=watch.rescan.interval.ms=5s", "--set=watch.compacted=true")
+_WATCH_SETTINGS = (*_SETTINGS, "--set=watch.rescan.interval.ms=5s")
 
 
 @dataclass(frozen=True)

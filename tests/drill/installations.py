@@ -12,7 +12,6 @@ from kit.servers.daemon import Daemon, run_tierd
 WAL_INTERVAL_S = 5
 WATCH_AGE_S = 30
 _WATCH_PREPARATION = (
-    "--set=watch.compacted=true",
     f"--set=defaults.tierd.archive.max.age.ms={WATCH_AGE_S}s",
     "--set=remote.groups.interval.ms=10s",
 )

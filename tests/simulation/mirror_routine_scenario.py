@@ -4,7 +4,6 @@ from simulation import routine
 from simulation.mirror_scenario import Mirror
 from simulation.source_client import Network, connect_source
 from simulation.wal.setup import INTERVAL
-from tierd.cli.commands.init.plan import WAL_INTERVAL
 
 
 class Scenario(routine.Scenario):
@@ -12,7 +11,7 @@ class Scenario(routine.Scenario):
 
     def __init__(self, rng, root):
         super().__init__(rng, root)
-        settings = {**routine.INIT_SETTINGS, INTERVAL: WAL_INTERVAL, "defaults.segment.index.bytes": 4096}
+        settings = {INTERVAL: 5_000, "defaults.segment.index.bytes": 4096}
         self.nodes = [Mirror("m", root, self.bucket, settings, ledger=None)]
         connect_source(self.cluster, Network(), rng)
 

@@ -258,7 +258,7 @@ class Scenario(Hosts):
             return
         self._is_paused = True
         self.stay_healthy(node)
-        interval_ms = node.settings.pop(INTERVAL)
+        interval_ms, node.settings[INTERVAL] = node.settings[INTERVAL], 0
         self.rng.choice([self.restart, self.lose_host])(node)
         self._supervise()
         with suppress(OSError):

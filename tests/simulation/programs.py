@@ -43,7 +43,7 @@ _NOT_PRELOADED = ("__main__", ".s3", "testing", "doctor", "parquet", "demo", "oa
 
 allows_fatal_exits = False
 """Whether a child process may exit after an unexpected error, as it may when its files are damaged while it runs."""
-common_settings = {}
+common_settings = {"remote.wal.interval.ms": 0}
 """Those of every `Node`."""
 _hosts = {}
 """The `Node` of each daemon's process."""

@@ -14,7 +14,6 @@ from simulation.kafka.groups import GroupCoordinator
 from simulation.kernel import Violation, kernel
 from simulation.programs import command
 
-INIT_SETTINGS = {"remote.compression": "zstd"}
 _SHORTENED_SETTINGS = ("transaction.state.log.num.partitions", "remote.retry.max.ms")
 """Every node of the simulation has these. `init` leaves them at their defaults."""
 _DURATION_S = 60 * float(os.environ.get("ROUTINE_MINUTES", "10"))

@@ -9,8 +9,7 @@ class Scenario(routine.Scenario):
 
     def __init__(self, rng, root):
         super().__init__(rng, root)
-        settings = {**routine.INIT_SETTINGS, "watch.compacted": "true"}
-        self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
+        self.nodes = [Watcher(broker, root, self.bucket, {}) for broker in self.cluster.brokers.values()]
 
     def start_node(self, node):
         node.start()

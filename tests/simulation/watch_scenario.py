@@ -91,7 +91,6 @@ class Scenario(ClusterHosts):
         rng = self.rng
         return {
             **self.choose_index_settings(),
-            "watch.compacted": "true",
             "watch.pin": rng.choice(["links", "links", "links", "descriptors"]),
             "watch.rescan.interval.ms": rng.choice([5_000, 10_000]),
             "watch.deleted.topics.retention": rng.choice(["true", "false"]),

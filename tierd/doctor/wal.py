@@ -22,7 +22,7 @@ UNSEEN_CLASS = NotChecked(
     "no upload has shown the default storage class, which the write-ahead log gets",
     "run this again once tierd has records",
 )
-_OFF = "off: records are lost with the host until their segment is uploaded; remote.wal.interval.ms=5s turns it on"
+_OFF = "off: records are lost with the host until their segment is uploaded; remote.wal.interval.ms is 0"
 _BRIEF_DAYS = 2
 """The daily sweep purges old versions within this time, so such a retention is no reason to warn."""
 _PRICE_REMEDY = (
@@ -61,7 +61,7 @@ def judge_s3_wal(settings: Settings, config: BucketConfig, folder: str, storage_
 
     *folder* is the key prefix of the objects, and *storage_class* the class that a new one gets.
     """
-    billing = find_s3_billing(config, folder, [storage_class], sweeps_versions=settings.remote.sweep_versions)
+    billing = find_s3_billing(config, folder, [storage_class], sweeps_versions=settings.remote.sweep_interval_ms > 0)
     result = judge_wal(settings, billing)
     if not (warnings := list(_find_rule_warnings(config, folder))):
         return result

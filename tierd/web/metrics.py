@@ -79,7 +79,7 @@ METRICS: tuple[MetricRule, ...] = (
         _GAUGE,
         "Mirror and watch mode: Unix time of the last snapshot of group offsets. An idle cluster needs no new one.",
     ),
-    MetricRule("tierd_wal_interval_seconds", _GAUGE, "remote.wal.interval.ms. Without it, no `tierd_wal_*` exists."),
+    MetricRule("tierd_wal_interval_seconds", _GAUGE, "remote.wal.interval.ms. If it is 0, no `tierd_wal_*` exists."),
     MetricRule(
         "tierd_wal_last_cut_timestamp_seconds",
         _GAUGE,

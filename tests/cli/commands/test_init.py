@@ -213,10 +213,10 @@ def test_settings_in_the_environment_are_reported_as_ignored(init, monkeypatch):
     assert "init ignores TIERD_REMOTE_URL in the environment" in init().err
 
 
-def test_wal_is_set_only_where_it_applies_and_watch_mode_refuses_it(init, broker, tmp_path, capsys):
+def test_wal_is_on_except_in_watch_mode_which_refuses_it(init, broker, tmp_path, capsys):
     setting = ("--set", "remote.wal.interval.ms=2s")
     mirror = ("--mode", "mirror", "--bootstrap", "127.0.0.1:1", "--remote", "file:bucket")
-    for words, interval_ms in (((), None), (mirror, 5_000), ((*mirror, *setting), 2_000), (broker, None)):
+    for words, interval_ms in (((), 5_000), (mirror, 5_000), ((*mirror, *setting), 2_000), (broker, None)):
         shutil.rmtree(tmp_path / "etc", ignore_errors=True)
         assert init(*words).code == 0
         assert settings_in(tmp_path).remote.wal_interval_ms == interval_ms

@@ -29,7 +29,8 @@ from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolic
 
 SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
 KEYS = Keys("p/")
-REMOTE = RemoteSettings(url="file:/memory")
+REMOTE = RemoteSettings(url="file:/memory", compression="none", wal_interval_ms=None)
+"""The tests read and damage the bytes of segments, and the fake broker takes no cuts."""
 
 
 def run_identity(directory_id: str = "d", incarnation: bytes = b"") -> RunIdentity:

@@ -48,12 +48,16 @@ class WatchTiererHarness:
             pin_max_bytes=None,
             include=(topic,),
             exclude=(),
-            compacted=False,
             rescan_ms=100,
             client={"bootstrap.servers": bootstrap},
         )
         watch = replace(watch, **fields)
-        options = TiererOptions(remote=RemoteSettings(url="file:/memory"), state_dir=state, node_id=node, watch=watch)
+        options = TiererOptions(
+            remote=RemoteSettings(url="file:/memory", compression="none", wal_interval_ms=None),
+            state_dir=state,
+            node_id=node,
+            watch=watch,
+        )
         if defaults is not None:
             options = replace(options, topics=TopicDefaults(tiering=True, defaults=defaults))
         self.store = store

@@ -11,7 +11,7 @@ from tierd.config.topic_settings import DAY_MS, GIB, HOUR_MS, MIB, TopicSettings
 from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, count_upload_requests, forecast_costs
 from tierd.tiering.admin.watch_forecast import WriteHistory, count_uploads
 
-REMOTE = RemoteSettings()
+REMOTE = RemoteSettings(wal_interval_ms=None)
 PRICES = Prices(write_requests=1, read_requests=0, delete_requests=0, egress=2, storage=Storage(standard=1))
 NO_TIME_ROLL = TopicSettings(tierd_archive_max_age_ms=None, segment_ms=None)
 PARTITION = PartitionSizes(

@@ -93,7 +93,7 @@ def _price_by_class(document: dict[str, Any], settings: Settings) -> dict[str, A
             priced = apply_class_usage(document, list_class_usage(bucket))
             if not find_stored_mode(settings).owns_logs:
                 return priced
-            return add_wal_usage(priced, bucket, sweeps_versions=remote.sweep_versions)
+            return add_wal_usage(priced, bucket, sweeps_versions=remote.sweep_interval_ms > 0)
     except (TierdError, OSError) as error:
         assumed = document["storage_class"]
         click.echo(f"warning: cannot list the bucket, so all storage is priced as {assumed}: {error}", err=True)

@@ -43,7 +43,7 @@ _PER_DAY = ByteRateType(per="d")
 _UNKNOWN_RATE = "the write rate is unknown: pass --per-day"
 _WAL_ADVICE = (
     "note: a short tierd.archive.max.age.ms costs requests for each partition; to lose only seconds with the host, "
-    "the default age with remote.wal.interval.ms=5s is enough (docs/recover/wal.md)"
+    "the default age with the write-ahead log is enough (docs/recover/wal.md)"
 )
 
 
@@ -135,7 +135,7 @@ def _tiered_partitions(settings: Settings, directories: Iterable[Path]) -> Itera
 
 
 def _watched_partitions(settings: Settings, directories: Iterable[Path]) -> Iterator[PartitionSizes]:
-    """Yield the partitions that watch mode would archive. Only the cluster knows which ones are compacted."""
+    """Yield the partitions that watch mode would archive."""
     defaults = replace(settings.topic_defaults, tiering=True)
     for path in directories:
         for name, local in scan_data_directory(path):

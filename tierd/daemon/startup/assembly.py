@@ -453,6 +453,7 @@ def tierer_options(settings: Settings, running: TiererOptions | None = None) -> 
         topics=settings.topic_defaults,
         watch=watch or (watch_options(settings.watch) if mode.reads_broker_files else None),
         mirror=mirror or (mirror_options(settings.mirror) if mode.mirrors_cluster else None),
+        prices=settings.prices,
         as_of_ms=settings.as_of_ms,
     )
 

@@ -6,14 +6,17 @@ from pathlib import Path
 
 from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.base.ids import PartitionId
-from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.config.topic_settings import GIB, MAX_PARTITIONS
 from tierd.remote.status.views import RemoteStatus, Waiting
+from tierd.status.text import money, size
 from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.view import SegmentView
+from tierd.tiering.admin.cost_report import storage_price
 from tierd.tiering.core.bucket_probe import list_probe_notes
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.retention.emergency_drop import describe_all_dropped
 from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
+from tierd.tiering.sweep.wal_versions import load_wal_purge
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.upload.segment_slice import is_early
 
@@ -80,5 +83,18 @@ def status_notes(context: TiererContext, scheduler: UploadScheduler, disk_space:
         *list_probe_notes(context),
         *context.config_warnings,
         *describe_all_dropped(context),
-        *(entry for entry in (*disk_notes, paused) if entry is not None),
+        *(entry for entry in (_describe_old_wal_versions(context), *disk_notes, paused) if entry is not None),
     ]
+
+
+def _describe_old_wal_versions(context: TiererContext) -> str | None:
+    purge, prices = load_wal_purge(context.catalog), context.options.prices
+    if purge is None or purge.obstacle is None:
+        return None
+    size_bytes = 100 * GIB if purge.kept_bytes is None else purge.kept_bytes
+    amount = f"every {size(size_bytes)} add" if purge.kept_bytes is None else f"{size(size_bytes)} cost"
+    return (
+        f"the bucket keeps old versions of the write-ahead log, of which {amount} "
+        f"{money(storage_price(prices, size_bytes, None))} {prices.currency} a month ({purge.obstacle}); "
+        "see docs/bucket/versioning.md"
+    )

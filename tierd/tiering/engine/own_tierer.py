@@ -70,7 +70,7 @@ class OwnTierer(BaseTierer):
 
     @cached_property
     def wal(self) -> WalWriter | None:
-        """None without `remote.wal.interval.ms`."""
+        """None if the write-ahead log is turned off."""
         has_wal = self.context.options.remote.wal_interval_ms is not None
         return WalWriter(self.context, self.publisher, self.wal_record) if has_wal else None
 

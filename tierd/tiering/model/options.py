@@ -9,6 +9,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.model import RemoteSettings
+from tierd.config.prices import Prices
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.claims import ClaimHolder
@@ -80,6 +81,7 @@ class TiererOptions:
     """The configured topic settings. In own and mirror mode, the broker sends the effective ones with a partition."""
     watch: WatchOptions | None = None
     mirror: MirrorOptions | None = None
+    prices: Prices = field(default_factory=Prices)
     clock_limit_ms: int = CLOCK_LIMIT_MS
     """Deletions by time are suspended while the local clock and the bucket's clock differ by more than this."""
     as_of_ms: int | None = None

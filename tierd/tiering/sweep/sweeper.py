@@ -14,7 +14,9 @@ from tierd.base.clock import format_timestamp
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted, printable
+from tierd.config.topic_settings import GIB
 from tierd.remote.errors import AccessRefused, ClaimLost, RequestRefused
+from tierd.remote.features.bucket_config import find_days_until_expiry, read_bucket_config
 from tierd.remote.features.not_checked import UNREADABLE_VERSIONS, VersionsUnreadable
 from tierd.remote.features.versioning import VersionedStore, as_version_reader
 from tierd.remote.metadata.heads import load_head_as, read_head
@@ -26,6 +28,7 @@ from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.expired_offsets import list_restorable
+from tierd.tiering.core.fan_out import require_ownership
 from tierd.tiering.model.command_results import CommandOutcome, outcome_of
 from tierd.tiering.sweep.old_versions import (
     OldVersions,
@@ -45,7 +48,15 @@ from tierd.tiering.sweep.orphans import (
     find_leftovers,
     find_wal_leftovers,
 )
+from tierd.tiering.sweep.purge_preparation import update_purge_record
 from tierd.tiering.sweep.sweep_result import SweepResult, SweepTally, SweptRow
+from tierd.tiering.sweep.wal_versions import (
+    WalPurge,
+    iter_old_wal_versions,
+    load_wal_purge,
+    search_damage,
+    store_wal_purge,
+)
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +66,8 @@ Views = Mapping[PartitionId, PartitionView]
 _SWEPT_MS = "swept_ms"
 _PURGE_PERMISSIONS = "tierd needs s3:ListBucketVersions and s3:GetObjectVersion to check who replaced each version"
 
+_MIN_REPORTED_BYTES = GIB
+"""Below this size, the old versions of the write-ahead log that a sweep keeps on purpose are not worth a note."""
 _BATCH = 500
 """Leftovers per batch. With up to two keys besides the manifest, a request stays within the S3 limit of 1,000 keys."""
 _BATCH_VERSIONS = 1_000
@@ -130,9 +143,15 @@ class Sweeper:
             await self._delete_batches(batches, self._delete, tally)
 
     async def _sweep_versions(self, views: Views, tally: SweepTally, *, dry: bool, purge: bool) -> None:
-        """Count the noncurrent versions. With *purge*, delete those that tierd has superseded."""
+        """Count the noncurrent versions. Delete those of the WAL or, with *purge*, all that tierd has superseded."""
         bucket = self._context.bucket
         store = await self._in_background(partial(versioned_store, bucket))
+        if (wal := load_wal_purge(self._context.catalog)) is not None:
+            wal = replace(wal, obstacle=None, kept_bytes=None)
+            if store is not None and not purge:
+                wal = await self._purge_wal_versions(store, wal, tally, dry=dry)
+            if not dry:
+                store_wal_purge(self._context.catalog, wal)
         if store is None:
             return
         try:
@@ -154,8 +173,6 @@ class Sweeper:
                 tally.skip_versions(f"cannot list old versions: {cause}", was_purge=False)
 
     async def _purge_versions(self, store: VersionedStore, views: Views, tally: SweepTally, *, dry: bool) -> None:
-        from tierd.tiering.sweep.purge_preparation import update_purge_record
-
         bucket = self._context.bucket
         reader = as_version_reader(bucket.store)
         assert reader is not None
@@ -171,6 +188,49 @@ class Sweeper:
             deletable = [] if dry else [old for old in found if old.deletable]
             batches = _chunks(deletable, _count_versions, _BATCH_VERSIONS)
             await self._delete_batches(batches, partial(_purge, store), tally)
+
+    async def _purge_wal_versions(
+        self, store: VersionedStore, wal: WalPurge, tally: SweepTally, *, dry: bool
+    ) -> WalPurge:
+        """Return *wal* with the outcome. Nobody has asked for this purge, so a refusal is a note and not a failure."""
+        bucket = self._context.bucket
+        reader = as_version_reader(bucket.store)
+        assert reader is not None
+        try:
+            wal = await self._in_background(partial(search_damage, bucket, reader, wal, self._guard()))
+            wal = await self._delete_wal_versions(
+                store, iter_old_wal_versions(reader, bucket.keys, wal), wal, tally, dry=dry
+            )
+        except (VersionsUnreadable, AccessRefused, RequestRefused) as error:
+            if isinstance(error, AccessRefused) and not error.denied:
+                raise
+            wal = replace(wal, obstacle=f"they cannot be read: {printable(str(error))}")
+        if wal.obstacle is None:
+            return wal
+        config = await self._in_background(partial(read_bucket_config, bucket.store))
+        has_rule = config is not None and not config.lock and find_days_until_expiry(config, bucket.keys.wal_folder)
+        return replace(wal, obstacle=None) if has_rule else wal
+
+    async def _delete_wal_versions(
+        self, store: VersionedStore, listed: Iterable[OldVersions], wal: WalPurge, tally: SweepTally, *, dry: bool
+    ) -> WalPurge:
+        """Delete the oldest first. After a refusal, the others are only counted, because their locks end later."""
+        kept_bytes, refusal, why_kept = 0, None, None
+        batches = _chunks(listed, _count_versions, _BATCH_VERSIONS)
+        while (batch := await self._in_background(partial(next, batches, None))) is not None:
+            why_kept = why_kept or next((old.why for old in batch if not old.deletable), None)
+            deletable = [] if refusal else [old for old in batch if old.deletable]
+            rows = [_purged_row(old, None) for old in deletable]
+            if deletable and not dry:
+                await require_ownership(self._context)
+                rows = await self._in_background(partial(_purge, store, deletable))
+            refusal = refusal or next(
+                (f"the bucket refuses the delete: {row.refused}" for row in rows if row.refused), None
+            )
+            tally.add(row for row in rows if row.gone)
+            kept_bytes += sum(old.bytes for old in batch) - sum(row.bytes for row in rows if row.gone)
+        obstacle = refusal or (why_kept if kept_bytes >= _MIN_REPORTED_BYTES else None)
+        return replace(wal, obstacle=obstacle, kept_bytes=kept_bytes)
 
     async def _delete_batches(
         self, batches: Iterable[list[Item]], delete: Callable[[list[Item]], list[SweptRow]], tally: SweepTally

@@ -36,6 +36,7 @@ from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.fan_out import require_ownership
+from tierd.tiering.sweep.wal_versions import begin_wal_purge
 from tierd.tiering.wal.release_policy import GRACE_MS, MAX_HOLD_MS, Hold, HoldReason, needs_row
 from tierd.tiering.wal.releaser import WalReleaser
 
@@ -57,7 +58,7 @@ class _GracePeriod(NamedTuple):
 class WalCleaner:
     """The periodic job that releases and deletes WAL objects.
 
-    It also runs without `remote.wal.interval.ms`, and sends no request while no object is needed or due.
+    It also runs if the WAL is turned off, and sends no request while no object is needed or due.
     """
 
     def __init__(self, releaser: WalReleaser) -> None:
@@ -84,8 +85,8 @@ class WalCleaner:
 
     async def tick(self) -> None:
         """Release, delete, and move overdue records. Raise `BUCKET_ERRORS`."""
-        objects = self._objects
-        if not self._context.held:
+        context, objects = self._context, self._objects
+        if not context.held:
             return
         if objects.is_stale or objects.list_needed():
             await objects.refresh()
@@ -94,6 +95,8 @@ class WalCleaner:
         self._advance_grace_periods(now_ms)
         await self.delete(self._list_deletable(now_ms))
         await self._move_overdue_records()
+        if self.releaser.writer is not None:
+            begin_wal_purge(context.catalog, context.bucket.url, context.claim.epoch, context.now_ms())
 
     def on_sweep(self) -> WalPosition:
         """Return the position before which a sweep may delete objects too, and list them again. Thread-safe."""

@@ -44,7 +44,7 @@ class WalEnd:
 class WalRecordKeeper:
     """The writer of the WAL record, which knows where the WAL ends.
 
-    It also works without `remote.wal.interval.ms`, for the WAL of an earlier run. Methods raise `BUCKET_ERRORS`.
+    It also works if the WAL is turned off, for that of an earlier run. Methods raise `BUCKET_ERRORS`.
     """
 
     def __init__(self, context: TiererContext) -> None:

@@ -1,8 +1,8 @@
 """The write-ahead log (WAL) in the bucket: the whole rule, and the step that turns a cut into an object.
 
-A segment is uploaded only after it closes, so the newest records would be lost with the host. With
-`remote.wal.interval.ms`, tierd therefore also uploads the new batches of all archived partitions in one object per
-interval. remote/LAYOUT.md ("Write-ahead log") specifies the formats. Three things must never happen:
+A segment is uploaded only after it closes, so the newest records would be lost with the host. Every
+`remote.wal.interval.ms`, tierd therefore also uploads the new batches of all archived partitions in one
+object. remote/LAYOUT.md ("Write-ahead log") specifies the formats. Three things must never happen:
 
 1. A write is acknowledged as being in the bucket, but the next owner of the bucket does not find it.
 2. An object is deleted while it has the bucket's only copy of a record that is still wanted.

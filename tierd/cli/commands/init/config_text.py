@@ -9,7 +9,6 @@ from tierd.config.model import MIRROR, OWN, WATCH
 from tierd.config.setting_names import FILE_TABLES, find_table
 
 Value = str | int | list[str]
-WAL_INTERVAL = "5s"
 
 
 class _Entry(NamedTuple):
@@ -27,9 +26,6 @@ _PIN_LIMIT = """\
 Choose what an outage of the bucket may cost. tierd pins Kafka's segments until they are uploaded.
 Without a limit (the default, or 0), no record is lost, but pins can FILL KAFKA'S DISK.
 Above a limit, the oldest pins of segments that Kafka has deleted are dropped, which can LOSE RECORDS."""
-_WAL = """\
-Upload new records this often, so that only seconds of them are lost with the host.
-For the price, above all in a versioned or locked bucket, see docs/recover/wal.md."""
 _RETENTION = "DELETES older records of all topics. By default, the bucket keeps everything."
 
 _TABLES: Mapping[str, tuple[_Entry, ...]] = {
@@ -80,8 +76,6 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
         ),
         _Entry("url", "s3://BUCKET/PREFIX/", "The bucket, which must exist, or file:DIR.", (WATCH, MIRROR)),
         _Entry("cache.bytes", "20GiB", "Disk space for data that is read from the bucket."),
-        _Entry("compression", "zstd", "Compress segments in the bucket: zstd or none."),
-        _Entry("wal.interval.ms", WAL_INTERVAL, _WAL, (OWN, MIRROR)),
     ),
     "remote.s3": (
         _Entry("endpoint", "https://s3.example.org", "For servers other than AWS. Credentials: see the .env file."),
@@ -151,7 +145,7 @@ def render_config(mode: str, values: Mapping[str, Value], topics: Mapping[str, M
 def render_sample_config() -> str:
     """Return the text of docs/tierd.toml."""
     values = {"data": "/var/lib/tierd/data", "http.address": "127.0.0.1:9644", "remote.url": "s3://archive/kafka/"}
-    return render_config(OWN, {**values, "remote.compression": "zstd", "remote.wal.interval.ms": WAL_INTERVAL}, {})
+    return render_config(OWN, values, {})
 
 
 def _render_table(entries: list[_Entry], values: Mapping[str, Value]) -> Iterator[str]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tierd.base.errors import UsageError
-from tierd.cli.commands.init.config_text import ENVIRONMENT_TEXT, WAL_INTERVAL, Value, render_config
+from tierd.cli.commands.init.config_text import ENVIRONMENT_TEXT, Value, render_config
 from tierd.cli.commands.init.program import Program
 from tierd.cli.commands.init.unit import (
     HOME_ROOTS,
@@ -171,9 +171,7 @@ def _with_default_directories(options: CommandLineOptions) -> CommandLineOptions
 
 def _collect_values(options: CommandLineOptions, settings: Settings) -> dict[str, Value]:
     """Return what the file must set: the values as they were typed, except that paths are absolute."""
-    values: dict[str, Value | None] = {"http.address": _HTTP_ADDRESS, "remote.compression": "zstd"}
-    if mode_of(settings).owns_logs and settings.remote.url is not None:
-        values["remote.wal.interval.ms"] = WAL_INTERVAL
+    values: dict[str, Value | None] = {"http.address": _HTTP_ADDRESS}
     for text in options.sets:
         path, _, value = text.partition("=")
         if (field := find_field(path := path.strip())) is not None:

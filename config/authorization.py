@@ -28,13 +28,14 @@ class Principals:
 
 class AccessSettings(Section):
     authorizer: Annotated[
-        bool,
+        bool | None,
         Setting(
             "authorizer.enable",
             Boolean(),
-            "Enforce ACLs (see kafka-acls). If false, every client may perform every operation.",
+            "Enforce ACLs (see kafka-acls). If false, every client may perform every operation. Not set: like false, "
+            "but the listeners stay closed if there are ACLs or super.users.",
         ),
-    ] = False
+    ] = None
     super_users: Annotated[
         tuple[Principal, ...],
         Setting("super.users", Principals(), "Principals that bypass all ACLs, such as User:admin."),

@@ -15,7 +15,6 @@ _OPTIONS: Final = {
     "watch.log.dirs": "--data DIR",
     "node.id": "--node-id N",
     "watch.bootstrap": "--bootstrap HOST:PORT",
-    "listener.address": "--listen HOST:PORT with a port that Kafka does not use",
 }
 
 
@@ -125,9 +124,8 @@ class _BrokerDefaults:
     def _avoid_bound_addresses(self) -> None:
         try:
             addresses = self._broker.read_bound_addresses()
-        except ValueError as error:
+        except ValueError:
             addresses = ()
-            self._require("listener.address", str(error))
         avoid_broker_addresses(self._draft, addresses)
 
     def _set_default(self, setting: str, value: object) -> None:

@@ -11,12 +11,11 @@ from tierd.config.listeners import Endpoint
 from tierd.config.location_types import LOOPBACK, Address, Addresses, HostPort
 from tierd.config.problems import SettingsDraft
 
-FALLBACK_ADDRESS = HostPort(LOOPBACK, 9192, is_fallback=True)
 _HOSTS_FILE = Path("/etc/hosts")
 
 
 def avoid_broker_addresses(draft: SettingsDraft, broker_listeners: Sequence[HostPort]) -> None:
-    """Move the default listener if it collides with the broker, and report configured addresses that do."""
+    """Report the configured addresses that collide with the broker's."""
     try:
         bootstrap = Addresses().read(draft.daemon.get("watch.bootstrap", ()))
     except ValueError:
@@ -28,8 +27,6 @@ def avoid_broker_addresses(draft: SettingsDraft, broker_listeners: Sequence[Host
         return next((other for other in (*broker_listeners, *local) if _collides(address, other)), None)
 
     default = Endpoint().address
-    if "listener.address" not in draft.daemon and find_collision(default):
-        draft.daemon["listener.address"] = FALLBACK_ADDRESS
     named = {f"listeners.{path.split('.')[1]}.address" for path in draft.daemon if path.startswith("listeners.")}
     for path in ("listener.address", *sorted(named), "http.address"):
         try:

@@ -133,7 +133,12 @@ class Endpoint(Section):
 
     address: Annotated[
         HostPort,
-        Setting("listener.address", Address(), "Address for Kafka clients (--listen). Port 0 picks a free port."),
+        Setting(
+            "listener.address",
+            Address(),
+            "Address for Kafka clients (--listen). Port 0 picks a free port. The default applies only in own and "
+            "archive mode, and only if there is no `[listeners.NAME]`.",
+        ),
     ] = _LISTEN
     advertised: Annotated[
         HostPort | None,
@@ -151,7 +156,8 @@ class Endpoint(Section):
         Setting(
             "listener.allow.anonymous",
             Boolean(),
-            "Allow listening on a non-loopback address without client authentication.",
+            "Allow clients without authentication on a non-loopback address, or for records from a source that needs a "
+            "login or has ACLs.",
         ),
     ] = False
     tls: Tls = Tls()
@@ -225,6 +231,11 @@ class Listener(Endpoint):
     idle_ms: Annotated[
         int, Setting("listener.idle.ms", Number(1_000, unit=MILLIS), "Idle time after which a connection is closed.")
     ] = 600_000
+
+    @property
+    def is_customized(self) -> bool:
+        """Whether a setting was given that concerns only this listener, apart from its address."""
+        return not self.model_fields_set.isdisjoint({"advertised", "security_protocol", "name"})
 
     @property
     def named(self) -> str:

@@ -24,7 +24,7 @@ from tierd.config.mode_defaults import apply_mode_defaults
 from tierd.config.mode_scope import find_ignored_settings
 from tierd.config.model import WATCH, Settings
 from tierd.config.problems import Refusal, SettingProblem, SettingsDraft
-from tierd.config.safety import find_refusals
+from tierd.config.safety import apply_safety_rules
 from tierd.config.setting_names import LISTENER_NAME as LISTENER_NAME
 from tierd.config.toml_file import parse_file, read_tables
 from tierd.config.validation import find_conflicts
@@ -174,12 +174,11 @@ def _validate(draft: SettingsDraft, as_of_ms: int | None, *, need_data: bool) ->
         for problem in find_conflicts(settings):
             draft.add_problem(problem)
         draft.warnings.extend(find_ignored_settings(settings, given))
-        draft.refusals.extend(find_refusals(settings))
-        settings = settings.model_copy(update={"refusals": tuple(draft.refusals)})
+        settings = apply_safety_rules(settings.model_copy(update={"refusals": tuple(draft.refusals)}), draft.sources)
     return SettingsReport(
         settings=None if draft.problems else settings,
         problems=tuple(draft.problems),
-        refusals=tuple(draft.refusals),
+        refusals=tuple(draft.refusals) if settings is None else settings.refusals,
         warnings=tuple(printable(line, 1000) for line in draft.warnings),
         sources=draft.sources,
     )

@@ -28,8 +28,6 @@ class HostPort:
 
     host: str
     port: int
-    is_fallback: bool = field(default=False, compare=False, repr=False)
-    """Whether tierd chose it because the default address was not available."""
     scheme: str = field(default="", compare=False, repr=False)
     """The upper-case name before `://`, if one was given: a Kafka security protocol or listener name, or HTTP."""
 

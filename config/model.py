@@ -38,6 +38,10 @@ class HttpSettings(Section):
         HostPort | None,
         Setting("http.address", Address(http=True), "Address of the status page, /health and /metrics. Not set: off."),
     ] = None
+    allow_anonymous: Annotated[
+        bool,
+        Setting("http.allow.anonymous", Boolean(), "Allow a non-loopback http.address. HTTP has no authentication."),
+    ] = False
 
 
 class RemoteSettings(Section):
@@ -425,8 +429,23 @@ class Settings(Section):
 
     @property
     def endpoints(self) -> dict[str, Endpoint]:
-        """All listeners by name, starting with the default one."""
-        return {self.listener.named: self.listener, **self.listeners}
+        """All configured listeners by name, starting with the default one. There may be none."""
+        default = {self.listener.named: self.listener} if self.has_default_listener else {}
+        return {**default, **self.listeners}
+
+    @property
+    def has_default_listener(self) -> bool:
+        """Whether `[listener]` is a listener, and not only holds what the others share.
+
+        Without an address, it is one only in the modes that exist to serve clients.
+        """
+        if "address" in self.listener.model_fields_set:
+            return True
+        return self.mode in (OWN, ARCHIVE) and (not self.listeners or self.listener.is_customized)
+
+    def find_listener_table(self, name: str) -> str:
+        """Return the table with the settings of one of the `endpoints`."""
+        return f"listeners.{name}" if name in self.listeners else "listener"
 
     @property
     def topic_defaults(self) -> TopicDefaults:

@@ -1,16 +1,85 @@
-"""Finds the combinations of settings that would expose records, and turns off what is unsafe (`problems.Refusal`)."""
+"""Finds the settings that would expose records, and turns off what is unsafe (`problems.Refusal`).
 
-from collections.abc import Iterator
+Whether a listener is safe also depends on the `Protection` of the records that it serves. The daemon finds that in its
+registry, its connection to Kafka and the bucket (`tierd.daemon.listener_guard`), and applies the same rules to it.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 
 from tierd.config.encryption import NO_KEY
+from tierd.config.listeners import Endpoint
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
-from tierd.config.problems import Refusal, SettingProblem
+from tierd.config.problems import Refusal, SettingProblem, quote_value, with_variable
 
 ACTIVE_KEY = "remote.encryption.key.active"
 
 
-def find_refusals(settings: Settings) -> Iterator[Refusal]:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Protection:
+    """How access to a daemon's records is restricted. Their *source* is the cluster or daemon that they came from."""
+
+    has_stored_acls: bool = False
+    source_has_acls: bool = False
+    source_needs_login: bool = False
+
+    def __or__(self, other: "Protection") -> "Protection":
+        return Protection(
+            has_stored_acls=self.has_stored_acls or other.has_stored_acls,
+            source_has_acls=self.source_has_acls or other.source_has_acls,
+            source_needs_login=self.source_needs_login or other.source_needs_login,
+        )
+
+
+UNPROTECTED = Protection()
+
+
+def apply_safety_rules(settings: Settings, sources: Mapping[str, str]) -> Settings:
+    """Return *settings* with their refusals added. The broker leaves the refused Kafka listeners closed."""
+    refusals = [*_check_keys(settings), *dict.fromkeys(find_refused_listeners(settings, UNPROTECTED).values())]
+    http = settings.http
+    if http.address is not None and not http.address.is_loopback and not http.allow_anonymous:
+        why = "reachable from other machines without authentication: set http.allow.anonymous=true to allow this"
+        problem = with_variable(SettingProblem("http.address", quote_value(http.address), why), sources)
+        refusals.append(Refusal(problem, "HTTP is off"))
+        http = http.model_copy(update={"address": None})
+    return settings.model_copy(update={"http": http, "refusals": (*settings.refusals, *refusals)})
+
+
+def find_refused_listeners(settings: Settings, protection: Protection) -> dict[str, Refusal]:
+    """Return the listeners that must stay closed, by name. Several can have the same refusal."""
+    found = {name: _check_listener(settings, name, item, protection) for name, item in settings.endpoints.items()}
+    return {name: refusal for name, refusal in found.items() if refusal is not None}
+
+
+def _check_listener(settings: Settings, name: str, listener: Endpoint, protection: Protection) -> Refusal | None:
+    is_undecided = settings.access.authorizer is None
+    if is_undecided and settings.access.super_users:
+        return _require_authorizer("super.users is set")
+    if is_undecided and protection.has_stored_acls:
+        return _require_authorizer("the state directory has ACLs")
+    if listener.authenticates:
+        is_unenforced = is_undecided and protection.source_has_acls
+        return _require_authorizer("the source of the records has ACLs") if is_unenforced else None
+    if listener.allow_anonymous or not (protection.source_needs_login or protection.source_has_acls):
+        return None
+    table = settings.find_listener_table(name)
+    cause = "needs a login" if protection.source_needs_login else "has ACLs"
+    remove = "remove the listener, " if mode_of(settings).has_source else ""
+    why = (
+        f"the source of the records {cause}, but every user who can connect here could read them: {remove}"
+        f"set {table}.security.protocol, or set {table}.allow.anonymous=true to allow this"
+    )
+    return Refusal(SettingProblem(f"{table}.address", quote_value(listener.address), why), "this listener is closed")
+
+
+def _require_authorizer(cause: str) -> Refusal:
+    why = f"required because {cause}: set it to true to enforce ACLs, or to false to let every client do everything"
+    return Refusal(SettingProblem("authorizer.enable", None, why), "the listeners that need it are closed")
+
+
+def _check_keys(settings: Settings) -> Iterator[Refusal]:
     encryption = settings.remote.encryption
     if mode_of(settings).writes_bucket and encryption.active is None and len(encryption.key_files) > 1:
         why = f"required with several key files: name the key for new data ({', '.join(encryption.ids)}), or {NO_KEY}"

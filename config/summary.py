@@ -73,8 +73,6 @@ def _describe_watch_mode(settings: Settings) -> Iterator[str]:
         if not is_internal(table) and (not table or topic.lets_go or layers.resolve_watched("").lets_go):
             limits = _describe_limits(topic.retention_ms, topic.retention_bytes) if topic.lets_go else "unlimited"
             yield f"{f'topic {table}: ' if table else ''}archive retention: {limits}"
-    if settings.listener.address.is_fallback:
-        yield f"listening on {settings.listener.address} because the Kafka broker uses the default address"
 
 
 def explain_adopted(settings: Settings) -> str | None:
@@ -111,6 +109,8 @@ def _bucket_warnings(url: str) -> Iterator[str]:
 
 
 def _listener_warnings(settings: Settings) -> Iterator[str]:
+    if settings.listener.is_customized and not settings.has_default_listener:
+        yield f"[listener] has no address, so {settings.mode} mode does not open it: set listener.address"
     cleartext = {"PLAIN", "OAUTHBEARER"}
     for name, listener in settings.endpoints.items():
         if listener.security_protocol == "SASL_PLAINTEXT" and not listener.address.is_loopback:
@@ -123,8 +123,6 @@ def _access_warnings(settings: Settings) -> Iterator[str]:
     access = settings.access
     if access.authorizer and not access.super_users and not access.allow_without_acl:
         yield "authorizer.enable is set without super.users, so no client can create the first ACL"
-    if not access.authorizer and access.super_users:
-        yield "super.users has no effect without authorizer.enable: every client may perform every operation"
     if access.authorizer and ANONYMOUS in access.super_users:
         yield f"super.users contains {ANONYMOUS}: unauthenticated clients may perform every operation"
 

@@ -75,10 +75,6 @@ def find_conflicts(settings: Settings) -> Iterator[SettingProblem]:
     if listener.max_in_flight_bytes < listener.max_frame_bytes:
         why = "must be at least listener.max.frame.bytes"
         yield SettingProblem("listener.max.in.flight.bytes", str(listener.max_in_flight_bytes), why)
-    http = settings.http.address
-    if http is not None and not http.is_loopback and not listener.allow_anonymous:
-        why = "reachable from other machines without authentication: set listener.allow.anonymous=true to allow this"
-        yield SettingProblem("http.address", quote_value(http), why)
     yield from _check_disk_thresholds(settings)
     yield from _check_directories(settings)
     yield from _check_bucket_directory(settings)
@@ -95,11 +91,13 @@ def find_conflicts(settings: Settings) -> Iterator[SettingProblem]:
 
 
 def _check_listeners(settings: Settings) -> Iterator[SettingProblem]:
-    if settings.listener.named in settings.listeners:
-        why = "the default listener already has this name (listener.name)"
-        yield SettingProblem(f"listeners.{settings.listener.named}", None, why)
-    yield from _check_listener(settings.listener, "listener")
-    taken = {settings.listener.address}
+    taken = set()
+    if settings.has_default_listener:
+        if settings.listener.named in settings.listeners:
+            why = "the default listener already has this name (listener.name)"
+            yield SettingProblem(f"listeners.{settings.listener.named}", None, why)
+        yield from _check_listener(settings.listener, "listener")
+        taken.add(settings.listener.address)
     for name, endpoint in settings.listeners.items():
         if endpoint.port and endpoint.address in taken:
             why = "another listener has this address"

@@ -55,9 +55,9 @@ spec:
             - {name: TIERD_MIRROR_BOOTSTRAP, value: "kafka:9092"}
             - {name: TIERD_MIRROR_CLIENT_CONFIG, value: /etc/tierd/kafka/client.properties}
             - {name: TIERD_REMOTE_URL, value: "s3://archive/prod/"}
-            # For the probes and Prometheus. Records are served only on the pod's loopback address.
+            # For the probes and Prometheus. No records are served.
             - {name: TIERD_HTTP_ADDRESS, value: "0.0.0.0:9644"}
-            - {name: TIERD_LISTENER_ALLOW_ANONYMOUS, value: "true"}
+            - {name: TIERD_HTTP_ALLOW_ANONYMOUS, value: "true"}
           envFrom:
             # Static keys for the bucket, if there is no workload identity.
             - secretRef: {name: tierd-bucket, optional: true}

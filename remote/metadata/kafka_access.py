@@ -58,6 +58,8 @@ class KafkaAccessFile:
     quotas: AccessTable[QuotaRow]
     """Each entity is a JSON object from type (`user`, `client-id` or `ip`) to name, with null for the default."""
     users: AccessTable[UserRow]
+    needs_login: bool = False
+    """Whether a writer of the archive has had to log in to the cluster. Up to 0.4.0, it is not recorded."""
 
     @property
     def tables(self) -> dict[str, AccessTable[Any]]:
@@ -80,7 +82,8 @@ def encode_kafka_access(file: KafkaAccessFile) -> bytes:
 
 def _to_lines(file: KafkaAccessFile) -> Iterator[object]:
     states = {name: {"state": table.state, "read_ms": table.read_ms} for name, table in file.tables.items()}
-    yield {"version": VERSION, "taken_ms": file.taken_ms, **states}
+    login = {"needs_login": True} if file.needs_login else {}
+    yield {"version": VERSION, "taken_ms": file.taken_ms, **states, **login}
     yield from encode_tables({name: table.rows for name, table in file.tables.items()})
 
 
@@ -90,7 +93,7 @@ def parse_kafka_access(raw: bytes, where: str) -> KafkaAccessFile:
     try:
         head, rows = parse_tables(raw, where, parsers)
         tables = {name: _to_table(head[name], found) for name, found in rows.items()}
-        return KafkaAccessFile(taken_ms=int(head["taken_ms"]), **tables)
+        return KafkaAccessFile(taken_ms=int(head["taken_ms"]), needs_login=bool(head.get("needs_login")), **tables)
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not a snapshot of ACLs and quotas: {describe_parse_error(error)}") from error
 

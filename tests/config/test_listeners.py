@@ -44,8 +44,8 @@ def problems(tmp_path: Path, text: str, *sets: str) -> str:
 
 def test_named_listeners_inherit_tls_and_sasl_settings(tmp_path: Path) -> None:
     settings = settings_of(tmp_path, FILE, "listeners.CERTS.ssl.client.auth=requested", "listeners.CERTS.address=:0")
-    assert list(settings.endpoints) == ["PLAINTEXT", "CERTS", "EXTERNAL"]
-    first, certs, external = settings.endpoints.values()
+    assert list(settings.endpoints) == ["CERTS", "EXTERNAL"]
+    first, certs, external = settings.listener, *settings.endpoints.values()
     assert not first.speaks_tls
     assert external.speaks_tls
     assert external.asks_sasl
@@ -91,8 +91,8 @@ def test_listener_secrets_are_rejected_in_set_and_never_printed(tmp_path: Path) 
         ),
         ("[listeners.X]\nmax.connections=3", "listeners.X.max.connections: unknown setting"),
         ('[listeners.x]\naddress=":1"', "listeners.x.address"),
-        ('[listeners.PLAINTEXT]\naddress=":1"', "default listener already has this name"),
-        ('[listeners.X]\naddress=":9092"', "another listener has this address"),
+        ('listener.address=":2"\n[listeners.PLAINTEXT]\naddress=":1"', "default listener already has this name"),
+        ('listener.address=":9092"\n[listeners.X]\naddress=":9092"', "another listener has this address"),
         ('[listeners.X]\nsecurity.protocol="TLS"', 'listeners.X.security.protocol = "TLS": String must be one of'),
         ('[listeners.X]\naddress="0.0.0.0:1"\nallow.anonymous=true', "set listeners.X.advertised"),
     ],

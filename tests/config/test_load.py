@@ -169,7 +169,6 @@ retention.ms = 1
         ({"state": Path(__file__)}, "is not a directory"),
         ({"state": Path(__file__) / "below"}, "is not a directory"),
         ({"state": Path("s"), "data": (Path(__file__),)}, "is not a directory"),
-        ({"sets": ("http.address=0.0.0.0:0",)}, "listener.allow.anonymous=true"),
         ({"sets": ("local.retention.ms=2d", "retention.ms=1d")}, "Value must not be more than retention.ms"),
         ({"sets": ("listener.max.in.flight.bytes=1MiB",)}, "must be at least listener.max.frame.bytes"),
         ({"sets": ("tierd.disk.drop.bytes=1GiB",)}, "requires tierd.disk.evict.bytes"),

@@ -99,7 +99,6 @@ def test_variables_are_resolved(load_watch, tmp_path, monkeypatch):
         ("log.dirs=/data/{}", "--data", {"data": (Path("/data/kafka"),)}),
         ("advertised.listeners=PLAINTEXT://{}:9092", "--bootstrap", {"bootstrap": "kafka:9092"}),
         ("listener.security.protocol.map=PLAINTEXT:{}", "--bootstrap", {"bootstrap": "kafka:9092"}),
-        ("listeners={}\nadvertised.listeners=PLAINTEXT://a:1", "--listen", {"listen": "127.0.0.1:9192"}),
     ],
 )
 def test_unresolved_variable_has_a_cause_and_a_working_remedy(load_watch, variable, cause, line, option, remedy):

@@ -83,7 +83,6 @@ def test_summary_shows_each_retention_limit(sets: list[str], line: str) -> None:
     ("sets", "expected"),
     [
         (("authorizer.enable=true",), "no client can create the first ACL"),
-        (("super.users=User:a",), "without authorizer.enable"),
         (("authorizer.enable=true", "super.users=User:a;User:ANONYMOUS"), "unauthenticated clients may"),
         (("authorizer.enable=true", "super.users=User:a"), None),
         (("authorizer.enable=true", "allow.everyone.if.no.acl.found=true"), None),

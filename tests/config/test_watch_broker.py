@@ -1,12 +1,13 @@
 """Watch mode settings that depend on the broker: its id and the addresses that it binds."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from tierd.config import broker_ports
 from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.location_types import HostPort
 from tierd.config.server_properties import parse_kafka_config
-from tierd.config.summary import explain
 
 
 @pytest.fixture
@@ -24,34 +25,35 @@ def load_watch(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("properties", "port"),
+    ("properties", "collides"),
     [
-        ("", 9192),
-        ("listeners=PLAINTEXT://:9092\nadvertised.listeners=PLAINTEXT://kafka1:19092", 9192),
-        ("listeners=PLAINTEXT://0.0.0.0:9092\nadvertised.listeners=PLAINTEXT://kafka1:9092", 9192),
-        ("listeners=PLAINTEXT://[::]:9092", 9192),
-        ("listeners=PLAINTEXT://LOCALHOST:9092", 9192),
-        ("listeners=PLAINTEXT://alias:9092", 9192),
-        ("listeners=PLAINTEXT://:9094,C://127.0.0.1:9092\ncontroller.listener.names=C", 9192),
-        ("listeners=PLAINTEXT://:29092\nadvertised.listeners=PLAINTEXT://localhost:9092", 9192),
-        ("listeners=PLAINTEXT://:9093", 9092),
-        ("listeners=PLAINTEXT://192.0.2.1:9092", 9092),
-        ("listeners=PLAINTEXT://other:9092", 9092),
-        ("listeners=PLAINTEXT://[::1]:9092", 9092),
-        ("port=9093", 9092),
+        ("", True),
+        ("listeners=PLAINTEXT://:9092\nadvertised.listeners=PLAINTEXT://kafka1:19092", True),
+        ("listeners=PLAINTEXT://0.0.0.0:9092\nadvertised.listeners=PLAINTEXT://kafka1:9092", True),
+        ("listeners=PLAINTEXT://[::]:9092", True),
+        ("listeners=PLAINTEXT://LOCALHOST:9092", True),
+        ("listeners=PLAINTEXT://alias:9092", True),
+        ("listeners=PLAINTEXT://:9094,C://127.0.0.1:9092\ncontroller.listener.names=C", True),
+        ("listeners=PLAINTEXT://:29092\nadvertised.listeners=PLAINTEXT://localhost:9092", True),
+        ("listeners=PLAINTEXT://:9093", False),
+        ("listeners=PLAINTEXT://192.0.2.1:9092", False),
+        ("listeners=PLAINTEXT://other:9092", False),
+        ("listeners=PLAINTEXT://[::1]:9092", False),
+        ("port=9093", False),
     ],
 )
-def test_default_port_moves_only_on_a_collision(load_watch, properties, port):
-    settings = load_watch(properties)
-    assert settings.listener.address == HostPort("127.0.0.1", port)
-    assert any("127.0.0.1:9192 because" in line for line in explain(settings)) == (port == 9192)
+def test_listener_is_opened_only_on_request_and_not_on_the_brokers_address(load_watch, properties, collides):
+    assert load_watch(properties).endpoints == {}
+    with pytest.raises(SettingsError, match="broker listens") if collides else nullcontext():
+        assert load_watch(properties, listen="127.0.0.1:9092").endpoints["PLAINTEXT"].port == 9092
 
 
-def test_default_port_moves_for_a_local_bootstrap_address(tmp_path):
+def test_local_bootstrap_address_is_the_brokers(tmp_path):
     options = CommandLineOptions(
-        mode="watch", remote="file:/archive", data=(tmp_path / "a",), node_id=1, bootstrap=":9092"
+        mode="watch", remote="file:/archive", data=(tmp_path / "a",), node_id=1, bootstrap=":9092", listen=":9092"
     )
-    assert load(options).listener.port == 9192
+    with pytest.raises(SettingsError, match="broker listens"):
+        load(options)
 
 
 @pytest.mark.parametrize(
@@ -63,17 +65,12 @@ def test_default_port_moves_for_a_local_bootstrap_address(tmp_path):
         ("", "listeners.SECOND.address=:9092", "listeners.SECOND.address"),
         ("", "listeners.SECOND.allow.anonymous=true", "listeners.SECOND.address"),
         ("", "http.address=:9092", "http.address"),
-        ("listeners=A://:9092,B://:9192", "watch.topics.exclude=x", "listener.address"),
     ],
 )
 def test_address_of_the_broker_is_refused(load_watch, properties, setting, path):
     with pytest.raises(SettingsError) as refused:
         load_watch(properties, setting)
     assert [problem.path for problem in refused.value.problems if "broker listens" in problem.reason] == [path]
-
-
-def test_explicit_listener_is_not_reported_as_moved(load_watch):
-    assert not any("because" in line for line in explain(load_watch("", listen="127.0.0.1:9192")))
 
 
 def test_listener_settings_from_before_kafka_3():

@@ -29,7 +29,7 @@ def test_probes_reach_the_http_port_and_records_are_not_exposed():
     settings = report.require_settings()
     assert report.warnings == ()
     assert len(report.sources) == len(ENVIRONMENT)
-    assert settings.listener.address.is_loopback
+    assert (settings.endpoints, settings.refusals, settings.listener.allow_anonymous) == ({}, (), False)
     assert settings.http.address.is_wildcard
     ports = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
     probed = {ports[CONTAINER[kind]["httpGet"]["port"]] for kind in ("startupProbe", "livenessProbe")}

@@ -29,7 +29,7 @@ MIRROR_PAGE = "docs/start/quickstart-mirror.md"
 MARKER = "--- next command ---"
 READY = {
     "minio": "grep -qs '^API:' /proc/$!/fd/1",
-    "tierd": "tail -n 1 /proc/$!/fd/1 | grep -q '^tierd ready on'",
+    "tierd": "tail -n 1 /proc/$!/fd/1 | grep -q '^tierd ready '",
     "kafka-server-start.sh": "grep -qs 'Kafka Server started' /proc/$!/fd/1",
 }
 """What a reader waits for in the output of each background program."""

@@ -49,9 +49,9 @@ def install_daemons(home, scenario, cluster, endpoint):
 
 
 def _install(path, upload_interval_s, *arguments):
-    listener, http = (f"127.0.0.1:{port}" for port in free_ports(2))
+    http = f"127.0.0.1:{free_ports(1)[0]}"
     state, folder = path.with_suffix(".tierd"), path.with_suffix(".etc")
-    places = ["--dir", folder, "--state", state, "--listen", listener, f"--set=http.address={http}"]
+    places = ["--dir", folder, "--state", state, f"--set=http.address={http}"]
     done = run_tierd("init", *map(str, [*arguments, *places]), env={}, timeout_s=WAIT_S)
     assert done.returncode == 0, done.stderr
     config = folder / "tierd.toml"

@@ -158,6 +158,10 @@ class _ChildHandle:
             await asyncio.sleep(0.01)
 
 
+_LISTENER = "--listen", "127.0.0.1:19092", "--set", "listener.allow.anonymous=true"
+"""The checks also read through a mirror or a watch mode node."""
+
+
 def _add_unit(word):
     """The scenarios keep their limits as numbers. A user has to write a short one with its unit."""
     path, _, value = word.partition("=")
@@ -244,7 +248,7 @@ class Node:
         if not self.keeps_runtime_files:
             shutil.rmtree(self.runtime, ignore_errors=True)
         self.runtime.mkdir(parents=True, exist_ok=True)
-        daemon = self.daemon = start(self.name, "serve", *where, *settings, *flags)
+        daemon = self.daemon = start(self.name, "serve", *where, *_LISTENER, *settings, *flags)
         _hosts[daemon] = self
         daemon.on_exit.append(lambda: kernel.record(self.name, f"exited with {daemon.exit_code} {daemon.err}".strip()))
 

@@ -90,8 +90,8 @@ class Broker:
         self.server.audit = parts.audit
         parts.users.on_removed = self.server.disconnect_users
 
-    async def start(self) -> tuple[str, int]:
-        """Start serving and return the bound address of the first listener. Raise StartRefused if one is in use."""
+    async def start(self) -> tuple[str, int] | None:
+        """Start serving and return the first listener's bound address, if any. Raise StartRefused if one is in use."""
         parts = self.components
         await self.topics.resume()
         address = self.listeners.open(self.server)
@@ -115,7 +115,8 @@ class Broker:
 
     def list_refusals(self) -> list[Refusal]:
         """Return what has been turned off since the startup, and the other settings that the last load refused."""
-        in_force = {refusal.problem: refusal for refusal in self.settings.refusals if refusal.effect is not None}
+        applied = (*self.settings.refusals, *self.listeners.refused.values())
+        in_force = {refusal.problem: refusal for refusal in applied if refusal.effect is not None}
         others = [Refusal(refusal.problem) for refusal in self.reloaded_refusals if refusal.problem not in in_force]
         return [*in_force.values(), *others]
 

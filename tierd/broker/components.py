@@ -225,7 +225,7 @@ class BrokerComponents:
         )
 
     def _exports(self, registry: Registry, backup_tier: MetadataBackupTier) -> tuple[PeriodicBackup, ...]:
-        every_ms, enforced = self.settings.remote.groups_interval_ms, self.settings.access.authorizer
+        every_ms, enforced = self.settings.remote.groups_interval_ms, bool(self.settings.access.authorizer)
         access = AccessBackup(registry, backup_tier, self._clock, every_ms, enforced=enforced)
         if mode_of(self.settings).mirrors_cluster:  # The bucket holds the source's groups.
             return (access,)

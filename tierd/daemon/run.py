@@ -24,6 +24,7 @@ from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
 from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.kafka_login import KafkaLoginMonitor, create_login_monitor
+from tierd.daemon.listener_guard import ListenerGuard
 from tierd.daemon.mirroring import Mirroring, create_source_client
 from tierd.daemon.remote_binding import record_remote
 from tierd.daemon.split_group_warning import warn_of_split_groups
@@ -184,26 +185,21 @@ class _Daemon:
         control = ControlServer(self._settings.control_socket, commands)
         http = self._http_server(monitor, SnapshotSource(broker, tierer, erase.list_warnings))
         clock_monitor = ClockMonitor(broker, tierer, self._storage.disk)
+        guard = ListenerGuard(broker, tierer)
         stall_detector = EventLoopStallDetector(self._storage.clock)
         stall_detector.start()
         try:
             await clock_monitor.start()
+            await guard.start(is_recovery=self._storage.flags.is_recovery)
             address = await broker.start()
             await control.start()
             self._storage.startup_marker.close()
             if http is not None:
                 host, port = await http.start()
                 log.info("health and metrics", extra={"listening": f"{host}:{port}"})
-            advertised = broker.listeners.advertised("")
-            log.info(
-                "ready",
-                extra={"listening": f"{address[0]}:{address[1]}", "advertised": f"{advertised[0]}:{advertised[1]}"},
-            )
-            if self._storage.flags.is_recovery:
-                log.info(_AFTER_RECOVERY)
-            print(f"tierd ready on {address[0]}:{address[1]}", flush=True)
+            self._announce_ready(broker, address)
             self._notifier.ready(monitor.summary())
-            await self._until_stopped(broker, tierer, monitor, reloader, erase, clock_monitor)
+            await self._until_stopped(broker, tierer, monitor, reloader, erase, clock_monitor, guard)
         finally:
             self._is_restarting = self._outdated.is_set() and not self._stop.is_set()
             self._settings = broker.settings
@@ -211,6 +207,16 @@ class _Daemon:
             await self._shut_down(broker, tierer, control, http)
             await clock_monitor.close()
             stall_detector.stop()
+
+    def _announce_ready(self, broker: Broker, address: tuple[str, int] | None) -> None:
+        fields = {}
+        if address is not None:
+            advertised = broker.listeners.advertised("")
+            fields = {"listening": f"{address[0]}:{address[1]}", "advertised": f"{advertised[0]}:{advertised[1]}"}
+        log.info("ready", extra=fields)
+        if self._storage.flags.is_recovery:
+            log.info(_AFTER_RECOVERY)
+        print(f"tierd ready on {fields['listening']}" if fields else "tierd ready without a listener", flush=True)
 
     async def _assemble_broker(self) -> Recovery:
         """Build the broker while reporting progress, because scanning a large bucket and starting its logs is slow."""
@@ -253,6 +259,7 @@ class _Daemon:
         reloader: ConfigReloader,
         erase: EraseCommand,
         clock_monitor: ClockMonitor,
+        guard: ListenerGuard,
     ) -> None:
         """Supervise the running daemon until a stop signal arrives. Raise if a background task fails.
 
@@ -268,6 +275,7 @@ class _Daemon:
         if self._recovery is not None:
             tasks.append(asyncio.ensure_future(self._recovery.maintain_records()))
         tasks.append(asyncio.ensure_future(clock_monitor.run()))
+        tasks.append(asyncio.ensure_future(guard.run()))
         if self._login is not None and self._login.is_needed:
             tasks.append(asyncio.ensure_future(self._login.run()))
         if tierer is not None and mode_of(self._settings).follows_cluster:

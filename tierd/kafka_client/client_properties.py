@@ -52,6 +52,13 @@ def load_source_properties(source: "KafkaSource") -> dict[str, str]:
     return load_connection_properties(source.client_config, source.client_properties())
 
 
+def has_login(properties: Mapping[str, str]) -> bool:
+    """Whether a client with these normalized properties authenticates, with SASL or a certificate."""
+    protocol = properties.get("security.protocol", "").upper()
+    certificates = ("ssl.certificate.location", "ssl.certificate.pem", "ssl.keystore.location")
+    return protocol.startswith("SASL_") or (protocol == "SSL" and any(map(properties.get, certificates)))
+
+
 def load_connection_properties(file: Path | None, settings: Mapping[str, str]) -> dict[str, str]:
     """Return a daemon's properties from *file* and its *settings*, which win. Raises UsageError."""
     entries = {} if file is None else read_client_file(file)

@@ -11,6 +11,7 @@ from tierd.archive.catalog.status_queries import DeletedTopic
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.open_notices import OpenNotices
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.safety import Protection
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.source_policy import SourcePolicy
 from tierd.ipc.rpc import Notification, Request, StreamingRequest
@@ -529,6 +530,14 @@ class ReadKafkaSnapshot(Request[bytes | None]):
     """A request for the newest readable file of the group offsets or topic settings that were archived from Kafka."""
 
     series: KafkaSeries
+
+
+@dataclass(frozen=True)
+class ReadProtection(Request[Protection]):
+    """A request for what the bucket records of the logins and ACLs of its source. See `read_protection`."""
+
+    includes_owner: bool
+    must_decide: bool = False
 
 
 @dataclass(frozen=True)

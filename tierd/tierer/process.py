@@ -10,11 +10,13 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
 from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
+from tierd.config.safety import Protection
 from tierd.ipc.child_main import Fatal, run_child
 from tierd.ipc.rpc import Call, RpcPeer
 from tierd.remote.segment.keyring import KeyRing
@@ -66,6 +68,17 @@ class TiererProcess:
             rows = tuple(usage.since_start()) if request.since_start else await usage.rows(request.month)
             return rows if request.by_topic else sum_by_operation(rows)
 
+        async def get_protection(request: m.ReadProtection, _: Call) -> Protection:
+            from tierd.tiering.metadata.archived_protection import read_protection  # few starts need it
+
+            read = partial(
+                read_protection,
+                resources.bucket,
+                includes_owner=request.includes_owner,
+                must_decide=request.must_decide,
+            )
+            return await resources.bucket.transfers.run(read)
+
         def add_health(health: m.Health) -> m.Health:
             return replace(
                 health,
@@ -76,6 +89,7 @@ class TiererProcess:
             )
 
         self.rpc.register(m.GetUsage.handled_by(get_usage))
+        self.rpc.register(m.ReadProtection.handled_by(get_protection))
         self.rpc.register(m.GetBucketTime.handled_by(lambda *_: resources.bucket.independent_time_ms()))
         self.health_hooks.append(add_health)
         self.reconfigure_hooks.append(lambda changed: update_limits(resources.limits, changed.remote))

@@ -113,10 +113,10 @@ def test_options_are_written_with_absolute_paths(init, tmp_path):
         assert re.search(rf"(?m)^(Bind|ReadWrite)Paths={re.escape(path.format(tmp_path))}$", unit), path
 
 
-def test_watch_mode_runs_as_the_owner_of_the_logs_and_avoids_the_brokers_port(init, tmp_path, broker):
+def test_watch_mode_runs_as_the_owner_of_the_logs_and_has_no_listener(init, tmp_path, broker):
     result = init(*broker, "--json")
     settings = settings_in(tmp_path)
-    assert (settings.is_watch, settings.node_id, settings.listener.address.port) == (True, 3, 9192)
+    assert (settings.is_watch, settings.node_id, settings.endpoints) == (True, 3, {})
     assert settings.state_dir == Path("/var/lib/tierd-watch")
     assert f"\nUser={tmp_path.owner()}\n" in (tmp_path / "etc" / "tierd-watch.service").read_text()
     assert any("install -d" in line and "kafka/logs.tierd-pins" in line for line in commands_of(result))

@@ -120,6 +120,7 @@ def test_restore_stays_pending_while_the_bucket_is_unreachable(registry: Registr
         (None, AccessSettings(), True, None),
         (ENFORCED, AccessSettings(), True, "authorizer.enable=true"),
         (ENFORCED, OPEN, True, None),
+        (ENFORCED, AccessSettings(authorizer=False), True, None),
         (AccessFile(taken_ms=1, enforced=False, users=0), AccessSettings(), True, None),
     ],
 )

@@ -15,15 +15,15 @@ OWN = (2, 3, "*", "User:reader", "*", 3, 3)
 
 @pytest.mark.parametrize("authorizer", [False, True])
 def test_import(tmp_path, authorizer):
-    settings = SimpleNamespace(authorizer=authorizer, allow_without_acl=False)
+    settings = SimpleNamespace(authorizer=authorizer, allow_without_acl=True)
     with closing(Registry.open(tmp_path / "registry.sqlite")) as registry:
         registry.change_acls([OWN], ())
         (refusal,) = import_access(registry, ArchivedAccess(error="corrupt"), settings)
-        assert ("open to every client" in refusal) != authorizer
+        assert ("open to every client" in refusal) == authorizer
         notes = import_access(registry, ArchivedAccess(file=ACCESS), settings)
         assert import_access(registry, ArchivedAccess(file=ACCESS), settings) == notes
         assert set(registry.acls()) == {*ACLS, OWN}
         assert list(registry.quotas()) == [QUOTAS[0]]
     text = "\n".join(notes)
-    assert ("NOT ENFORCED" in text) != authorizer
+    assert ("open to every client" in text) == authorizer
     assert all(name in text for name in ("User:reader", "connection_creation_rate", "alice, bob"))

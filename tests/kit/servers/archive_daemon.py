@@ -66,7 +66,9 @@ class InProcessArchive:
     async def _start(self) -> None:
         self.broker, self.tierer = await assemble_read_only(self._opened)
         self._assembled = True
-        self.address = await self.broker.start()
+        address = await self.broker.start()
+        assert address is not None
+        self.address = address
 
     def stop(self) -> None:
         try:

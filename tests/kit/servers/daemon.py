@@ -20,6 +20,7 @@ from kit.servers import fork_server
 from tierd.cli.common.control_client import NotRunning, send_request
 
 READY = "tierd ready on "
+READY_WITHOUT_LISTENER = "tierd ready without a listener"
 START_S = 60
 LEAN = KIT / "lean"
 
@@ -62,6 +63,8 @@ class Daemon:
     """What `python` runs as tierd."""
     warm: bool = False
     """Start through the fork server although `program` or `env` is not the default."""
+    allows_anonymous: bool = field(default=True, kw_only=True)
+    """Whether clients without a login can read the records of a secured source."""
     _process: subprocess.Popen[str] | fork_server.ForkedProcess | None = None
 
     @property
@@ -71,7 +74,8 @@ class Daemon:
 
     @property
     def environment(self) -> dict[str, str]:
-        return _environment(self.env)
+        anonymous = {"TIERD_LISTENER_ALLOW_ANONYMOUS": "true"} if self.allows_anonymous else {}
+        return _environment({**anonymous, **self.env})
 
     def forget_runtime_files(self) -> None:
         """Start with an empty runtime directory from now on, as after a reboot or in a new container."""
@@ -115,13 +119,13 @@ class Daemon:
         lines: Queue[str] = Queue()
         threading.Thread(target=self._pump, args=(lines,), daemon=True).start()
         try:
-            while not (line := lines.get(timeout=timeout_s)).startswith(READY):
+            while not (line := lines.get(timeout=timeout_s)).startswith((READY, READY_WITHOUT_LISTENER)):
                 if line == "":
                     raise StartupFailed(self._process.wait(60), self.log.read_text())
         except Empty:
             self.kill()
             raise StartupFailed(None, self.log.read_text()) from None
-        self.address = line.removeprefix(READY).strip()
+        self.address = line.removeprefix(READY).strip() if line.startswith(READY) else ""
         return self
 
     def _pump(self, lines: "Queue[str]") -> None:

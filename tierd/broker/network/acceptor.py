@@ -42,6 +42,7 @@ class Acceptor:
     """One listening socket. Event loop thread only."""
 
     def __init__(self, security: ListenerSecurity, on_accept: AcceptCallback) -> None:
+        self.name = security.name
         self._security = security
         self._on_accept = on_accept
         self._loop = asyncio.get_running_loop()

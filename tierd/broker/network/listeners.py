@@ -14,6 +14,8 @@ from tierd.broker.network.server import Server
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.config.listeners import Endpoint
 from tierd.config.model import Settings
+from tierd.config.problems import Refusal
+from tierd.config.safety import UNPROTECTED, Protection, find_refused_listeners
 from tierd.remote.s3.credential_reloader import CredentialReloader
 
 if TYPE_CHECKING:
@@ -32,7 +34,10 @@ class Listeners:
         self, settings: Settings, users: CredentialStore, clock: Clock, counters: Counters, audit: Auditor | None
     ) -> None:
         """Raise StartRefused if a certificate or the token verification keys are invalid."""
+        self._settings = settings
         self._endpoints = settings.endpoints
+        self.refused: dict[str, Refusal] = find_refused_listeners(settings, UNPROTECTED)
+        """The listeners that stay closed until the next start, by name."""
         log_budget = LogRateLimiter(clock)
 
         def sasl(endpoint: Endpoint) -> SaslListenerConfig:
@@ -52,11 +57,23 @@ class Listeners:
             [file for source in self._reloadable for file in source.files], self._reload
         )
         self.addresses: dict[str, tuple[str, int]] = {}
-        """The bound address of each open listener. The first is that of `listener.address`."""
+        """The bound address of each open listener. `listener.address` comes first."""
 
-    def open(self, server: Server) -> tuple[str, int]:
-        """Start listening and return the address of the first listener. Raise StartRefused."""
+    def protect(self, server: Server, protection: Protection) -> list[Refusal]:
+        """Close the listeners that would bypass *protection*, or keep them from opening. Return the new refusals."""
+        found = find_refused_listeners(self._settings, protection)
+        added = {name: refusal for name, refusal in found.items() if name not in self.refused}
+        self.refused |= added
+        for name in added:
+            if self.addresses.pop(name, None) is not None:
+                server.close_listener(name)
+        return list(dict.fromkeys(added.values()))
+
+    def open(self, server: Server) -> tuple[str, int] | None:
+        """Start listening and return the address of the first listener, if there is one. Raise StartRefused."""
         for listener in self._listeners:
+            if listener.name in self.refused:
+                continue
             endpoint = self._endpoints[listener.name]
             self.addresses[listener.name] = host, port = server.listen(endpoint.host, endpoint.port, listener)
             fields = {"listener": listener.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
@@ -65,7 +82,7 @@ class Listeners:
                 log.warning("no user can log in yet; run `tierd users add NAME`", extra={"listener": listener.name})
         self._reloader.start()
         self._reloader.look()  # The files may have changed during log recovery, which can take minutes.
-        return self.addresses[self._listeners[0].name]
+        return next(iter(self.addresses.values()), None)
 
     def close(self) -> None:
         """Stop watching the certificate and key files. The server closes the sockets."""
@@ -94,7 +111,8 @@ class Listeners:
         return {security.name: security.tls.expires_ms for security in self._listeners if security.tls is not None}
 
     def advertised(self, name: str) -> tuple[str, int]:
-        """Return the advertised address of a listener, or of the first one if *name* is unknown."""
-        known = name if name in self.addresses else self._listeners[0].name
-        address = self._endpoints[known].advertise(self.addresses[known][1])
+        """Return the advertised address of a listener, or of the first open one if *name* is unknown."""
+        known = name if name in self._endpoints else next(iter(self.addresses))
+        endpoint = self._endpoints[known]
+        address = endpoint.advertise(self.addresses[known][1] if known in self.addresses else endpoint.port)
         return address.host, address.port

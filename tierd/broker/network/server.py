@@ -65,6 +65,7 @@ class Server:
         self._max_connections = min(limits.max_connections, fd_limits.max_client_sockets() or limits.max_connections)
         self._admission_scheduled = False
         self._trimmed_s = -_TRIM_EVERY_S
+        self._closed_listeners: set[str] = set()
         self._acceptors: list[Acceptor] = []
         self._connections_per_ip = ConnectionsPerIp(limits.max_connections_per_ip)
         self._rejections = RejectionLog(clock)
@@ -97,6 +98,16 @@ class Server:
             if self._max_connections < self._limits.max_connections:
                 log.warning("the open file limit lowers the connection limit", extra={"most": self._max_connections})
         return bound
+
+    def close_listener(self, name: str) -> None:
+        """Close a listening socket and its connections, including those that are still in their TLS handshake."""
+        self._closed_listeners.add(name)
+        for acceptor in [acceptor for acceptor in self._acceptors if acceptor.name == name]:
+            self._acceptors.remove(acceptor)
+            acceptor.close()
+        for connection in list(self._connections):
+            if connection.session.listener == name:
+                self._close(connection, "its listener was closed")
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting connections and requests, wait up to *grace_s* for responses, then close all connections.
@@ -177,6 +188,8 @@ class Server:
         def done(secured: ssl.SSLSocket, principal: Principal) -> None:
             tls_session = session if security.sasl is not None else replace(session, principal=principal)
             self._connect(TlsConnection, TlsSocket(secured), peer, tls_session, security.sasl)
+            if security.name in self._closed_listeners:
+                self.close_listener(security.name)
 
         self._handshakes.begin(sock, security.tls, peer, self._clock.monotonic_ms(), done)
 

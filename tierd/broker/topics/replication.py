@@ -17,6 +17,10 @@ def accept_cluster_factors(registry: Registry) -> None:
     registry.put(_REPLACES_KAFKA, "true")
 
 
+def replaces_kafka(registry: Registry) -> bool:
+    return bool(registry.get(_REPLACES_KAFKA))
+
+
 @dataclass(frozen=True, slots=True)
 class ReplicaPolicy:
     """Accepts one replica on this node or, with *accepts_any*, whatever a large enough Kafka cluster would accept."""
@@ -26,8 +30,7 @@ class ReplicaPolicy:
 
     @classmethod
     def of(cls, settings: Settings, registry: Registry) -> "ReplicaPolicy":
-        replaces_kafka = bool(registry.get(_REPLACES_KAFKA))
-        return cls(settings.node_id, settings.accept_any_replication_factor or replaces_kafka)
+        return cls(settings.node_id, settings.accept_any_replication_factor or replaces_kafka(registry))
 
     def check(self, factor: int, assignments: Sequence[Sequence[int]]) -> None:
         """Raise TopicError if the request is refused. A *factor* of -1 means the default."""

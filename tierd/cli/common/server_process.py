@@ -87,10 +87,13 @@ class ServerProcess:
 def start_daemon(
     arguments: Sequence[str], *, log: Path, env: Mapping[str, str], timeout_s: float
 ) -> tuple[ServerProcess, str]:
-    """Run `tierd serve` with *arguments*, and return it with its address once it is ready. Raise ServerStartFailed."""
+    """Run `tierd serve` with *arguments*, and return it with its address once it is ready. Raise ServerStartFailed.
+
+    The address is empty if it has no listener.
+    """
     process = ServerProcess("tierd", [sys.executable, "-m", "tierd", "serve", *arguments], log=log, env=env)
     try:
-        return process, process.wait_for_line("tierd ready on ", timeout_s)
+        return process, process.wait_for_line("tierd ready ", timeout_s).partition("on ")[2]
     except BaseException:
         process.stop(kill=True)
         raise

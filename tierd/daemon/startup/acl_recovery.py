@@ -91,10 +91,10 @@ def refusal_reason(file: AccessFile | None, access: AccessSettings, *, was_used:
         if was_used and access.authorizer and access.allow_without_acl:
             return f"the ACLs of this archive are lost, so protected resources would be open to everyone: {_REMEDY}"
         return None
-    if file.enforced and not access.authorizer:
+    if file.enforced and access.authorizer is None:
         return (
             "this archive was protected by ACLs, but these settings would allow every operation: start with "
-            "authorizer.enable=true; it can be disabled again afterwards"
+            "authorizer.enable=true, or with false if that is meant"
         )
     return None
 

@@ -28,7 +28,7 @@ def import_access(registry: Registry, archived: ArchivedAccess, settings: Access
     """
     plan = plan_access(archived, AccessTarget(users={row[0] for row in registry.passwords()}))
     if plan.refusals:
-        is_open = not settings.authorizer or settings.allow_without_acl
+        is_open = settings.authorizer and settings.allow_without_acl
         effect = "; topics without an ACL are open to every client" if is_open else ""
         return [f"Kafka's ACLs and quotas are not imported: {'; '.join(plan.refusals)}{effect}"]
     notes = [*_describe_enforcement(registry, plan, settings), *plan.warnings]
@@ -54,9 +54,7 @@ def _describe_enforcement(registry: Registry, plan: AccessPlan, settings: Access
     """Yield the ways in which this broker allows more than Kafka's ACLs do."""
     if not (plan.allow or plan.deny):
         return
-    if not settings.authorizer:
-        yield "Kafka's ACLs are NOT ENFORCED, so every client may read and write everything: set authorizer.enable=true"
-    elif settings.allow_without_acl:
+    if settings.authorizer and settings.allow_without_acl:
         yield "resources without an ACL are open to every client, because allow.everyone.if.no.acl.found is true"
     own = map(AclBinding.from_row, set(registry.acls()).difference(plan.allow))
     if grants := sorted(printable(str(acl)) for acl in own if acl.permission is PermissionType.ALLOW):

@@ -28,6 +28,7 @@ from tierd.config.setting_names import FIELDS
 from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS
 from tierd.daemon import registry_state, remote_binding
+from tierd.daemon.protection import list_listener_problems
 from tierd.daemon.startup.data_directories import require_known_directory, with_adopted_node_id
 from tierd.daemon.startup.durability_check import check_stored_topics
 from tierd.daemon.startup.mirror_marker import check_markers
@@ -64,6 +65,7 @@ def check_settings(options: CommandLineOptions) -> SettingsReport:
             not_compared = NotCompared(f"cannot access {settings.state_dir}: {error.strerror}", advice)
         except (TierdError, OSError) as error:
             not_compared = NotCompared(str(error))
+        problems += list_listener_problems(settings, registry)
         for path, check in _list_checks(settings, registry):
             try:
                 check()
@@ -97,20 +99,16 @@ def _list_checks(settings: Settings, registry: Registry | None) -> Iterator[_Che
 def list_addresses(settings: Settings) -> dict[str, HostPort]:
     """Return the addresses on which the daemon listens, by the path of their setting."""
     addresses = {
-        f"{_listener_table(settings, name)}.address": item.address for name, item in settings.endpoints.items()
+        f"{settings.find_listener_table(name)}.address": item.address for name, item in settings.endpoints.items()
     }
     if settings.http.address is not None:
         addresses["http.address"] = settings.http.address
     return addresses
 
 
-def _listener_table(settings: Settings, name: str) -> str:
-    return f"listeners.{name}" if name in settings.listeners else "listener"
-
-
 def _listener_checks(settings: Settings) -> Iterator[_Check]:
     for name, endpoint in settings.endpoints.items():
-        table = _listener_table(settings, name)
+        table = settings.find_listener_table(name)
         if endpoint.speaks_tls:
             yield table, partial(TlsListenerConfig, endpoint.tls)
         if endpoint.asks_sasl:

@@ -15,10 +15,13 @@ REFRESH_MS = HOUR_MS
 CLUSTER_PERMISSIONS = {"acls": "Describe", "quotas": "DescribeConfigs", "users": "Describe"}
 
 
-def merge_access(previous: KafkaAccessFile | None, responses: AccessResponses, now_ms: int) -> KafkaAccessFile:
+def merge_access(
+    previous: KafkaAccessFile | None, responses: AccessResponses, now_ms: int, *, has_login: bool = False
+) -> KafkaAccessFile:
     before = {} if previous is None else previous.tables
     tables = {name: _merge_table(before.get(name), response, now_ms) for name, response in responses.items()}
-    return KafkaAccessFile(taken_ms=now_ms, **tables)
+    needs_login = has_login or (previous is not None and previous.needs_login)
+    return KafkaAccessFile(taken_ms=now_ms, needs_login=needs_login, **tables)
 
 
 def _merge_table(
@@ -37,7 +40,7 @@ def _merge_table(
 
 
 def is_write_due(previous: KafkaAccessFile | None, file: KafkaAccessFile) -> bool:
-    if previous is None:
+    if previous is None or previous.needs_login != file.needs_login:
         return True
     pairs = zip(previous.tables.values(), file.tables.values(), strict=True)
     is_changed = any((old.state, old.rows) != (new.state, new.rows) for old, new in pairs)

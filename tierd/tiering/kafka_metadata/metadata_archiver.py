@@ -16,6 +16,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.base.text import printable
 from tierd.config.unmatched_patterns import describe_unmatched
 from tierd.kafka_client.admin import ClusterUnavailable
+from tierd.kafka_client.client_properties import has_login
 from tierd.kafka_client.cluster_requests import AccessResponses
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.metadata.group_offset_files import GroupFile
@@ -258,7 +259,8 @@ class MetadataArchiver:
         """
         loaded = await self._context.blocking(partial(self._access.load, reread=is_thorough))
         responses, requested_ms = await self._reader.read_access()
-        file = await self._reader.run_in_thread(partial(merge_access, loaded.content, responses, requested_ms))
+        merge = partial(merge_access, has_login=has_login(self._context.options.client_properties))
+        file = await self._reader.run_in_thread(partial(merge, loaded.content, responses, requested_ms))
         self._set_access_warnings(file, responses)
         if loaded.is_damaged or is_write_due(loaded.content, file):
             await self._context.blocking(partial(self._access.write, loaded, file))

@@ -64,6 +64,13 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
             "address",
             "127.0.0.1:9092",
             "For Kafka clients. Before you open it to a network, see docs/setup/security.md.",
+            (OWN,),
+        ),
+        _Entry(
+            "address",
+            "127.0.0.1:19092",
+            "Serve the archive to Kafka clients. See docs/setup/security.md.",
+            (WATCH, MIRROR),
         ),
     ),
     "http": (_Entry("address", "127.0.0.1:9644", "The status page, /health and /metrics, without authentication."),),

@@ -27,7 +27,7 @@ from tierd.cli.common.environment_file import environment_file_of, find_environm
 from tierd.cli.common.file_ownership import named_files, written_directories
 from tierd.config.default_location import DEFAULT_CONFIG, with_environment
 from tierd.config.file_access import group_name, user_name
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.load import CommandLineOptions, SettingsError, load
 from tierd.config.location_types import FilePath, FilePaths
 from tierd.config.model import OWN, Settings, get_value
 from tierd.config.modes import mode_of, source_of
@@ -74,6 +74,10 @@ def make_plan(options: CommandLineOptions, program: Program, directory: Path | N
     """Plan a new installation, in *directory* or else in /etc. Raise UsageError for invalid options or settings."""
     report = load_for_serving(_with_default_directories(options)).reject_refusals()
     given = _require_supported_mode(report.require_settings())
+    from tierd.daemon.protection import list_listener_problems  # slow to import
+
+    if problems := list_listener_problems(given, None):
+        raise SettingsError(problems)
     text = render_config(given.mode, _collect_values(options, given), given.topics)
     plan = _plan_unit(_load_text(text), report.warnings, program, directory, user)
     owner = find_user(plan.unit.user) if directory is None and os.geteuid() == 0 else None
@@ -182,11 +186,12 @@ def _collect_values(options: CommandLineOptions, settings: Settings) -> dict[str
     values |= {f"defaults.{name}": value for name, value in _typed_defaults(options, settings).items()}
     has_data = bool(options.data) or values.pop("data", None) is not None
     has_source = mode_of(settings).has_source
+    implicit_address = str(settings.listener.address) if settings.has_default_listener else None
     dedicated: dict[str, Value | None] = {
         "mode": None if settings.mode == OWN else settings.mode,
         "data": None if settings.is_watch else _format_paths(settings.data_dirs),
         "state": str(settings.state_dir),
-        "listener.address": options.listen or values.get("listener.address") or str(settings.listener.address),
+        "listener.address": options.listen or values.get("listener.address") or implicit_address,
         "listener.advertised": options.advertise,
         "remote.url": settings.remote.url,
         "node.id": options.node_id,

@@ -5,6 +5,7 @@ ids and end offsets.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import TopicPartition
-from tierd.broker.partitions.registry import TopicRow
+from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.offline.restore.coordinator_topics import (
@@ -24,8 +25,11 @@ from tierd.daemon.offline.restore.coordinator_topics import (
 )
 from tierd.daemon.offline.restore.kafka_topics import kafka_topics, next_producer_id
 from tierd.daemon.offline.restore.topic_registry import register_topics
+from tierd.daemon.protection import record_protection
+from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.tiering.metadata.archived_protection import read_protection
 from tierd.tools.restore.formatted_directory import write_bootstrap
 from tierd.tools.restore.journal import save_journal
 from tierd.tools.restore.listener import RestoreListener
@@ -73,6 +77,7 @@ def write_restore(
             _write_kafka_metadata(disk, target, planned, restored, groups.topics)
         else:
             register_topics(target.state_dir / REGISTRY, plan, planned.settings, job, groups.offsets_topic)
+            _keep_protection(inventory.bucket, target.state_dir / REGISTRY)
         dropped = {partition.plan.name: partition.dropped for partition in restored}
         lost = {partition.plan.name: partition.lost for partition in restored}
         result = replace(
@@ -86,6 +91,13 @@ def write_restore(
     finally:
         lock.release()
     return result
+
+
+def _keep_protection(bucket: Bucket, registry_file: Path) -> None:
+    """The daemon that serves the restored logs will not have this bucket, so record if their source was secured."""
+    protection = read_protection(bucket, includes_owner=True, must_decide=True)
+    with closing(Registry.open(registry_file)) as registry:
+        record_protection(registry, protection)
 
 
 class _GroupWriter:

@@ -1,0 +1,81 @@
+"""Keeps a daemon's listeners from serving records more openly than their ACLs or their source would.
+
+The guard runs before the listeners open. It then polls the bucket, because a first start has not archived the source's
+ACLs yet, and the source may get some later. It reads the bucket only while an open listener depends on the result.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import replace
+
+from tierd.base.backoff import Backoff
+from tierd.base.errors import DiskFull
+from tierd.broker.broker import Broker
+from tierd.broker.topics.replication import replaces_kafka
+from tierd.config.modes import mode_of
+from tierd.config.safety import Protection, find_refused_listeners
+from tierd.daemon.protection import find_protection, record_protection
+from tierd.tierer import messages as m
+from tierd.tierer.client import TiererClient
+
+log = logging.getLogger(__name__)
+
+_POLLS = Backoff(1000, 300_000)
+_SECURED_SOURCE = Protection(source_has_acls=True, source_needs_login=True)
+
+
+class ListenerGuard:
+    """Event loop thread only."""
+
+    def __init__(self, broker: Broker, tierer: TiererClient | None) -> None:
+        self._broker = broker
+        self._tierer = tierer
+        self._registry = broker.partitions.registry
+        self._mode = mode_of(broker.settings)
+        self._has_read_bucket = False
+
+    async def start(self, *, is_recovery: bool) -> None:
+        """Call this before the broker starts.
+
+        A recovery and archive mode have just read the bucket and have nothing else, so they need its response, and
+        raise RemoteUnavailable without one. Other starts must also work during an outage, and then go by the registry.
+        """
+        await self._apply(await asyncio.to_thread(find_protection, self._broker.settings, self._registry))
+        if self._tierer is None or not self._depends_on_bucket():
+            return
+        if not is_recovery and self._mode.writes_bucket:
+            await self._poll(self._tierer)
+            return
+        await self._apply(await self._tierer.call(replace(self._request, must_decide=True)))
+        self._has_read_bucket = True
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        for delay_s in _POLLS.delays_s():
+            if self._tierer is None or not self._depends_on_bucket():
+                break
+            await asyncio.sleep(delay_s)
+            await self._poll(self._tierer)
+        await asyncio.Event().wait()
+
+    @property
+    def _request(self) -> m.ReadProtection:
+        return m.ReadProtection(includes_owner=not self._mode.writes_bucket)
+
+    def _depends_on_bucket(self) -> bool:
+        if self._mode.accepts_writes and (self._has_read_bucket or not replaces_kafka(self._registry)):
+            return False  # own mode has no source, or one that is no longer archived
+        at_risk = find_refused_listeners(self._broker.settings, _SECURED_SOURCE)
+        return bool(at_risk.keys() - self._broker.listeners.refused.keys())
+
+    async def _poll(self, tierer: TiererClient) -> None:
+        if (found := await tierer.query(self._request)) is not None:
+            self._has_read_bucket = True
+            await self._apply(found)
+
+    async def _apply(self, protection: Protection) -> None:
+        for refusal in self._broker.listeners.protect(self._broker.server, protection):
+            log.error("%s", refusal.detail)
+        with suppress(DiskFull):  # the next start finds it again
+            await asyncio.to_thread(record_protection, self._registry, protection)

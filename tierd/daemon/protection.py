@@ -1,0 +1,44 @@
+"""Finds, without the bucket, how access to a daemon's records is restricted. `config.safety` has the rules."""
+
+from contextlib import suppress
+from typing import Final
+
+from tierd.base.errors import UsageError
+from tierd.broker.partitions.registry import Registry
+from tierd.config.model import Settings
+from tierd.config.modes import mode_of, source_of
+from tierd.config.problems import SettingProblem
+from tierd.config.safety import Protection, find_refused_listeners
+
+_HAS_ACLS: Final = "source.has.acls"
+_NEEDS_LOGIN: Final = "source.needs.login"
+
+
+def find_protection(settings: Settings, registry: Registry | None) -> Protection:
+    """Return what the connection to Kafka and the registry show. Blocking."""
+    found = Protection()
+    if mode_of(settings).has_source:
+        from tierd.kafka_client.client_properties import has_login, load_source_properties  # own mode needs no client
+
+        with suppress(UsageError):  # the daemon does not start with such properties
+            found = Protection(source_needs_login=has_login(load_source_properties(source_of(settings))))
+    if registry is None:
+        return found
+    return found | Protection(
+        has_stored_acls=bool(registry.acls()),
+        source_has_acls=bool(registry.get(_HAS_ACLS)),
+        source_needs_login=bool(registry.get(_NEEDS_LOGIN)),
+    )
+
+
+def record_protection(registry: Registry, protection: Protection) -> None:
+    """Remember the source's protection, which its records keep even if the source gives it up. Raise DiskFull."""
+    for key, is_set in ((_HAS_ACLS, protection.source_has_acls), (_NEEDS_LOGIN, protection.source_needs_login)):
+        if is_set and not registry.get(key):
+            registry.put(key, "true")
+
+
+def list_listener_problems(settings: Settings, registry: Registry | None) -> list[SettingProblem]:
+    """Return why the daemon would leave listeners closed, except for the reasons in `settings.refusals`."""
+    refusals = dict.fromkeys(find_refused_listeners(settings, find_protection(settings, registry)).values())
+    return [refusal.problem for refusal in refusals if refusal not in settings.refusals]

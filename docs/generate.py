@@ -76,7 +76,8 @@ A mirror's default for `local.retention.ms` is one hour. `tierd config show --ef
 
 `listener.*` configures the default listener. Add others as `[listeners.NAME]` tables, with NAME in upper case. Each has
 its own `address`, `advertised`, `security.protocol` and `allow.anonymous`. It inherits the `ssl.*`, `sasl.*` and
-`connection*` settings of `[listener]` and can override them.
+`connection*` settings of `[listener]` and can override them. Next to them, the default listener is opened only if it
+has an `address` or, in own and archive mode, a `security.protocol`, `advertised` or `name`.
 
 ## Daemon settings
 

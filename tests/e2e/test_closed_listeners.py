@@ -8,10 +8,14 @@ from confluent_kafka.admin import ResourceType as Resource
 
 from broker.client import batch
 from e2e.disks import connect
+from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.ports import free_ports
 from kit.servers.daemon import Daemon, running
+from tierd.remote.metadata.kafka_access import parse_kafka_access
+from tierd.remote.object_keys import KafkaSeries
+from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 
 pytestmark = pytest.mark.e2e
 
@@ -67,6 +71,28 @@ def test_mirror_has_no_listener_and_archives(tmp_path):
             assert "listening" not in mirror.log.read_text()
         finally:
             mirror.kill()
+
+
+def test_mirror_of_a_cluster_with_a_login_archives_without_its_anonymous_listener(tmp_path):
+    """This is the configuration that `init` of release 0.4.0 wrote."""
+    (tmp_path / "password").write_text("secret")
+    login = "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\nsasl.username=a\nsasl.password=secret"
+    (tmp_path / "client.properties").write_text(login)
+    address, remote = f"127.0.0.1:{free_ports(1)[0]}", f"file:{tmp_path}/bucket"
+    secured = f"--set=listeners.IN.address={address}", "--set=listeners.IN.security.protocol=SASL_PLAINTEXT"
+    with running(tmp_path / "source", None, *secured) as source:
+        source.run_command("users", "add", "a", "--password-file", str(tmp_path / "password"))
+        fill(source)
+        extra = "--mode=mirror", f"--bootstrap={address}", f"--client-config={tmp_path}/client.properties"
+        with running(tmp_path / "mirror", remote, *extra, "--set=listener.allow.anonymous=false") as mirror:
+            (detail,) = list_refusals(mirror)
+            assert (mirror.address, "needs a login" in detail) == ("", True)
+            mirror.run_command("copy", "--roll", "--wait")
+            assert mirror.partition("t")["copied_to"] == 5
+    archived = read_newest_snapshot(in_folder(tmp_path / "bucket").bucket, KafkaSeries.ACCESS)
+    assert parse_kafka_access(archived, "").needs_login
+    has_listener, (detail,) = start_once(BareArchive(tmp_path / "archive", remote, tmp_path / "state"))
+    assert (has_listener, "needs a login" in detail) == (False, True)
 
 
 def test_sasl_listener_replaces_the_default_one(tmp_path):

@@ -37,6 +37,10 @@ def test_every_listed_python_name_exists_and_the_list_has_all_exported_names():
         assert {f"{module}:{name}" for name in importlib.import_module(module).__all__} <= set(described)
 
 
+def is_removed(json_key):
+    return json_key.endswith(tuple(REMOVED))
+
+
 def is_compatible(old, new):
     """Compare two results of `interface.describe` for one member."""
     if not isinstance(old, list):
@@ -79,6 +83,8 @@ def test_exit_codes_json_keys_and_metric_series_are_kept(release, expected, mode
     if mode == "watch":
         # The releases took this installation's accepted gap for a problem. Other tests of the status need these keys.
         current["status CONFIG"]["keys"] += ["problems[].detail", "problems[].kind", "problems[].where"]
+    for found in current.values():
+        found["keys"] += [key for old in expected[mode]["output"].values() for key in old["keys"] if is_removed(key)]
     differences = {
         command: (current[command]["exit"], sorted(missing))
         for command, old in expected[mode]["output"].items()

@@ -34,7 +34,8 @@ _NUMBERS = count()
 class WalMachine(Machine):
     @property
     def settings(self):
-        remote = super().settings.remote.model_copy(update={"wal_interval_ms": HOUR_MS, "groups_interval_ms": HOUR_MS})
+        changes = {"wal_interval_ms": HOUR_MS, "groups_interval_ms": HOUR_MS, "compression": "none"}
+        remote = super().settings.remote.model_copy(update=changes)
         return super().settings.model_copy(update={"remote": remote, "retention_check_ms": HOUR_MS})
 
 

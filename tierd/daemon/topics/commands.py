@@ -233,6 +233,7 @@ class TopicCommands:
             "shortens_retention": False,
             "shortens_local_retention": False,
             "delete_delay_ms": settings.tierd_delete_delay_ms if settings and is_tiered else None,
+            "has_wal": is_tiered and self._broker.wal is not None,
             **asdict(impact),
         }
 

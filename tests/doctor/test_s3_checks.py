@@ -15,7 +15,8 @@ from tierd.base.clock import SystemClock
 pytestmark = pytest.mark.s3
 
 WRITES = ("s3:DeleteObject", "s3:AbortMultipartUpload", "s3:PutObject", "capabilities")
-WAL = ("--set", "remote.wal.interval.ms=5s")
+NO_SWEEP = ("--set", "remote.sweep.interval.ms=0")
+"""Otherwise the sweep purges the old versions of the write-ahead log."""
 _NUMBERS = itertools.count()
 
 
@@ -133,7 +134,7 @@ def test_dry_run_needs_no_write_permission(diagnose, bucket, minio_server):
     policy = documented_policy("Read and write", bucket.url, without="s3:GetLifecycleConfiguration")
     policy["Statement"][0]["Action"] = ["s3:GetObject"]
     found = diagnose("--dry-run", env=minio_server.add_user(policy))
-    assert found.problems == dict.fromkeys(("lifecycle", *WRITES), "unchecked")
+    assert found.problems == dict.fromkeys(("lifecycle", "wal", *WRITES), "unchecked")
 
 
 @pytest.mark.parametrize(("prefix", "problems"), [("tier/orders", {"lifecycle": "fail"}), ("other/", {})])
@@ -167,7 +168,7 @@ def test_rule_that_keeps_the_newest_old_versions_expires_no_deleted_object(diagn
     expiration = {"NoncurrentDays": 7, "NewerNoncurrentVersions": 3}
     rule = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": ""}, "NoncurrentVersionExpiration": expiration}
     configure(bucket, "put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": [rule]})
-    found = diagnose(*WAL)
+    found = diagnose(*NO_SWEEP)
     assert found.problems == {"versioning": "warn", "wal": "warn"}
     assert "without NewerNoncurrentVersions" in found.text("versioning")
     assert "indefinitely" in found.text("wal")
@@ -175,14 +176,14 @@ def test_rule_that_keeps_the_newest_old_versions_expires_no_deleted_object(diagn
     del expiration["NewerNoncurrentVersions"]
     rule["Expiration"] = {"ExpiredObjectDeleteMarker": True}
     configure(bucket, "put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": [rule]})
-    found = diagnose(*WAL)
+    found = diagnose(*NO_SWEEP)
     assert found.problems == {"wal": "warn"}
     assert "expires old versions, after 7 days" in found.text("wal")
     assert "16.10 USD" in found.text("wal")
 
     expiration["NoncurrentDays"] = 1
     configure(bucket, "put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": [rule]})
-    found = diagnose(*WAL)
+    found = diagnose(*NO_SWEEP)
     assert (found.problems, "2.30 USD" in found.text("wal")) == ({}, True)
 
 
@@ -195,13 +196,13 @@ def test_minio_rule_for_deleted_objects_is_understood(diagnose, bucket):
     configure(bucket, "put_bucket_versioning", VersioningConfiguration={"Status": "Enabled"})
     rule = {"ID": "deleted", "Status": "Enabled", "Filter": {"Prefix": "tier/"}}
     configure(bucket, "put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": [rule]})
-    found = diagnose(*WAL)
+    found = diagnose(*NO_SWEEP)
     assert found.problems == {"versioning": "warn", "wal": "warn"}
     assert "until a lifecycle rule" in found.text("wal")
 
 
 def test_server_on_this_host_does_not_confirm_the_clock(diagnose):
-    found = diagnose("--dry-run", *WAL)
+    found = diagnose("--dry-run")
     assert "shares this host's clock" in found.text("clock")
     assert not {"clock", "wal"} & found.problems.keys()
 
@@ -223,7 +224,7 @@ def test_google_rule_that_deletes_the_archive_fails(diagnose_google):
 @pytest.mark.parametrize("words", [(), ("--set", "remote.sweep.versions=true")])
 def test_google_version_listing_blames_no_permission(diagnose_google, bucket, words):
     configure(bucket, "put_bucket_versioning", VersioningConfiguration={"Status": "Enabled"})
-    found = diagnose_google(GoogleCloudStorage(), *WAL, *words)
+    found = diagnose_google(GoogleCloudStorage(), *words)
     assert only(found, "fail") == []
     assert found.problems["versioning"] == "unchecked"
     assert "indefinitely" in found.text("wal")
@@ -242,7 +243,7 @@ def test_google_version_listing_blames_no_permission(diagnose_google, bucket, wo
     ],
 )
 def test_wal_is_judged_by_the_class_that_an_upload_gets(diagnose_google, default_class, outcome, text):
-    found = diagnose_google(GoogleCloudStorage(default_class=default_class), *WAL)
+    found = diagnose_google(GoogleCloudStorage(default_class=default_class), *NO_SWEEP)
     assert (found.problems["wal"], text in found.text("wal")) == (outcome, True)
 
 

@@ -9,7 +9,7 @@ from confluent_kafka import Producer
 
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
-from kit.servers.daemon import Daemon, running
+from kit.servers.daemon import WITHOUT_WAL, Daemon, running
 from kit.servers.mirror_daemon import MirrorDaemon
 
 pytestmark = pytest.mark.e2e
@@ -28,7 +28,7 @@ def list_open(capsys, daemon):
 
 def test_name_is_a_topic_unless_that_partition_exists(tmp_path, capsys):
     bucket, names = tmp_path / "bucket", ("logs", "logs-1", "logs-7")
-    with running(tmp_path / "data", f"file:{bucket}", "--set", "num.partitions=2") as daemon:
+    with running(tmp_path / "data", f"file:{bucket}", "--set", "num.partitions=2", WITHOUT_WAL) as daemon:
         producer = Producer({"bootstrap.servers": daemon.address})
         for name in names:
             assert tierd(capsys, "topics", "create", name, *daemon.location_args).code == 0

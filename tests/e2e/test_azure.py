@@ -15,7 +15,7 @@ from kit.harnesses import cli, daemon_ops
 from kit.harnesses.doctor import doctor
 from kit.servers import azurite, kafka
 from kit.servers.archive_daemon import serving
-from kit.servers.daemon import Daemon, StartupFailed
+from kit.servers.daemon import UNCOMPRESSED, Daemon, StartupFailed
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.base.ids import Uuid
@@ -80,7 +80,7 @@ def remaining(result):
 def test_life_cycle(azurite_server, container, url, store, start, command, tmp_path, capsys):
     assert doctor(capsys, "--data", tmp_path / "data", "--remote", url).problems == {"lifecycle": "unchecked"}
     assert list(store.list("")) == []
-    daemon = start(Daemon(tmp_path / "data", url, extra=["--set=remote.part.bytes=5MiB"]))
+    daemon = start(Daemon(tmp_path / "data", url, extra=["--set=remote.part.bytes=5MiB", UNCOMPRESSED]))
     sent = daemon_ops.fill(daemon, "t", 7)
     daemon_ops.copy(daemon, roll=True)
     daemon_ops.evict(daemon)
@@ -144,7 +144,7 @@ def test_sas_token_on_an_account_with_soft_delete(
         assert ([info.key for info in store.list("logs/t-")], list(store.list_uploads(""))) == (keys, [])
 
         diagnosis = doctor(capsys, *daemon.location_args)  # it finds the account in the state directory
-        unchecked = dict.fromkeys(("lifecycle", "soft delete", "immutability"), "unchecked")
+        unchecked = dict.fromkeys(("lifecycle", "soft delete", "immutability", "wal"), "unchecked")
         assert diagnosis.problems == unchecked | {"sas token": "warn"}
         retained, unknown = remaining(command("erase", "t", "--yes", *daemon.location_args, code=1))
         assert retained[:2] == ("backups", True)
@@ -174,7 +174,7 @@ def test_doctor_judges_the_wal_by_the_default_tier(
     with azurite.proxy_to(azurite_server, edit) as account_url:
         account = replace(azurite_server, url=account_url)
         monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", account.connection_string)
-        found = doctor(capsys, "--data", tmp_path / "data", "--remote", url, "--set", "remote.wal.interval.ms=5s")
+        found = doctor(capsys, "--data", tmp_path / "data", "--remote", url)
     assert (found.problems.get("wal"), text in found.text("wal")) == (outcome, True)
 
 
@@ -196,7 +196,12 @@ def test_doctor_reports_protection_and_missing_permissions(
             "AZURE_STORAGE_CONNECTION_STRING", replace(azurite_server, url=account_url).connection_string
         )
         diagnosis = doctor(capsys, *words)
-        assert diagnosis.problems == {"lifecycle": "unchecked", "soft delete": "warn", "versioning": "warn"}
+        assert diagnosis.problems == {
+            "lifecycle": "unchecked",
+            "soft delete": "warn",
+            "versioning": "warn",
+            "wal": "warn",
+        }
         assert "restorable for 7 days" in diagnosis.text("soft delete")
         is_held = True
         assert {"immutability": "warn", "write": "unchecked"}.items() < doctor(capsys, *words).problems.items()

@@ -1,7 +1,10 @@
 """Searches files and objects for a value that only the erased records contain."""
 
+import re
 from contextlib import suppress
 from pathlib import Path
+
+import zstandard
 
 from kit.harnesses.bucket import BucketFixture
 from tierd.remote.s3.store import S3Store
@@ -9,12 +12,21 @@ from tierd.remote.s3.store import S3Store
 MARKER = b"card-4111-1111-1111-1111"
 
 
+def contains(raw: bytes, marker: bytes) -> bool:
+    """Also search each zstd frame in *raw*, because segments and WAL objects are compressed in chunks."""
+    for frame in re.finditer(re.escape(zstandard.FRAME_HEADER), raw):
+        with suppress(zstandard.ZstdError):
+            if marker in zstandard.ZstdDecompressor().decompressobj().decompress(memoryview(raw)[frame.start() :]):
+                return True
+    return marker in raw
+
+
 def search_files(*roots: Path, marker: bytes = MARKER) -> list[Path]:
     """Return the files under *roots* that contain *marker*."""
     found = []
     for path in (path for root in roots for path in sorted(root.rglob("*"))):
         with suppress(FileNotFoundError):  # a running daemon has removed it
-            found += [path] if path.is_file() and marker in path.read_bytes() else []
+            found += [path] if path.is_file() and contains(path.read_bytes(), marker) else []
     return found
 
 
@@ -31,5 +43,5 @@ def search_bucket(remote_bucket: BucketFixture, marker: bytes = MARKER) -> list[
                 response = store.client.get_object(
                     Bucket=store.bucket, Key=version["Key"], VersionId=version["VersionId"]
                 )
-                found += [version["Key"]] if marker in response["Body"].read() else []
+                found += [version["Key"]] if contains(response["Body"].read(), marker) else []
     return found

@@ -4,6 +4,7 @@ import struct
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kit.checkers.aiven_decoder import decode
 from tierd.remote.segment.manifest import parse_manifest
 from tierd.storage.format.batch import BatchHeader, check_crc, encode_batch, iter_batches
 from tierd.storage.format.batch_header import CRC_AT, LENGTH_END, MAGIC
@@ -141,5 +142,6 @@ def archived(bucket: Path, topic: str, topic_id: str, partition: int) -> list[Ar
         log = path.with_suffix(".log")
         if log.exists() and path.with_suffix(".indexes").exists():
             manifest = parse_manifest(path.read_bytes(), str(path))
-            found.append(ArchivedSegment(manifest.base, manifest.next_base, batches(log.read_bytes())))
+            raw = decode(path.read_bytes(), log.read_bytes(), path.with_suffix(".indexes").read_bytes(), {}).log
+            found.append(ArchivedSegment(manifest.base, manifest.next_base, batches(raw)))
     return sorted(found, key=lambda segment: segment.base)

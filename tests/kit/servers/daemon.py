@@ -23,6 +23,10 @@ READY = "tierd ready on "
 READY_WITHOUT_LISTENER = "tierd ready without a listener"
 START_S = 60
 LEAN = KIT / "lean"
+WITHOUT_WAL = "--set=remote.wal.interval.ms=0"
+"""For a test that must lose records, which the write-ahead log would bring back."""
+UNCOMPRESSED = "--set=remote.compression=none"
+"""For a test that depends on the bytes or the size of a segment in the bucket."""
 
 
 class StartupFailed(AssertionError):

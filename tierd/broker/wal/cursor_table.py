@@ -65,9 +65,13 @@ class CursorTable:
 
     @property
     def has_changes(self) -> bool:
-        """A partition that was created since the last cut does not report its changes yet."""
+        """Whether the WAL may lack records. A roll or an eviction also marks a partition as changed, but adds none.
+
+        A partition that was created since the last cut does not report its changes yet.
+        """
         has_other_partitions = self._generation != self._partitions.generation
-        return bool(self._changed or self._unconfirmed) or has_other_partitions
+        has_appends = any(item.internal or item.log.log_end != item.logged_end for item in self._changed)
+        return has_appends or bool(self._unconfirmed) or has_other_partitions
 
     def find_logged_end(self, part: PartitionId) -> int:
         cursor = self._cursors.get(part)

@@ -106,6 +106,11 @@ class WatchScopeKey:
 
 
 @dataclass(frozen=True, slots=True)
+class CutRecordKey:
+    """The key of the cut at which own mode has continued the archive of a Kafka cluster."""
+
+
+@dataclass(frozen=True, slots=True)
 class CoverageKey:
     """The key of the report in which the bucket's owner says through which time its partitions are archived."""
 
@@ -214,6 +219,7 @@ Key = (
     | NoticeKey
     | ArchiveKey
     | CoverageKey
+    | CutRecordKey
     | PurgeRecordKey
     | WatchScopeKey
     | OwnerKey
@@ -268,6 +274,10 @@ class Keys:
     def coverage(self) -> str:
         """The key of own mode's coverage report."""
         return f"{self.own_folder}coverage.json"
+
+    @property
+    def cut_record(self) -> str:
+        return f"{self.own_folder}cut.json"
 
     @property
     def purge_record(self) -> str:
@@ -445,6 +455,7 @@ def _parse_segment(folder: str, raw_partition: str, name: str) -> SegmentObject 
 _SINGLE_KEYS: dict[str, Key] = {
     "archive.json": ArchiveKey(),
     "coverage.json": CoverageKey(),
+    "cut.json": CutRecordKey(),
     "purge.json": PurgeRecordKey(),
     "wal.json": WalRecordKey(),
     "watch-scope.json": WatchScopeKey(),

@@ -1,7 +1,8 @@
 """The names and ids of the topics that keep displaced records (PROTOCOLS.md, "Displaced records"). No I/O.
 
-Records are displaced when Kafka truncates a log below the end of its archive. They move to a topic of another name, so
-that no release takes them for Kafka's log. That name ends with a part of the topic's id, by which it is recognized.
+Records are displaced when Kafka truncates a log below the end of its archive, or a promotion ends it at the cut. They
+move to a topic of another name, so that no release takes them for the log. That name ends with a part of the topic's
+id, by which it is recognized.
 """
 
 import hashlib
@@ -21,6 +22,11 @@ _SHARED_CHARS = _MAX_STEM_CHARS - _HEX_CHARS - 1
 def displaced_id(origin_id: Uuid, election_epoch: int, attempt: int) -> Uuid:
     """Partitions that are truncated in the same leader epoch, as by the loss of a disk, share one displaced topic."""
     return hash_id(origin_id.raw + f"displaced {election_epoch} {attempt}".encode())
+
+
+def cut_id(origin_id: Uuid, cut_ms: int) -> Uuid:
+    """Return the id of the displaced topic for the records after the cut at which a promotion continues a topic."""
+    return hash_id(origin_id.raw + f"cut {cut_ms}".encode())
 
 
 def reused_ids(origin_id: Uuid, epoch: int) -> Iterator[Uuid]:

@@ -361,7 +361,8 @@ def observe_commands(installation, commands, address=None):
     """Run each command with --json. Return its exit code and key paths, by command line."""
     observed = {}
     for command in commands:
-        ended = installation.run_line(command, address)
+        has_all_topics = "--consistent" in command and installation.checkout is None  # as in the releases
+        ended = installation.run_line(f"{command} --no-live-only" if has_all_topics else command, address)
         documents = ended.out.splitlines() if command.split()[0] in ("cat", "dump") else [ended.out]
         keys = {path for document in documents for path in key_paths(json.loads(document))}
         observed[command] = {"exit": ended.code, "keys": sorted(keys)}

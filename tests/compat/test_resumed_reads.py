@@ -32,8 +32,11 @@ def test_replay_keeps_a_selected_topic_that_was_deleted_since(installation):
 @pytest.mark.parametrize("mode", ["live-only"])
 def test_restore_keeps_the_topics_of_its_cut(installation):
     restored = installation.ledger["restored"]
-    assert "--live-only" in installation.run_checked(RESTORE_LIVE.replace("--live-only", ""), code=4)["error"]
-    assert list_omitted(installation.run_checked(RESTORE_LIVE)) == ["early"]
+    assert (
+        "--live-only"
+        in installation.run_checked(RESTORE_LIVE.replace("--live-only", "--no-live-only"), code=4)["error"]
+    )
+    assert list_omitted(installation.run_checked(RESTORE_LIVE.replace("--consistent --live-only ", ""))) == ["early"]
     with running(installation.root / "progress" / "restored") as daemon:
         assert read_records(daemon.address, restored) == restored
 

@@ -83,7 +83,7 @@ def test_nodes_are_upgraded_one_at_a_time(tmp_path):
                 tierd.kill()
     (topic,) = archived.topics("t")
     assert (topic.replication_factor, topic.overrides["max.message.bytes"]) == (3, "5000000")
-    with daemon.running(tmp_path / "new", url, "--recover") as recovered:
+    with daemon.running(tmp_path / "new", url, "--recover", "--take-over") as recovered:
         assert traffic.committed_confluent(recovered.address, "t", "g") == 12
         closed = sent[: -RECORDS // 2]
         assert traffic.digest(traffic.consume_confluent(recovered.address, "t", 0, len(closed))) == traffic.digest(

@@ -94,7 +94,9 @@ def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_p
         until("all topics are listed", lambda: {r["topic"] for r in daemon.status()["partitions"]} >= set(archived))
         assert read_records(daemon.address, archived) == archived
     restored = tmp_path / "restored"
-    ended = installation.run("restore", "--remote", installation.url, "--to", restored, *installation.key_options)
+    ended = installation.run(
+        "restore", "--no-consistent", "--remote", installation.url, "--to", restored, *installation.key_options
+    )
     assert ended.code == 0, ended
     with running(restored) as daemon:
         assert read_records(daemon.address, archived) == archived
@@ -184,6 +186,9 @@ def test_mirror_is_promoted_without_local_state(release, expected, mode, tmp_pat
     shutil.rmtree(tmp_path / "data")
     shutil.rmtree(tmp_path / "state")
     with installation.mirror("127.0.0.1:1", "--promote", "--recover", "--take-over") as daemon:
-        assert read_records(daemon.address, archived) == archived
+        records = read_records(daemon.address, topics(daemon) - {"__consumer_offsets"})
+        for name in [name for name in records if ".displaced-" in name]:  # a stopped partition holds the cut back
+            records[name.partition(".displaced-")[0]] += records[name]
+        assert {name: records[name] for name in archived} == archived
         assert transactions.committed_offset(daemon.address, "plain", GROUP) == expected[mode]["group_offset"]
         assert_topic_setting(daemon)

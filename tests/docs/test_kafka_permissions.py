@@ -115,8 +115,8 @@ def test_documented_acls_suffice_to_archive_and_to_replay(cluster, tmp_path, cap
     target.delete("orders")
     broker.tool("AclCommand", "--remove", "--force", "--group", "*", "--resource-pattern-type", "literal")
     login = ["--bootstrap", cluster.sasl_address, "--client-config", str(cluster.grant("For a replay", "replay"))]
-    for step in (("--groups", "--acls"), ("--apply-settings", "all")):
-        done = tierd(capsys, "replay", "--all", "--consistent", *step, "--remote", bucket, *login)
+    for step in (("--acls",), ("--apply-settings", "all")):
+        done = tierd(capsys, "replay", "--all", *step, "--remote", bucket, *login)
         assert done.code == 0, done
     assert target.committed("billing", "orders") == {0: COMMITTED}
     assert target.settings("orders")["retention.ms"] == "604800000"

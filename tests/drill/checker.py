@@ -47,7 +47,7 @@ def check_recovery(disaster, target, home, class_path):
     expected = _compute_amounts([*recovered["payments"], *final_payments])
     faults = list(_find_connect_faults(recovered["lines"], final["lines"], disaster.home, home))
     for topic in result_topics:
-        faults += [f"{topic}: {fault}" for fault in _find_wrong_results(final[topic], expected, target.is_exact)]
+        faults += [f"{topic}: {fault}" for fault in _find_wrong_results(final[topic], expected)]
     if "Unsupported offset metadata" in running.read_log():
         faults.append("Streams cannot decode the metadata of its offsets, and has lost its stream time")
     assert not faults, "\n".join(faults)
@@ -113,7 +113,7 @@ def _compute_amounts(payments):
     return dict(amounts)
 
 
-def _find_wrong_results(results, expected, is_exact):
+def _find_wrong_results(results, expected):
     """An exact result has one update per payment, which raises it by that amount. Others must not end too low."""
     histories = defaultdict(lambda: [0])
     for record in results:
@@ -123,7 +123,7 @@ def _find_wrong_results(results, expected, is_exact):
         history = histories[key]
         amounts = expected.get(key, [])
         increments = [after - before for before, after in itertools.pairwise(history)]
-        is_right = sorted(increments) == sorted(amounts) if is_exact else history[-1] >= sum(amounts)
+        is_right = sorted(increments) == sorted(amounts)
         if not is_right:
             kind = key.split("/")[0]
             wrong[kind].append(

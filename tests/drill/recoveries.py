@@ -16,15 +16,13 @@ class Target:
     endpoint: Endpoint
     protocols: tuple
     """The group protocols that it supports."""
-    is_exact: bool = True
-    """If not, input may be processed again, but none may be skipped."""
 
 
 @contextmanager
 def restore(disaster, mode, home):
     with clusters.formatted(home / "kafka", 1, disaster.scenario.version) as (cluster, endpoint):
         locations = ("--remote", disaster.get_remote(mode), "--to", cluster.nodes[1].data)
-        _run_tierd(home, "restore", "--kafka", "--consistent", "--live-only", "--acls", *locations)
+        _run_tierd(home, "restore", "--kafka", "--acls", *locations)
         cluster.start()
         clusters.set_passwords(endpoint, clusters.USERS)
         assert clusters.list_acls(endpoint) == clusters.build_acls()
@@ -48,7 +46,7 @@ def replay(disaster, mode, home, check_finished=lambda endpoint: None):
 
 @contextmanager
 def restore_for_tierd(disaster, mode, home):
-    _run_tierd(home, "restore", "--consistent", "--remote", disaster.get_remote(mode), "--to", home / "data")
+    _run_tierd(home, "restore", "--remote", disaster.get_remote(mode), "--to", home / "data")
     with _serving(Daemon(home / "data")) as endpoint:
         yield Target(endpoint, ("classic",))
 
@@ -65,8 +63,9 @@ def promote_without_disk(disaster, mode, home):
 @contextmanager
 def _promoted(data, remote, *arguments):
     lost_source = f"127.0.0.1:{free_ports(1)[0]}"
-    with _serving(MirrorDaemon(data, remote, bootstrap=lost_source).promoted(*arguments)) as endpoint:
-        yield Target(endpoint, ("classic",), is_exact=False)
+    mirror = MirrorDaemon(data, remote, bootstrap=lost_source)
+    with _serving(mirror.promoted(*arguments, "--set=authorizer.enable=false")) as endpoint:
+        yield Target(endpoint, ("classic",))
 
 
 @contextmanager

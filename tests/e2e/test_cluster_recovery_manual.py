@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -16,6 +16,7 @@ import pytest
 from e2e.test_restore import config_of, consume_committed, position
 from kit.builders.kafka_access import ACLS, put_access
 from kit.builders.watch_archive import GROUP, WatchArchive
+from kit.harnesses.commit_history import Follower, OffsetsTopic
 from kit.harnesses.daemon_ops import until
 from kit.paths import REPOSITORY
 from kit.ports import free_ports
@@ -24,6 +25,8 @@ from kit.servers.kafka import START_S, Kafka
 from kit.servers.kafka_cluster import Cluster
 from kit.workloads.disaster_clients import new_producer, write
 from tierd.base.ids import Uuid
+from tierd.remote.metadata.node_reports import put_node, read_node
+from tierd.remote.store_factory import Bucket
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full, pytest.mark.timeout(900)]
 
@@ -106,6 +109,13 @@ def build_archive(folder: Path) -> str:
     archive.commit(now_ms + 2_000, orders=COMMITTED)
     archive.put_settings(archive.settings_of("orders", {"retention.ms": "604800000"}))
     archive.report(1, orders=now_ms + 10_000)
+    commits = OffsetsTopic(now_ms + 1_000)
+    follower = Follower(Bucket(archive.store, archive.keys, archive.url), commits, mode="watch")
+    commits.commit(GROUP, "orders", COMMITTED)
+    follower.flush()
+    commits.time_ms = now_ms + 10_000
+    report = replace(read_node(archive.store, archive.keys, 1), commit_history=follower.flush())
+    put_node(archive.store, archive.keys, report)
     put_access(archive)
     return archive.url
 

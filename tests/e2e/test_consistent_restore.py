@@ -1,4 +1,4 @@
-"""`restore --consistent` of a running Kafka's archive, checked against a ledger that the clients write."""
+"""A plain `restore` of a running Kafka's archive, checked against a ledger that the clients write."""
 
 import json
 import struct
@@ -152,7 +152,7 @@ class Cluster:
         """A dry run has the same cut, and does not take longer as the traffic goes on."""
         to = self.home / f"restored-{next(self.restores)}"
         words = ("--remote", self.bucket.url, *self.bucket.set_args, "--to", to, "--json", *map(str, arguments))
-        result = tierd(capsys, "restore", "--consistent", *words, *["--dry-run"] * dry_run)
+        result = tierd(capsys, "restore", *words, *["--dry-run"] * dry_run)
         assert result.code == 0, result
         document = json.loads(result.out)
         if document["groups"] is None or document["groups"]["reset_to_log_start"]:

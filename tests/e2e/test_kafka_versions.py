@@ -120,7 +120,7 @@ def assert_archive_is_complete(source, remote_bucket, home, *, closed_only=False
         served = read_all(archive.address)
     for level, records in source.records.items():
         assert served[level] == (without_active(records) if closed_only else records), level
-    cluster_workload.run_command(remote_bucket, "restore", "--to", str(home / "restored"))
+    cluster_workload.run_command(remote_bucket, "restore", "--no-consistent", "--to", str(home / "restored"))
     for partition in range(PARTITIONS):
         assert (home / "restored" / f"{TOPIC}-{partition}").is_dir()
         assert read_log(home / "restored", partition) == read_log(source.data, partition, closed_only=closed_only)

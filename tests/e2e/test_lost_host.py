@@ -129,11 +129,10 @@ def test_new_host_continues_from_the_end_of_the_archive(
         destroy_host(first)
 
         if remote_bucket.folder is not None:
-            assert "run `tierd serve --recover " in daemon_ops.expect_startup_refused(second)
             backdate_owner(remote_bucket.folder)
             second.extra = host(tmp_path, "", remote_bucket, "--recover").extra
-        else:
-            second.extra = host(tmp_path, "", remote_bucket, "--recover", "--take-over").extra
+            assert "run `tierd serve --recover --take-over " in daemon_ops.expect_startup_refused(second)
+        second.extra = host(tmp_path, "", remote_bucket, "--recover", "--take-over").extra
         second.start()
         log_text = second.log.read_text()
         assert "restored consumer group offsets from the bucket groups=2 offsets=2" in log_text
@@ -165,7 +164,7 @@ def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
     remote_bucket = bucket.in_folder(tmp_path / "bucket")
     closed = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
     first = host(tmp_path, "first", remote_bucket, *closed)
-    second = host(tmp_path, "second", remote_bucket, "--recover")
+    second = host(tmp_path, "second", remote_bucket, "--recover", "--take-over")
     rule = AclBinding(
         ResourceType.TOPIC,
         "t",
@@ -185,10 +184,8 @@ def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
         admin.create_acls([rule])[rule].result(60)
         daemon_ops.until("the access file", lambda: _acl_count(remote_bucket) == 1)
         destroy_host(first)
-        assert remote_bucket.folder is not None
-        backdate_owner(remote_bucket.folder)
         assert "authorizer.enable=true" in daemon_ops.expect_startup_refused(second)
-        second.extra = host(tmp_path, "", remote_bucket, "--recover", *closed).extra
+        second.extra = host(tmp_path, "", remote_bucket, "--recover", "--take-over", *closed).extra
         second.start()
         admin = AdminClient({"bootstrap.servers": second.address})
         assert admin.describe_acls(everything).result(60) == [rule]

@@ -34,7 +34,7 @@ def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
             assert watcher.stop() == 0
     with pytest.raises(StartupFailed, match="--recover"):
         running(tmp_path / "own", bucket).__enter__()
-    with running(tmp_path / "own", bucket, "--recover") as daemon:
+    with running(tmp_path / "own", bucket, "--recover", "--take-over") as daemon:
         with KafkaConnection(daemon.address) as client:
             assert client.list_offsets(TOPIC, LATEST).offset == end
         more = list(traffic.stream(TOPIC, end, end + 100, 1000))

@@ -319,7 +319,7 @@ def test_archive_verifies(loss):
 
 def test_groups_resume_after_a_consistent_restore(loss, tmp_path):
     with kafka.formatted(tmp_path / "restored") as broker:
-        words = "restore", "--to", str(broker.data), "--kafka", "--consistent", "--json"
+        words = "restore", "--to", str(broker.data), "--kafka", "--json"
         summary = json.loads(cluster_workload.run_command(loss.bucket, *words))
         assert summary["consistent"]["guaranteed"], summary["consistent"]
         check_records(broker.start().address, loss)

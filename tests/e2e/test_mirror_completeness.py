@@ -292,9 +292,9 @@ def test_records_that_their_application_purged_during_a_restart_are_no_loss(tmp_
     assert cluster.committed("app", "latest") == {0: 5}
     without_groups = [word for word in replay if word != "--groups"]
     assert run(*without_groups, "latest", "--consistent")["records"] == 0
-    everything = run(*without_groups, "everything")
+    everything = run(*without_groups, "everything", "--no-consistent")
     assert (everything["records"], everything["missing"]) == (20, [])
-    (needed,) = run(*replay, "earlier", "--until", purged_ms, code=1)["missing"]
+    (needed,) = run(*replay, "earlier", "--no-consistent", "--until", purged_ms, code=1)["missing"]
     assert (needed["start"], needed["stop"], needed["is_accepted"]) == (10, 20, False)
 
 

@@ -84,7 +84,7 @@ def test_archive_has_the_batches_groups_and_histories_of_the_source(version, buc
         assert read_all(archive.address) == records
         assert read_to_end(archive.address, f"recreated.{first_id}") == first
         assert read_to_end(archive.address, "recreated") == second
-    cluster_workload.run_command(bucket, "restore", "--to", str(tmp_path / "restored"))
+    cluster_workload.run_command(bucket, "restore", "--no-consistent", "--to", str(tmp_path / "restored"))
     for partition in range(PARTITIONS):
         restored, source = (read_log(directory, partition) for directory in (tmp_path / "restored", broker.data))
         assert split_without_epochs(restored) == split_without_epochs(source)

@@ -95,7 +95,7 @@ def test_promotion_continues_without_the_source(tmp_path, start, source, mirror,
     second.produce("t", b"open")
     second.flush(transactions.WAIT_S)
     first.commit_transaction(transactions.WAIT_S)  # its marker is behind the last stable offset
-    traffic.group_confluent(source.address, "t", "app", 1)  # the promotion aborts what may be its output
+    traffic.group_confluent(source.address, "t", "app", 1)  # after the cut, which the open transaction holds back
     send_request(mirror.control, "copy", wait=True, roll=True)
     assert mirror.partition("t")["log_end"] == 4
     source.kill()
@@ -113,8 +113,10 @@ def test_promotion_continues_without_the_source(tmp_path, start, source, mirror,
     promoted = start(mirror.promoted(*transactions.SMALL))
     assert traffic.committed_confluent(promoted.address, "t", "app") == 1
     transactions.write(transactions.producer(promoted.address, "second"), "t", [b"after"], commit=True)
-    daemon_ops.until("all is stable", lambda: promoted.partition("t")["last_stable"] == 7)
-    assert transactions.read(promoted.address, "t") == [(0, 0, b"one"), (0, 1, b"two"), (0, 5, b"after")]
+    daemon_ops.until("all is stable", lambda: promoted.partition("t")["last_stable"] == 5)
+    assert transactions.read(promoted.address, "t") == [(0, 0, b"one"), (0, 1, b"two"), (0, 3, b"after")]
+    (displaced,) = (name for name in daemon_ops.topics(promoted) if name.startswith("t.displaced-"))
+    assert "undecided" in tierd(capsys, "cat", displaced, "--isolation=read_uncommitted", "--remote", mirror.remote).out
     overrides = {
         name: send_request(promoted.control, "describe topic", name=name, kafka=False).result["overrides"]
         for name in ("t", "table")

@@ -111,3 +111,15 @@ def test_encryption_ends_only_explicitly(capsys, home):
         produce(daemon)
         assert daemon.status()["problems"] == []
     assert list_holders(home / "bucket")
+
+
+def test_encrypted_write_ahead_log_does_not_continue_in_plain_text(capsys, home):
+    remote, wal = f"file:{home}/bucket", "--set=remote.wal.interval.ms=100ms"
+    with running(home / "data", remote, add_keys(capsys, home, "key"), wal) as daemon:
+        produce(daemon, upload=False)
+        assert daemon.stop() == 0
+    refusal = "encrypted with 'key', but new data would be uploaded in plain text"
+    with pytest.raises(StartupFailed, match=refusal), running(home / "data", remote, wal):
+        pass
+    with running(home / "data", remote, wal, "--set=remote.encryption.key.active=none") as daemon:
+        assert daemon.stop() == 0

@@ -1,4 +1,4 @@
-"""`serve --recover` on a watch mode bucket lets no group skip input whose output is missing or aborted."""
+"""`serve --recover` without a cut lets no group skip input whose output is missing or aborted."""
 
 import time
 
@@ -26,9 +26,9 @@ def test_group_repeats_the_input_of_an_aborted_transaction(tmp_path, capsys):
     put_access(archive)
     for done in (1, 2, 3):
         archive.commit(now_ms + done, ends={"payments": 3, "sums": done}, payments=done)
-    with running(tmp_path / "data", archive.url, "--recover") as daemon:
+    with running(tmp_path / "data", archive.url, "--recover", "--take-over") as daemon:
         assert position(daemon.address, GROUP, "payments") == {"payments": 1}
         admin = AdminClient({"bootstrap.servers": daemon.address})
         admin.create_topics([NewTopic("replicated", 1, 3)])["replicated"].result(60)
         status = tierd(capsys, "status", "--data", tmp_path / "data", "--json").out
-    assert all(text in status for text in ("aborted in sums-0", "restore --consistent", "not applied: 3 ACLs"))
+    assert all(text in status for text in ("aborted in sums-0", "results are not exact", "not applied: 3 ACLs"))

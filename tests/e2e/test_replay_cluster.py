@@ -255,7 +255,7 @@ def recovery(loss, tmp_path_factory):
     with running_with_sasl(home) as (cluster, bootstrap), pytest.MonkeyPatch.context() as patch:
         for name, value in loss.bucket.env.items():
             patch.setenv(name, value)
-        words = ["replay", "--all", "--groups", "--consistent", "--remote", loss.bucket.url, *loss.bucket.set_args]
+        words = ["replay", "--all", "--remote", loss.bucket.url, *loss.bucket.set_args]
         words += ["--bootstrap", bootstrap, "--client-config", str(home / "client.properties"), "--timeout", "90s"]
         target, parts, offsets_after_kills = Target(cluster.bootstrap), parts_of(*TOPICS), []
         for point, count in KILLS:

@@ -43,12 +43,13 @@ class Cluster:
 
     def replay(self, *words):
         places = ("--remote", self.archive.url, "--bootstrap", self.target.address)
-        return tierd(self.capsys, "replay", "--all", "--groups", *places, *words)
+        return tierd(self.capsys, "replay", "--all", *places, *words)
 
     def limits(self, *words):
         result = self.replay("--consistent", "--json", *words)
-        assert result.code == 0, result
-        return json.loads(result.out)["consistent"]["limits"]
+        cut = json.loads(result.out)["consistent"]
+        assert (result.code, len(cut["inexact_groups"])) == (1, 1), "there is no commit history"
+        return cut["limits"]
 
     def times(self, number, *, unread=False):
         """Return the timestamps of the committed records in the target, or of those that the group has not read."""
@@ -70,7 +71,7 @@ def test_last_run_completes_a_standby(capsys, tmp_path, target):
     assert cluster.times(0, unread=True) == [20_001, 20_002, 30_002]
 
     cluster.advance()
-    for words in (["--consistent"], []):
+    for words in ([], ["--no-consistent"]):
         result = cluster.replay(*words)
         assert (result.code, "left out the transaction at offset 8" in result.err) == (4, True), result
     assert cluster.times(1) == [10_001, 20_001]
@@ -79,9 +80,9 @@ def test_last_run_completes_a_standby(capsys, tmp_path, target):
 def test_run_is_resumed_in_a_grown_archive_with_the_time_that_it_printed(capsys, tmp_path, target):
     cluster = Cluster(capsys, tmp_path, target, "grown")
     cluster.advance()
-    words = re.search(r"resume it with (--until \d+)", cluster.replay("--consistent").err)[1].split()
+    words = re.search(r"resume it with (--until \d+)", cluster.replay().err)[1].split()
     cluster.advance()
-    assert "the --until that it printed" in cluster.replay("--consistent").err
+    assert "the --until that it printed" in cluster.replay().err
     assert (cluster.limits(*words), cluster.times(0), cluster.times(1)) == ([], [10_002], [])
 
 
@@ -89,11 +90,31 @@ def test_target_that_is_past_the_cut_is_not_consistent(capsys, tmp_path, target)
     cluster = Cluster(capsys, tmp_path, target, "past")
     cluster.advance()
     cluster.advance()
-    assert cluster.replay().code == 0
+    assert cluster.replay("--no-consistent").code == 0
     result = cluster.replay("--consistent", "--until", str(START_MS + 15_000))
     assert "an earlier run has replayed records after the cut in past-audit-0, past-out-0" in result.out
     assert "or in none" not in result.out
     assert (cluster.limits(), cluster.times(0)) == ([], [10_001, 10_002, 20_002])
+
+
+def test_plain_replay_ends_at_the_cut_and_sets_the_groups(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "plain")
+    cluster.advance()
+    assert cluster.replay("--dry-run").code == 1
+    result = cluster.replay()
+    assert (result.code, f"group {GROUP} is not exact" in result.out, "or in none" in result.out) == (1, True, True)
+    assert cluster.times(0, unread=True) == [10_002]
+    assert cluster.replay("--no-groups").code == 0
+
+
+def test_replay_that_was_begun_without_a_cut_continues_without_one(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "begun")
+    cluster.advance()
+    cluster.advance()
+    assert cluster.replay("--no-consistent").code == 0
+    cluster.advance()
+    result = cluster.replay("--json")
+    assert (result.code, json.loads(result.out)["consistent"], "begun without a cut" in result.err) == (0, None, True)
 
 
 def test_target_that_has_lost_its_last_checkpoint_is_not_consistent(capsys, tmp_path, target):

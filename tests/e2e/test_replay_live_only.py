@@ -16,7 +16,8 @@ pytestmark = pytest.mark.e2e
 
 AUTHORIZER = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
 ACLS = {topic_acl("*"), topic_acl("staging", "eve", allows=False), topic_acl("temporary")}
-MANUAL = ("--all", "--consistent", "--live-only", "--groups", "--acls")
+MANUAL = ("--all", "--acls", "--no-groups")
+"""The archive has no commit history, so its group would be inexact."""
 
 
 @pytest.fixture
@@ -55,7 +56,7 @@ def list_acls(target):
 
 
 def test_topics_of_the_cut_are_recovered_and_the_others_named(replay, archive, target, capsys):
-    assert "--live-only" in replay("--all", "--consistent", "--acls", code=4).err
+    assert "--live-only" in replay("--all", "--no-live-only", "--acls", code=4).err
     done = replay(*MANUAL)
     assert list_topics(target) == {"orders", "staging", "late", "reused"}
     assert [len(target.read(name)[0]) for name in ("staging", "reused")] == [1, 2]
@@ -76,13 +77,18 @@ def test_topics_of_the_cut_are_recovered_and_the_others_named(replay, archive, t
 
 
 def test_resumed_run_keeps_a_topic_that_kafka_has_deleted_since(replay, archive, target):
-    replay("orders", "late", "--consistent", "--live-only")
+    replay("orders", "lat*")
     archive.report(1, **dict.fromkeys(("orders", "staging", "reused"), CUT_MS + 20_000))
-    result = json.loads(replay("orders", "late", "--consistent", "--live-only", "--json").out)
+    result = json.loads(replay("orders", "lat*", "--json").out)
     assert [row["topic"] for row in result["topics"]] == ["late", "orders"]
     target.delete("late")
-    result = json.loads(replay("orders", "late", "--consistent", "--live-only", "--json").out)
+    result = json.loads(replay("orders", "lat*", "--json").out)
     assert [row["topic"] for row in result["topics"]] == ["orders"]
+
+
+def test_deleted_topic_comes_back_if_it_is_named(replay, target):
+    replay("temporary")
+    assert (list_topics(target), bool(target.read("temporary")[0])) == ({"temporary"}, True)
 
 
 def test_all_refusals_come_at_once(replay, archive, target):

@@ -291,7 +291,7 @@ def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay
         ("a b --to-topic c", "--to-topic names the target of one topic"),
         ("a --topic-prefix a/", "--topic-prefix must be"),
         ("a b --group absent", "no offsets of group absent"),
-        ("a --standby", "--standby requires --consistent"),
+        ("a --standby --no-consistent", "--standby and --no-consistent cannot be combined"),
         ("a --restart --append", "cannot be combined"),
     ],
 )

@@ -88,7 +88,8 @@ def life_cycle(tmp_path, capsys, monkeypatch):
                 assert (tmp_path / "restored" / "kept-0" / file).read_bytes() == content
 
             proxy.provider = Backdated(provider)
-            with daemon_on(tmp_path / "second", direct.via_proxy(proxy.endpoint), "--recover", *flags) as daemon:
+            recovery = "--recover", "--take-over"
+            with daemon_on(tmp_path / "second", direct.via_proxy(proxy.endpoint), *recovery, *flags) as daemon:
                 sweep(daemon.start(), direct, capsys)
                 daemon_ops.read_back(daemon, "kept", sent)
                 assert daemon.stop() == 0

@@ -212,10 +212,10 @@ def test_bucket_is_intact(run_tierd: Callable[..., dict]) -> None:
     run_tierd("verify", "--deep")
 
 
-def test_plain_restore_reaches_each_recovery_point(
+def test_restore_without_a_cut_reaches_each_recovery_point(
     loss: Loss, run_tierd, new_kafka, report_figure, tmp_path, capsys
 ) -> None:
-    summary = run_tierd("restore", "--to", new_kafka.data, "--kafka")
+    summary = run_tierd("restore", "--no-consistent", "--to", new_kafka.data, "--kafka")
     restored = resume(new_kafka, loss, summary)
     for part, time_ms in loss.recovery_points.items():
         assert time_ms > loss.marker_ms
@@ -227,8 +227,8 @@ def test_plain_restore_reaches_each_recovery_point(
     check_can_be_archived(new_kafka, tmp_path, capsys)
 
 
-def test_consistent_restore_splits_no_transaction(loss: Loss, run_tierd, new_kafka, report_figure) -> None:
-    summary = run_tierd("restore", "--to", new_kafka.data, "--kafka", "--consistent")
+def test_plain_restore_splits_no_transaction(loss: Loss, run_tierd, new_kafka, report_figure) -> None:
+    summary = run_tierd("restore", "--to", new_kafka.data, "--kafka")
     restored = resume(new_kafka, loss, summary)
     cut = summary["consistent"]
     assert (cut["time_ms"], cut["limits"]) == (min(loss.recovery_points.values()), [])

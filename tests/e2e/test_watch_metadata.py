@@ -115,7 +115,7 @@ def test_offsets_and_settings_are_recovered(kafka: Kafka, archived: ArchivedMeta
     assert archived.topics("a-state")[0].overrides == {"cleanup.policy": "compact"}
     assert (archived.topics("other"), archived.topics("a-orders")[0].replication_factor) == ([], 1)
 
-    with daemon.running(tmp_path / "new", f"file:{tmp_path / 'bucket'}", "--recover") as recovered:
+    with daemon.running(tmp_path / "new", f"file:{tmp_path / 'bucket'}", "--recover", "--take-over") as recovered:
         groups = ("classic", "consumer", "simple", "ahead")
         offsets = [traffic.committed_confluent(recovered.address, "a-orders", group) for group in groups]
         assert offsets == [7, 8, 10, recovered.partition("a-orders")["log_end"]]

@@ -7,6 +7,8 @@ from simulation.source_client import Network, connect_source
 
 
 class Scenario(scenario.Scenario):
+    is_mirror = True
+
     def __init__(self, rng, root):
         super().__init__(rng, root)
         settings = {

@@ -501,7 +501,7 @@ def mirror_loses_records_of_a_deleted_topic(rng, root):
 
 def mirror_loses_records_before_its_promotion(rng, root):
     case = _lose_a_partition_directory(rng, root)
-    case.mirror.start("--promote")
+    case.mirror.start("--promote", "--no-consistent")
     assert case.mirror.wait_until_ready(), case.mirror.daemon.err
     assert _list_gaps(case.mirror) == [("t", 2, 4)]
 

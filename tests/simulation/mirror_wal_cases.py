@@ -79,7 +79,7 @@ def mirror_wal_is_copied_with_a_head_from_before_a_gap(rng, root):
     copy = case.bucket.snapshot()
     for info in earlier.store.list("tierd/partitions/"):
         copy.store._objects[info.key] = earlier.store._objects[info.key]
-    code, report = readers.run_restore(copy, "--consistent", "--topic", "t")
+    code, report = readers.run_restore(copy, "--topic", "t")
     absent = [(item["start"], item["stop"]) for item in report["consistent"]["absent"]]
     assert (code, absent, report["partitions"][0]["log_end"]) == (0, [(2, 4)], 2), report["consistent"]
 

@@ -1,4 +1,7 @@
-"""Promotes a mirror whose source is lost, and writes to it. The scenario then compares all readers with the ledger."""
+"""Promotes a mirror whose source is lost, and writes to it. The scenario then compares all readers with the ledger.
+
+The ledger has one record for each offset, so this promotion keeps them all. `applications/promotion.py` has the cut.
+"""
 
 from simulation import kafka_client
 from simulation.kafka.formats import Batch, Record
@@ -61,7 +64,7 @@ class Promotion:
             node.start()
             if node.wait_until_ready() or node.daemon.exit_code != _EXIT_REFUSED:
                 raise Violation(f"6: own mode does not refuse a mirror's directory: {node.daemon.err}")
-        flags = ["--promote", *(["--recover", "--take-over"] if self._loses_disk else [])]
+        flags = ["--promote", "--no-consistent", *(["--recover", "--take-over"] if self._loses_disk else [])]
         if not self._loses_disk and rng.random() < 0.4:
             node.start(*flags)
             node.wait_until_ready(rng.uniform(0, 0.6))

@@ -1,15 +1,20 @@
 """Scripted promotions of a mirror that lacks some output of a group. The group reads `other` and writes `t`."""
 
+import json
 from functools import partial
 from unittest.mock import patch
 
-from simulation import kafka_client
+from simulation import kafka_client, readers
 from simulation.group_commits import GroupCommits
 from simulation.kafka.cluster import Transaction
+from simulation.kafka.formats import Batch, Record
 from simulation.kernel import kernel
 from simulation.mirror_cases import Case
-from tierd.base.errors import RemoteUnavailable
+from simulation.reports import copy_everything
+from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.daemon import registry_state
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.tools.restore.in_place import procedure, truncation
 
 _GROUP = GroupCommits.GROUPS[0]
 
@@ -26,6 +31,12 @@ class _Application(Case):
         self.produce("a")
         self.partition = self._output
 
+    def hold_back(self):
+        self.partition = self._input
+        self.produce("h", Transaction(102, 0))
+        self.partition = self._output
+        kernel.sleep(5)
+
     def commit(self):
         """Commit all input, and wait for its snapshot."""
         self._commits.commit_in_kafka(self._input, _GROUP)
@@ -40,7 +51,7 @@ class _Application(Case):
         assert kafka_client.committed_offset(self.mirror, _GROUP, "other", 0) == offset
         warnings = "\n".join(self.mirror.observe()["warnings"])
         assert ("missing or aborted in t-0" in warnings) == is_rewound, warnings
-        assert "restore --consistent" in warnings
+        assert "results are not exact" in warnings
 
 
 def _process_first_of_two(rng, root):
@@ -58,7 +69,8 @@ def _promote_before_an_upload(rng, root, *, loses_disk):
     case.produce("b")
     case.commit()
     case.mirror.wipe() if loses_disk else case.mirror.crash()
-    assert case.promote(*(["--recover", "--take-over"] if loses_disk else [])), case.mirror.daemon.err
+    flags = ["--recover", "--take-over"] if loses_disk else []
+    assert case.promote("--no-consistent", *flags), case.mirror.daemon.err
     case.require_offset(1 if loses_disk else 2, is_rewound=loses_disk)
 
 
@@ -71,8 +83,8 @@ def promotion_is_repeated_after_aborting_output(rng, root):
     case.commit()
     case.mirror.crash()
     with patch.object(registry_state, "complete_promotion", side_effect=RemoteUnavailable("interrupted")):
-        assert not case.promote()
-    assert case.promote(), case.mirror.daemon.err
+        assert not case.promote("--no-consistent")
+    assert case.promote("--no-consistent"), case.mirror.daemon.err
     case.require_offset(1, is_rewound=True)
 
 
@@ -92,7 +104,7 @@ def promotion_from_the_bucket_follows_a_truncation(rng, root):
     case.commit()
     kernel.sleep(60)
     case.mirror.wipe()
-    assert case.promote("--recover", "--take-over"), case.mirror.daemon.err
+    assert case.promote("--no-consistent", "--recover", "--take-over"), case.mirror.daemon.err
     case.require_offset(1, is_rewound=True)
 
 
@@ -109,11 +121,118 @@ def promotion_lacks_a_new_partition(rng, root):
     assert _count_partitions(case.mirror) == 2
 
 
+def _read_keys(case, topic):
+    rows = readers.command("reader/cat", "cat", topic, "--remote", case.bucket.url, "--json").out.splitlines()
+    return [(row["offset"], row["key"]) for row in map(json.loads, rows)]
+
+
+def _require_cut(case, displaced_offsets):
+    """The group has read one record, whose output is the only one left in `t`."""
+    status = case.mirror.command("status")[1]
+    ends = {row["topic"]: row["log_end"] for row in status["partitions"] if not row["topic"].startswith("__")}
+    (displaced,) = (name for name in ends if name.startswith("t.displaced-"))
+    assert (ends["t"], status["problems"], status["set_aside"]) == (1, [], 0), status
+    assert kafka_client.committed_offset(case.mirror, _GROUP, "other", 0) == 1
+    assert [offset for offset, _ in _read_keys(case, displaced)] == displaced_offsets
+    notes = "\n".join(status["warnings"])
+    assert [word for word in ("cut at ", displaced, "outdated", "behind") if word in notes] == ["cut at ", displaced]
+    record = Record(0, kernel.now_ms, b"new", b"new")
+    batch = Batch(base=0, stop=1, leader_epoch=0, records=(record,), max_timestamp_ms=kernel.now_ms)
+    assert kafka_client.produce(case.mirror, "t", 0, batch, None) == 1
+    assert copy_everything(case.mirror, "60s")[0] == 0, case.mirror.last_output
+    case.mirror.start()
+    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+    assert [key for _, key in _read_keys(case, "t")][1:] == ["new"]
+    assert readers.verify(case.bucket)["verdict"] == "OK"
+
+
+def _fetch_after_the_cut(rng, root):
+    """A hanging transaction in `other` holds the cut back. Two later records are uploaded, and one is only local."""
+    case = _Application(rng, root)
+    case.receive()
+    case.produce("a")
+    case.commit()
+    case.copy(case.mirror)
+    case.hold_back()
+    case.produce("bc")
+    case.wait_for_mirror()
+    case.mirror.command("copy", "--wait", "--roll", "--timeout", "5s")
+    case.mirror.command("pause")
+    case.produce("d")
+    case.wait_for_mirror()
+    case.mirror.crash()
+    return case
+
+
+def promotion_keeps_the_records_after_the_cut(rng, root):
+    case = _fetch_after_the_cut(rng, root)
+    assert case.promote(), case.mirror.daemon.err
+    case.mirror.command("resume")
+    _require_cut(case, [1, 2, 3])
+
+
+def promotion_is_interrupted_at_each_step_of_the_cut(rng, root):
+    """Once the cut is recorded, even `--no-consistent` completes it."""
+    case = _fetch_after_the_cut(rng, root)
+    steps = [
+        (procedure, "build_record"),
+        (procedure, "truncate_logs"),
+        (truncation, "_delete_kept_segments"),
+        (LogDirectory, "remove"),
+        (procedure, "read_wal_tail"),
+    ]
+    for owner, name in steps:
+        with patch.object(owner, name, side_effect=StartRefused("interrupted")):
+            assert not case.promote(), name
+    assert case.promote("--no-consistent"), case.mirror.daemon.err
+    case.mirror.command("resume")
+    _require_cut(case, [1, 2, 3])
+
+
+def promotion_continues_a_topic_that_was_created_again_after_the_cut(rng, root):
+    """The earlier topic stays in the bucket. The record of the new one is only local."""
+    case = _Application(rng, root)
+    case.produce("a")
+    case.copy(case.mirror)
+    case.hold_back()
+    case.cluster.delete_topic(case.partition.topic)
+    (case.partition,) = case.cluster.create_topic("t", 1).partitions
+    kernel.sleep(60)
+    case.mirror.command("pause")
+    case.produce("b")
+    case.wait_for_mirror()
+    case.mirror.crash()
+    assert case.promote(), case.mirror.daemon.err
+    ends = {row["topic"]: row["log_end"] for row in case.mirror.command("status")[1]["partitions"]}
+    (displaced,) = (name for name in ends if name.startswith("t.displaced-"))
+    assert (ends["t"], _read_keys(case, displaced)) == (0, [(0, "b")])
+
+
+def promotion_without_a_cut_is_refused_before_the_fence(rng, root):
+    case = Case(rng, root, settings={"remote.wal.interval.ms": 0})
+    case.produce("a")
+    case.copy(case.mirror)
+    case.mirror.stop()
+    case.bucket.store.delete([info.key for info in case.bucket.store.list("tierd/nodes/")])
+    keys = case.bucket.keys()
+    case.mirror.start("--promote")
+    assert not case.mirror.wait_until_ready()
+    assert ("--no-consistent" in case.mirror.daemon.err, case.bucket.keys()) == (True, keys), case.mirror.daemon.err
+    case.mirror.start("--promote", "--no-consistent")
+    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+
+
 def _count_partitions(node):
     return sum(row["topic"] == "t" for row in node.observe()["partitions"])
 
 
 CASES = {
+    "promotion_continues_a_topic_that_was_created_again_after_the_cut": (
+        promotion_continues_a_topic_that_was_created_again_after_the_cut
+    ),
+    "promotion_keeps_the_records_after_the_cut": promotion_keeps_the_records_after_the_cut,
+    "promotion_is_interrupted_at_each_step_of_the_cut": promotion_is_interrupted_at_each_step_of_the_cut,
+    "promotion_without_a_cut_is_refused_before_the_fence": promotion_without_a_cut_is_refused_before_the_fence,
     "promotion_from_the_bucket_follows_a_truncation": promotion_from_the_bucket_follows_a_truncation,
     "promotion_lacks_a_new_partition": promotion_lacks_a_new_partition,
     "promotion_has_all_output": partial(_promote_before_an_upload, loses_disk=False),

@@ -108,7 +108,7 @@ class Application:
         assert self.copy() == _EXIT_PINNED
         assert self.list_problems() == [[[4, 8]], [[4, 8]]], self.list_problems()
         assert readers.verify(self.case.bucket)["verdict"] == "FAILURE"
-        code, row = self.restore()
+        code, row = self.restore("--no-consistent")
         assert (code, [(lost["start"], lost["stop"]) for lost in row["lost"]]) == (1, [(4, 8)]), row
 
 
@@ -129,7 +129,7 @@ def purge_follows_a_snapshot_of_unfetched_records(rng, root):
     app = _PolledApplication(rng, root, "mirror")
     app.start()
     assert app.copy() == 0, app.node.last_output
-    code, row = app.restore("--until", app.purged_ms, "--consistent")
+    code, row = app.restore("--until", app.purged_ms)
     assert (code, row["log_end"], row["lost"]) == (0, 4, []), row
 
 
@@ -145,12 +145,12 @@ def purge_is_no_loss(rng, root, mode, *, has_transaction=False):
     app.node.stop()
     app.start()
     app.require_no_alarm()
-    for flags, start in ((), 8), (("--consistent",), 8), (("--include-deleted",), 0):
+    for flags, start in ((), 8), (("--no-consistent",), 8), (("--no-consistent", "--include-deleted"), 0):
         code, row = app.restore(*flags)
         assert (code, row["log_start"], row["log_end"], row["lost"]) == (0, start, 12, []), row
-    code, row = app.restore("--until", app.purged_ms)
+    code, row = app.restore("--no-consistent", "--until", app.purged_ms)
     assert (code, [lost["accepted"] for lost in row["lost"]]) == (1, [False]), row
-    code, row = app.restore("--until", app.purged_ms, "--consistent")
+    code, row = app.restore("--until", app.purged_ms)
     assert (code, row["log_start"], row["lost"]) == (0, 2, []), row
     assert row["log_end"] <= 4, row
     assert app.find_cut_ms("--until", app.purged_ms) >= outage_cut_ms, "a standby would be past the cut"
@@ -174,7 +174,7 @@ def purge_awaits_offsets(rng, root, mode, *, do_arrive):
     assert app.node.command("copy", "--wait", "--timeout", "5s")[0] != 0
     app.require_no_alarm()
     app.node.crash()
-    code, row = app.restore("--consistent")
+    code, row = app.restore()
     assert (code, row["log_end"], row["lost"]) == (0, 4, []), row
     app.start()
     kernel.sleep(30 if do_arrive else 150)

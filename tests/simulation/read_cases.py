@@ -59,7 +59,7 @@ def restore_ends_at_a_marker_from_a_fast_clock(rng, root):
         transaction.end(commit=True)
         kernel.sleep(1)
         assert node.copy()[0] == 0
-    _, report = readers.run_restore(case.bucket, "--until", kernel.now_ms)
+    _, report = readers.run_restore(case.bucket, "--no-consistent", "--until", kernel.now_ms)
     ends = {row["topic"]: row["log_end"] for row in report["partitions"]}
     assert len({entry.offset < ends[entry.topic] for entry in transaction.entries}) == 1, ends
 

@@ -174,7 +174,7 @@ def restore(bucket, topic_of=lambda name, topic_id: name):
     """
     reading, target = Reading("restore", ends={}), bucket.root / f"restored-{next(kernel.ids):08d}"
     where = "--to", target / "data", "--zookeeper-broker", 1  # for Kafka, the restore aborts open transactions itself
-    process = command("reader/restore", "restore", "--remote", bucket.url, *where, "--json")
+    process = command("reader/restore", "restore", "--no-consistent", "--remote", bucket.url, *where, "--json")
     report = json.loads(process.out or "{}")
     rows = report.get("partitions", ())
     names = {row["topic"]: topic_of(row["topic"], row["source_id"]) for row in rows}
@@ -216,7 +216,7 @@ def run_restore(bucket, *flags):
 
 def find_cut_ms(bucket, *flags):
     """Return the time that a consistent restore chooses."""
-    return run_restore(bucket, "--consistent", *flags)[1]["consistent"]["time_ms"]
+    return run_restore(bucket, "--no-live-only", *flags)[1]["consistent"]["time_ms"]
 
 
 def read_committed(directory):

@@ -181,7 +181,7 @@ class Scenario(ClusterHosts):
     def _check_recovery(self):
         target = self.root / "restored"
         where = "--remote", self.bucket.snapshot().url, "--to", target, "--zookeeper-broker", 1
-        process = command("reader/restore", "restore", "--consistent", "--live-only", *where, "--json")
+        process = command("reader/restore", "restore", *where, "--json")
         if process.exit_code != 0:
             raise Violation(f"29: the documented restore exits with {process.exit_code}: {process.err}")
         cut_ms = json.loads(process.out)["consistent"]["end_ms"]

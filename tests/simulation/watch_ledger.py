@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from functools import cache
 
+from simulation.bucket import decompress_log
 from simulation.head_pages import list_entries
 from simulation.kafka.cluster import Removal
 from simulation.kafka.formats import decode_batches
@@ -405,5 +406,6 @@ class WatchLedger(ClusterLedger):
 
 def read_values(raw):
     """Return the offset and value of each data record of a log, except tombstones."""
-    records = (record for batch in decode_batches(raw) if not batch.is_control for record in batch.records)
+    batches = decode_batches(decompress_log(raw))
+    records = (record for batch in batches if not batch.is_control for record in batch.records)
     return [(record.offset, record.value) for record in records if record.value is not None]

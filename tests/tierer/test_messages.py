@@ -19,6 +19,7 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRef
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.encryption import Encryption
 from tierd.config.model import S3, RemoteSettings
+from tierd.config.safety import Protection
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_settings import TopicSettings
@@ -78,7 +79,6 @@ from tierd.tiering.model.options import (
     LastCut,
     OpenReport,
     OpenRequest,
-    OtherOwnerPolicy,
     Role,
     RunIdentity,
     TiererOptions,
@@ -177,7 +177,7 @@ def samples() -> list[tuple[Any, ...]]:
         local_epoch=-1,
         identity=identity,
         role=Role.PROMOTION,
-        other_owner=OtherOwnerPolicy.TAKE_OVER_IF_IDLE,
+        may_take_over=True,
         claimed=CLAIM,
     )
     report = OpenReport(
@@ -286,6 +286,7 @@ def samples() -> list[tuple[Any, ...]]:
             m.ChooseResumePoint((ContinuedLog(part=PART, start=0, end=5, intact_end=3),)),
             ResumePoint(offsets=b"x", notes=("n",)),
         ),
+        (m.ReadProtection(includes_owner=True), Protection(source_has_acls=True)),
         (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1}, {2: "not JSON"})),
         (m.GetExcludedTopics(), (ExcludedTopic("t", "internal", "why", None),)),
         (m.GetOwnReport(), m.Fleet((NODE,), {"orders-0": 1})),

@@ -27,7 +27,7 @@ from tierd.tierer.client import TiererClient
 from tierd.tierer.heartbeat import HeartbeatTimeouts
 from tierd.tierer.own_session import OwnSession
 from tierd.tiering.model.command_results import CommandOutcome, CommandProgress
-from tierd.tiering.model.options import OpenRequest, OtherOwnerPolicy, RunIdentity, TiererOptions
+from tierd.tiering.model.options import OpenRequest, RunIdentity, TiererOptions
 
 pytestmark = pytest.mark.slow
 
@@ -40,8 +40,7 @@ def identity(directory_id: str = "d" * 22) -> RunIdentity:
 
 
 def open_request(who: RunIdentity, *views: PartitionView, recover: bool = False) -> OpenRequest:
-    policy = OtherOwnerPolicy.TAKE_OVER if recover else OtherOwnerPolicy.REFUSE
-    return OpenRequest(views=views, topics=(), local_epoch=4, identity=who, other_owner=policy, claimed=None)
+    return OpenRequest(views=views, topics=(), local_epoch=4, identity=who, may_take_over=recover, claimed=None)
 
 
 class Daemon:

@@ -4,12 +4,9 @@ import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
-from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.archive.listing.folders import list_topics
-from tierd.base.clock import SystemClock
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile, StartRefused, TierdError
 from tierd.base.ids import Uuid
@@ -42,6 +39,7 @@ from tierd.tiering.startup.owner_check import (
     require_mirror_archive,
     require_no_archive,
     require_no_mirror,
+    require_no_watch_nodes,
     require_source_cluster,
 )
 from tierd.watch.bucket_owner_check import require_same_cluster, require_unclaimed
@@ -182,8 +180,9 @@ def _require_own_claim(bucket: Bucket, state: StoredState, found: Archive | None
         holder = select_holder(state.holder, _read_directory_ids(state.settings.data_dirs))
         own = None if holder is None else new_identity(*holder).holder
         if own is None or claims.is_foreign(newest, own):
-            server_ms = partial(server_time_ms, bucket.store, SystemClock())
-            raise foreign_claim_error(bucket, newest, own, server_ms, has_partitions=has_partitions)
+            raise foreign_claim_error(bucket, newest, own, has_partitions=has_partitions)
+    else:
+        require_no_watch_nodes(bucket, has_partitions=has_partitions)
     if state.archive_id is None and not has_partitions:
         require_no_archive(bucket, found)
 

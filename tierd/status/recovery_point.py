@@ -17,7 +17,7 @@ _UNBOUNDED_FIRST_POINT_MS = HOUR_MS
 
 
 class RecoveryState(StrEnum):
-    """What `restore --consistent` of all topics would do. The values appear in JSON output."""
+    """What a restore of all topics would do. The values appear in JSON output."""
 
     AVAILABLE = "available"
     REFUSED = "refused"

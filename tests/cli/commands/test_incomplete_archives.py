@@ -80,7 +80,7 @@ def test_new_partition_without_a_head_is_not_omitted(archive, run, tmp_path, wit
         put_node(archive.store, archive.keys, replace(report, node=2, recovery_points=(early,)))
     read = run("cat", "t", "--until", END_MS)
     assert (read.code, read.err.startswith("note: the archive of t-1 ends at")) == (0, True)
-    restored = run("restore", "--to", tmp_path / "data", "--json")
+    restored = run("restore", "--no-consistent", "--to", tmp_path / "data", "--json")
     assert (restored.code, [row["partition"] for row in json.loads(restored.out)["partitions"]]) == (0, [0, 1])
 
 
@@ -107,7 +107,7 @@ def test_topic_that_only_a_report_of_an_earlier_release_shows(archive, run, tmp_
     archive.put_settings(replace(archive.settings_of("t", {}), deleted_ms=END_MS if is_deleted_in_kafka else None))
     shutil.rmtree(next((tmp_path / "bucket").rglob(f"t-{log.topic_id}")))
     archive.store.delete([archive.keys.topic_file("t", log.topic_id)])
-    for result in (run("verify"), run("restore", "--to", tmp_path / "data"), run("cat", "t")):
+    for result in (run("verify"), run("restore", "--no-consistent", "--to", tmp_path / "data"), run("cat", "t")):
         is_reported = "all of its objects are missing" in result.out + result.err
         assert (result.code == 1, is_reported) == (not is_deleted_in_kafka,) * 2
         assert "were not archived" not in result.out
@@ -134,7 +134,7 @@ def test_report_proves_the_loss_of_last_segments_without_a_head(archive, run, tm
 
 def test_first_segments_may_be_lost_or_expired_without_a_head(archive, run, tmp_path):
     lose_segment_of_headless_partition(archive, tmp_path, 0)
-    for result in (run("cat", "t"), run("restore", "--to", tmp_path / "data")):
+    for result in (run("cat", "t"), run("restore", "--no-consistent", "--to", tmp_path / "data")):
         assert (result.code, "WARNING: t-0 starts at offset 10, but its head is missing" in result.err) == (0, True)
     assert run("cat", "t", "--from-offset", "10", "--to-offset", "20").err == ""
 
@@ -314,7 +314,7 @@ def test_resumed_restore_repeats_the_findings_about_its_ends(archive, run, tmp_p
     behind.data(START_MS)
     archive.upload()
     archive.report(1, early=END_MS, torn=END_MS, behind=START_MS)
-    words = "restore", "--to", tmp_path / "data", "--until", START_MS + 10 * MINUTE_MS, "--json"
+    words = "restore", "--no-consistent", "--to", tmp_path / "data", "--until", START_MS + 10 * MINUTE_MS, "--json"
 
     def fail(_):
         raise RemoteUnavailable("outage")

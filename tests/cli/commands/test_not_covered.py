@@ -44,7 +44,7 @@ def run_all(capsys, archive, folder, topic="ord"):
     commands = {
         "ls": ["ls", topic],
         "export": ["export", topic, "--format=jsonl", "--to", folder / "out"],
-        "restore": ["restore", "--topic", topic, "--to", folder / "data"],
+        "restore": ["restore", "--no-consistent", "--topic", topic, "--to", folder / "data"],
     }
     results = [tierd(capsys, *words, "--json", "--remote", archive.url) for words in commands.values()]
     (notes,) = {json.dumps(json.loads(result.out)["not_covered"]) for result in results}
@@ -184,7 +184,7 @@ def test_misdated_record_does_not_end_a_restore_silently(capsys, archive, tmp_pa
         log.upload(archive.store, (base, log.end))
     archive.report(1, fut=END_MS)
     where = "--until", START_MS + 10 * MINUTE_MS, "--remote", archive.url
-    result = tierd(capsys, "restore", "--to", tmp_path / "data", "--json", *where)
+    result = tierd(capsys, "restore", "--no-consistent", "--to", tmp_path / "data", "--json", *where)
     report = json.loads(result.out)
     assert (result.code, report["partitions"][0]["log_end"]) == (0, end)
     assert any("dated after --until" in note for note in report["notes"]) == (end == 4)

@@ -204,7 +204,7 @@ def test_consistent_cut_gives_no_guarantee_across_a_lost_range(wal, capsys, to, 
 
 def test_unknown_end_fails(wal, restore, tmp_path):
     (tmp_path / "bucket" / wal.fill()).write_bytes(b"corrupt")
-    assert not restore("--dry-run")["ok"]
+    assert not restore("--dry-run", code=1)["ok"]
     found = restore(code=1)
     assert list_ranges(found) == [(0, 2)] * 2
     assert "the end of every partition is unknown" in found["wal"]["failures"][-1]
@@ -348,7 +348,7 @@ def test_encrypted_wal_needs_its_key(capsys, tmp_path, to):
     assert refused.code
     assert "k1" in refused.err
     planned = tierd(capsys, *words, "--dry-run")
-    assert planned.code == 0
+    assert planned.code == refused.code
     assert "FAILURE: the restore would not succeed" in planned.out
     assert tierd(capsys, *words, f"--set=remote.encryption.key.files={key}").code == 0
     assert read_logs(to) == [log.read() for log in wal.logs]

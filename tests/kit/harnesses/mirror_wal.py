@@ -47,7 +47,7 @@ def await_logged_offset(mirror, offset):
 
 def restore_ends(capsys, mirror, to):
     """Run a consistent restore. Return the end of each topic's only partition, and the description of the cut."""
-    result = tierd(capsys, "restore", "--remote", mirror.remote, "--to", to, "--consistent", "--json")
+    result = tierd(capsys, "restore", "--remote", mirror.remote, "--to", to, "--json")
     assert result.code == 0, result
     document = json.loads(result.out)
     return {row["topic"]: row["log_end"] for row in document["partitions"]}, document["consistent"]
@@ -55,7 +55,7 @@ def restore_ends(capsys, mirror, to):
 
 def await_restorable(capsys, mirror, ends):
     """Wait until a consistent restore reaches these *ends*. Its cut may be at a snapshot before the recovery point."""
-    words = "--remote", mirror.remote, "--to", mirror.data.parent / "preview", "--consistent", "--dry-run", "--json"
+    words = "--remote", mirror.remote, "--to", mirror.data.parent / "preview", "--dry-run", "--json"
 
     def is_restorable():
         time.sleep(_POLL_S)

@@ -25,7 +25,7 @@ from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import CommandProgress, CommandResult
 from tierd.tiering.model.host_state import HostState
 from tierd.tiering.model.mirror_options import MirrorOptions
-from tierd.tiering.model.options import OpenReport, OpenRequest, OtherOwnerPolicy, Role, RunIdentity, TiererOptions
+from tierd.tiering.model.options import OpenReport, OpenRequest, Role, RunIdentity, TiererOptions
 
 SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
 KEYS = Keys("p/")
@@ -79,13 +79,11 @@ class TiererHarness:
         claimed: Claim | None = None,
         local_epoch: int = 4,
         lost_host: bool = False,
-        only_if_owner_idle: bool = False,
         registry_epoch: int | None = None,
         promotes: bool = False,
         is_clean: bool = False,
     ) -> OpenReport:
         role = Role.PROMOTION if promotes else Role.BROKER
-        takeover = OtherOwnerPolicy.TAKE_OVER_IF_IDLE if only_if_owner_idle else OtherOwnerPolicy.TAKE_OVER
         return await self.tierer.open(
             OpenRequest(
                 views=tuple(self.local.views.values()),
@@ -93,7 +91,7 @@ class TiererHarness:
                 local_epoch=local_epoch,
                 identity=identity,
                 role=role if self.options.mirror is None else Role.MIRROR,
-                other_owner=takeover if recover else OtherOwnerPolicy.REFUSE,
+                may_take_over=recover,
                 claimed=claimed,
                 lost_host=lost_host,
                 registry_epoch=registry_epoch,

@@ -113,7 +113,7 @@ def archive(work_dir: Path, remote_bucket: BucketFixture) -> Iterator[ArchiveDae
 def restored(work_dir: Path, remote_bucket: BucketFixture) -> Iterator[Kafka]:
     """Run a new Kafka on a full restore of the bucket."""
     with kafka.formatted(work_dir / "restored") as broker:
-        run_command(remote_bucket, "restore", "--to", str(broker.data), "--kafka")
+        run_command(remote_bucket, "restore", "--no-consistent", "--to", str(broker.data), "--kafka")
         yield broker.start()
 
 

@@ -43,7 +43,7 @@ class RecoveryCheck:
     def _check_outcome(self):
         """Kafka removes only what the application has purged, which is no loss."""
         process = self._recovery.process
-        if process.exit_code != 0:
+        if process.exit_code != (1 if self._cut and self._cut["inexact_groups"] else 0):
             self._fail(f"exits with {process.exit_code}: {process.err}")
         if self._cut["with_gaps"]:
             self._fail("reports a gap")

@@ -1,4 +1,4 @@
-"""Runs a consistent restore or replay of a frozen archive, and reads what an application would find afterwards."""
+"""Runs a plain restore or replay of a frozen archive, and reads what an application would find afterwards."""
 
 import shutil
 from dataclasses import dataclass, field
@@ -33,7 +33,7 @@ class Recovery:
 
 def restore(archive, *options):
     root = archive.bucket.root / f"restored-{next(kernel.ids):08d}"
-    words = "restore", "--consistent", *options, "--to", root / "data", "--zookeeper-broker", 1
+    words = "restore", *options, "--to", root / "data", "--zookeeper-broker", 1
     if archive.rng.random() < 0.2:
         archive.run_interrupted(*words, max_steps=100)
         if has_completed(root):
@@ -51,7 +51,7 @@ def restore(archive, *options):
 def replay(archive, *options, standby_of=()):
     """The target is first a standby of the earlier archives *standby_of*."""
     target = TargetCluster(archive.rng)
-    words = "replay", "--all", "--consistent", "--groups", "--bootstrap", target.address
+    words = "replay", "--all", "--bootstrap", target.address
     for earlier in standby_of:
         earlier.run(*words, "--standby")
     earlier_offsets = _read_offsets(target)

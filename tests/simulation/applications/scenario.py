@@ -6,7 +6,7 @@ from functools import partial
 from crc32c import crc32c
 
 from simulation import kafka_hosts, readers
-from simulation.applications import recovery
+from simulation.applications import promotion, recovery
 from simulation.applications.brokers import Brokers
 from simulation.applications.causes import COMMITS_FOLDER, Causes
 from simulation.applications.checks import RecoveryCheck
@@ -20,6 +20,7 @@ from simulation.kafka.cluster import OFFSETS_TOPIC, Permission, Transaction
 from simulation.kernel import Violation, kernel
 from simulation.ledger import Ledger
 from simulation.reads.frozen_archive import FrozenArchive
+from simulation.reports import copy_everything
 from simulation.target import clients
 
 _FIRST_UPLOADS_S = 15
@@ -28,11 +29,17 @@ _LIVE_COPIES = 2
 _LONGEST_TRANSACTION_S = 900
 
 
+def _list_restored_ends(bucket, *flags):
+    rows = readers.run_restore(bucket, "--dry-run", *flags)[1]["partitions"]
+    return {f"{row['topic']}-{row['partition']}": row["log_end"] for row in rows}
+
+
 class Scenario(ClusterHosts):
     """A subclass sets `nodes`."""
 
     needed_permissions = tuple(Permission)
     """On `__consumer_offsets`."""
+    is_mirror = False
 
     def __init__(self, rng, root):
         super().__init__(rng, root)
@@ -72,6 +79,7 @@ class Scenario(ClusterHosts):
         self.workload.settle()
         self.stop_faults(actors)
         self._await_final_uploads()
+        self._check_final_copy()
         for node in self.nodes:
             node.freeze(SKIPPED_S)  # the checks need no daemon, and run faster without
         self._check_archives()
@@ -167,6 +175,17 @@ class Scenario(ClusterHosts):
             self._causes.hanging_ms.setdefault(member.group, began_ms)
 
     # --- checks ------------------------------------------------------------------------------------------------------
+    def _check_final_copy(self):
+        """After `copy --wait --roll` on every node, the cut leaves nothing out."""
+        codes = [copy_everything(node, "30s")[0] for node in self.nodes]
+        if any(codes) or self._causes.has_broken_history or self._causes.hanging_ms:
+            return
+        kernel.count("applications: final copy")
+        bucket = self.bucket.snapshot()
+        plain, uncut = (_list_restored_ends(bucket, *flags) for flags in ((), ("--no-consistent",)))
+        if missing := {name: (end, uncut[name]) for name, end in plain.items() if end < uncut[name]}:
+            raise Violation(f"3: after `copy --wait --roll`, a restore ends early: {missing}")
+
     def _check_archives(self):
         rng = self.rng
         *times_ms, final_ms = self._copies
@@ -178,6 +197,8 @@ class Scenario(ClusterHosts):
             self._check(archive, rng.choice([recovery.restore, recovery.replay])(archive))
         for recover in (recovery.restore, recovery.replay):
             self._check(final, recover(final, "--until", rng.randint(times_ms[0], times_ms[-1])))
+        promoted = rng.choice(archives)
+        self._check(promoted, promotion.promote(promoted, is_mirror=self.is_mirror))
         standby = partial(recovery.replay, standby_of=[rng.choice(archives)])
         last = rng.choice([recovery.restore, standby])(final)
         self._check(final, last)

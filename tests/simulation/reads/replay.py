@@ -66,7 +66,7 @@ class Replay:
 
     def _select_live(self):
         """A dry run names the topics, and every later run must have the same ones."""
-        words = "--all", *self._archive.exclusions, "--consistent", "--live-only", "--bootstrap", self._target.address
+        words = "--all", *self._archive.exclusions, "--bootstrap", self._target.address
         process = self._archive.start("replay", *words, "--dry-run")
         process.wait(_DRY_RUN_S)
         document = {} if process.is_alive else parse_document(process)
@@ -78,6 +78,15 @@ class Replay:
         self._topics = live
         self._target_names = {topic.id: targets[topic.name] for topic in live}
         self._flags.append("--live-only")
+
+    def _list_flags(self):
+        """Return `_flags` for the command line, on which the cut, the live topics and the groups are the default."""
+        words = [flag for flag in self._flags if flag not in ("--consistent", "--live-only")]
+        if not self._is_consistent:
+            words.append("--no-consistent")
+        elif "--live-only" not in self._flags:
+            words.append("--no-live-only")
+        return words if "--groups" in words else [*words, "--no-groups"]
 
     def _name_target(self, topic):
         return self._target_names.get(topic.id, topic.name)
@@ -149,7 +158,7 @@ class Replay:
             if self._is_consistent:
                 self._outputs[topic.id].add_hidden(topic)
             self._target.add_partitions(self._name_target(topic), len(topic.offsets))
-        options = *self._selection.words, *self._flags, *flags
+        options = *self._selection.words, *self._list_flags(), *flags
         exclusions = self._archive.exclusions if "--all" in self._names else ()
         return "replay", *self._names, *exclusions, "--bootstrap", self._target.address, *options
 
@@ -208,7 +217,8 @@ class Replay:
             if process.exit_code == 0:
                 raise Violation(f"8: {self._reader} exited with 0 after an error: {results}")
             return False
-        if process.exit_code != (EXIT_FAILED if self._has_problem(results) else 0):
+        is_inexact = "--groups" in self._flags and self._is_consistent and document["consistent"]["inexact_groups"]
+        if process.exit_code != (EXIT_FAILED if is_inexact or self._has_problem(results) else 0):
             raise Violation(f"3: {self._reader} exited with {process.exit_code}: {process.err}")
         if self._is_consistent:
             records = {topic: _without_positions(written[topic]) for topic in self._topics}

@@ -48,7 +48,10 @@ class Restore:
         (self._root / "offsets.json").write_text(json.dumps({"partitions": rows}))
         # For Kafka, the restore aborts open transactions itself.
         words = "restore", "--to", self._root / "data", "--zookeeper-broker", 1, *self._archive.exclusions
-        words += (*self._options,)
+        words += (
+            *self._options,
+            "--no-live-only" if self._is_consistent else "--no-consistent",
+        )  # it checks all topics
         for _ in range(self._rng.choice([0, 0, 1, 2])):
             process = self._archive.run_interrupted(*words, max_steps=self._rng.choice([20, 200]))
             if "partitions" in parse_document(process):
@@ -79,7 +82,9 @@ class Restore:
 
     def _check_result(self, exit_code):
         topics = self._archive.topics
-        if exit_code != 0 and not (exit_code == EXIT_FAILED and (self._is_damaged() or self._has_unknown_outcome())):
+        is_inexact = self._is_consistent and bool(self._document["consistent"]["inexact_groups"])
+        has_cause = exit_code == EXIT_FAILED and (is_inexact or self._is_damaged() or self._has_unknown_outcome())
+        if not has_cause and (exit_code != 0 or is_inexact):
             raise Violation(f"3: {self._reader} exited with {exit_code}: {self._document}")
         rows = {(row["source_id"], row["partition"]): row for row in self._document["partitions"]}
         if lacking := {(topic.id, partition) for topic in topics for partition in topic.offsets} - rows.keys():

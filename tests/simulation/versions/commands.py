@@ -74,5 +74,5 @@ class Result:
 
 def read_bucket(bucket, *words):
     if words[0] == "restore":
-        words += "--to", bucket.root / f"restored-{next(kernel.ids):08d}", "--zookeeper-broker", 1
+        words += "--to", bucket.root / f"restored-{next(kernel.ids):08d}", "--zookeeper-broker", 1, "--no-consistent"
     return Result([*words, "--remote", bucket.url, "--json"])

@@ -77,7 +77,7 @@ def _restore(bucket, read_records, topic_of, identify):
 
 def replay(bucket):
     target = TargetCluster(bucket.rng)
-    process, document = _run(bucket, "replay", "--all", "--groups", "--skip-missing", "--bootstrap", target.address)
+    process, document = _run(bucket, "replay", "--all", "--skip-missing", "--bootstrap", target.address)
     if "topics" not in document or any(result.get("error") for result in document["topics"]):
         return Recovery("replay", error=f"exit {process.exit_code}: {process.err}")
     recovery = Recovery("replay")

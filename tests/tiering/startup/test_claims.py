@@ -33,7 +33,7 @@ from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.model.options import COMMIT_WITHIN_MS, OpenRequest, OtherOwnerPolicy, TiererOptions
+from tierd.tiering.model.options import COMMIT_WITHIN_MS, OpenRequest, TiererOptions
 
 
 def test_each_run_claims_a_higher_epoch_with_its_first_appends(tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ def test_bucket_written_by_aivens_plugin_is_loaded(tmp_path: Path) -> None:
         request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=run_identity(), claimed=None)
         with pytest.raises(StartRefused, match="holds an archive"):
             await tierer.open(request)
-        report = await tierer.open(replace(request, other_owner=OtherOwnerPolicy.TAKE_OVER))
+        report = await tierer.open(replace(request, may_take_over=True))
         assert report.claim.state is ClaimState.HELD
         manifests = sorted(source.rglob("*.rsm-manifest"))
         (remote,) = report.remotes.values()

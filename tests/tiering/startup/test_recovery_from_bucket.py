@@ -15,7 +15,6 @@ from tierd.remote.metadata.claims import read_newest_claim
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.options import OpenReport
-from tierd.tiering.startup.owner_check import ALIVE_MS
 
 Work = Callable[[Path, MemoryStore, FakeClock, PartitionView], Coroutine[None, None, None]]
 
@@ -34,15 +33,11 @@ def after_host_loss(tmp_path: Path, work: Work) -> None:
     asyncio.run(run())
 
 
-async def recovered(
-    tmp_path: Path, store: MemoryStore, clock: FakeClock, *, recover: bool = True, only_if_owner_idle: bool = False
-) -> OpenReport:
+async def recovered(tmp_path: Path, store: MemoryStore, clock: FakeClock, *, recover: bool = True) -> OpenReport:
     harness = TiererHarness(tmp_path, store, clock, "other")
     try:
         identity = run_identity("other")
-        return await harness.open(
-            identity, recover=recover, local_epoch=-1, lost_host=True, only_if_owner_idle=only_if_owner_idle
-        )
+        return await harness.open(identity, recover=recover, local_epoch=-1, lost_host=True)
     finally:
         await harness.close()
 
@@ -87,27 +82,17 @@ def test_recovers_topics_and_partitions_that_topic_files_omit(tmp_path: Path) ->
     after_host_loss(tmp_path, work)
 
 
-def test_recently_active_owner_requires_a_takeover(tmp_path: Path) -> None:
+def test_idle_owner_requires_a_takeover(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
-        clock.advance(ALIVE_MS - 1)
-        with pytest.raises(StartRefused, match=r"written to 119 s ago.*host-a.*--recover --take-over"):
-            await recovered(tmp_path, store, clock, only_if_owner_idle=True)
-        clock.advance(1)
+        clock.advance(30 * 86_400_000)
         before = read_newest_claim(store, KEYS)
-        assert (await recovered(tmp_path, store, clock, only_if_owner_idle=True)).claim.epoch > getattr(
-            before, "epoch", -1
-        )
+        with pytest.raises(StartRefused, match=r"host-a.*--recover --take-over"):
+            await recovered(tmp_path, store, clock, recover=False)
+        assert read_newest_claim(store, KEYS) == before
+        assert (await recovered(tmp_path, store, clock)).claim.epoch > getattr(before, "epoch", -1)
         assert (await recovered(tmp_path, store, clock, recover=False)).remotes, (
             "the recovered host owns the bucket now"
         )
-
-    after_host_loss(tmp_path, work)
-
-
-def test_interrupted_recovery_requires_the_recover_flag(tmp_path: Path) -> None:
-    async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
-        with pytest.raises(StartRefused, match="a recovery from it is unfinished"):
-            await recovered(tmp_path, store, clock, recover=False)
 
     after_host_loss(tmp_path, work)
 

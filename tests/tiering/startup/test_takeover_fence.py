@@ -58,8 +58,8 @@ def test_only_a_start_after_a_clean_shutdown_writes_no_fence(tmp_path):
 
 def test_refused_takeover_does_not_fence_the_owner(tmp_path):
     async def work(store, start):
-        with pytest.raises(StartRefused, match="was written to 0 s ago"):
-            await start("taker", "x", recover=True, only_if_owner_idle=True)
+        with pytest.raises(StartRefused, match="--take-over"):
+            await start("taker", "x", lost_host=True)
         assert has_topics(store) == {5: True}
 
     with_owner(tmp_path, work)

@@ -203,11 +203,3 @@ def test_lost_range_warns_of_partial_transactions(tmp_path, caplog):
     site.store.delete([site.objects[1]])
     site.recover()
     assert "transactions may be incomplete" in caplog.text
-
-
-def test_owner_that_writes_only_the_wal_is_not_idle(tmp_path):
-    site = Site(tmp_path)
-    site.clock.advance(600_000)
-    site.write()
-    with pytest.raises(StartRefused, match="was written to 0 s ago"):
-        site.recover(only_if_owner_idle=True)

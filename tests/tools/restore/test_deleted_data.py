@@ -99,8 +99,11 @@ def test_retention_does_not_delete_the_records_again(built, restore):
         harness = restore(**request)
         return plan_settings(harness.plan(), None, harness.journal.asked).topics["t"].applied
 
-    assert applied() == applied(include_deleted=True, apply_retention=True) == {"retention.ms": "5", "segment.ms": "7"}
-    assert applied(include_deleted=True) == {"retention.ms": "-1", "retention.bytes": "-1", "segment.ms": "7"}
+    assert applied(apply_retention=True) == {"retention.ms": "5", "segment.ms": "7"}
+    assert applied(include_deleted=True, apply_retention=True) == applied(apply_retention=True)
+    assert (
+        applied() == applied(include_deleted=True) == {"retention.ms": "-1", "retention.bytes": "-1", "segment.ms": "7"}
+    )
 
 
 @pytest.mark.parametrize("has_id", [False, True])

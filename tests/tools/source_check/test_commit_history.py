@@ -40,4 +40,4 @@ def test_commit_in_the_history_counts_as_archived(in_snapshot, offset, state, be
     assert (result.state, result.behind_by) == (state, behind_by)
     (finding,) = result.findings
     assert "not in the archive" not in finding.detail
-    assert ("--consistent" in finding.detail) == (state is State.EQUAL)
+    assert ("which a recovery uses" in finding.detail) == (state is State.EQUAL)

@@ -10,6 +10,7 @@ from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
 from tierd.remote.metadata.claims import CLAIM
 from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport
+from tierd.remote.metadata.cut_record import CUT_RECORD
 from tierd.remote.metadata.json_document import DocumentCodec
 from tierd.remote.metadata.node_reports import NODE, NodeReport, find_latest_times
 from tierd.remote.metadata.notices import NOTICE, Notice
@@ -20,6 +21,7 @@ from tierd.remote.metadata.watch_scope import WATCH_SCOPE
 from tierd.remote.object_keys import (
     ArchiveKey,
     CoverageKey,
+    CutRecordKey,
     NodeKey,
     NoticeKey,
     OwnerKey,
@@ -83,6 +85,7 @@ DOCUMENT_KINDS: dict[type, DocumentKind[Any]] = {
     TopicIdsKey: DocumentKind(TOPIC_IDS, _has_all_histories),
     WatchScopeKey: DocumentKind(WATCH_SCOPE, lambda old, new: new.created_ms == old.created_ms),
     WalRecordKey: DocumentKind(WAL_RECORD, lambda old, new: new.first >= old.first and new.last >= old.last),
+    CutRecordKey: DocumentKind(CUT_RECORD, lambda old, new: False),
     OwnerKey: DocumentKind(CLAIM, lambda old, new: False),
 }
 """By the type of the parsed key."""

@@ -41,18 +41,26 @@ log = logging.getLogger(__name__)
 @click.option(
     "--take-over",
     is_flag=True,
-    help="Take over the archive from the instance that claimed it. Local records that diverge from it are quarantined.",
+    help="Take the archive over from another instance, which can then write no more. Local records that diverge from "
+    "it are quarantined.",
 )
 @click.option(
     "--recover",
     is_flag=True,
-    help="Recover from the bucket alone into an empty data directory, after the host that wrote it was lost.",
+    help="Recover from the bucket alone into an empty data directory, after the host that wrote it was lost. Needs "
+    "--take-over too.",
 )
 @click.option(
     "--promote",
     is_flag=True,
-    help="Continue a mirror in own mode, with the source's offsets and consumer groups. It cannot be undone, and "
-    "applications may process records twice; `tierd restore --consistent` is exact.",
+    help="Continue a mirror in own mode, with the source's offsets and consumer groups. The logs end at the cut, and "
+    "later records move to displaced topics. It cannot be undone.",
+)
+@click.option(
+    "--no-consistent",
+    is_flag=True,
+    help="With --promote, or --recover from watch mode: continue after all records instead of at the cut, so that "
+    "applications may process some twice.",
 )
 @click.option(
     "--apply-retention",
@@ -65,11 +73,13 @@ def serve(
     take_over: bool,
     recover: bool,
     promote: bool,
+    no_consistent: bool,
     apply_retention: bool,
 ) -> int:
     """Run the daemon until SIGTERM. A second SIGTERM stops it without waiting for clients.
 
-    Prints `tierd ready on HOST:PORT` to stdout when clients can connect.
+    Prints `tierd ready on HOST:PORT` to stdout when clients can connect, or `tierd ready without a listener`. Mirror
+    and watch mode have a listener only if one is configured.
     """
     if promote:  # the mirror's command line and configuration file are accepted as they are
         if not describe_mode(options.mode).owns_logs:
@@ -83,8 +93,9 @@ def serve(
         raise click.UsageError("--take-over requires a bucket: pass --remote URL")
     if recover and settings.remote.url is None:
         raise click.UsageError("--recover requires a bucket: pass --remote URL")
-    if apply_retention and not (recover or promote):
-        raise click.UsageError("--apply-retention requires --recover or --promote")
+    if (apply_retention or no_consistent) and not (recover or promote):
+        option = "--apply-retention" if apply_retention else "--no-consistent"
+        raise click.UsageError(f"{option} requires --recover or --promote")
     if apply_retention and mode_of(settings).mirrors_cluster:
         raise click.UsageError("--apply-retention does not apply to mirror mode: set retention.ms in tierd.toml")
     if recover and lost:
@@ -97,6 +108,7 @@ def serve(
         take_over=take_over,
         recover=recover,
         promote=promote,
+        no_consistent=no_consistent,
         apply_retention=apply_retention,
         lost=tuple(path.absolute() for path in lost),
         other_options=list_lasting_options(click.get_current_context()),

@@ -58,8 +58,17 @@ topic_option = click.option(
     callback=flatten,
     help="Select matching topics; may be repeated.",
 )
+consistent_option = click.option(
+    "--consistent/--no-consistent",
+    default=None,
+    help="End all partitions and groups at one point in time, the cut, or else recover everything inexactly. "
+    "Default: on for whole topics that mirror or watch mode has archived.",
+)
 live_only_option = click.option(
-    "--live-only", is_flag=True, help="With --consistent, recover only the topics that existed at the cut."
+    "--live-only/--no-live-only",
+    default=None,
+    help="Leave out the topics that did not exist at the cut, unless they are named. Default: on with a cut, unless "
+    "--include-deleted is given.",
 )
 include_deleted_option = click.option(
     "--include-deleted", is_flag=True, help="Include deleted topics and records whose objects still exist."

@@ -10,7 +10,7 @@ import click
 from tierd.base.errors import WrongStartOptions
 from tierd.config.problems import without_credentials
 
-_ONE_TIME_OPTIONS = ("--lost", "--recover", "--take-over", "--apply-retention")
+_ONE_TIME_OPTIONS = ("--lost", "--recover", "--take-over", "--apply-retention", "--no-consistent")
 _URL = re.compile(r"https?://.*")
 
 
@@ -34,7 +34,7 @@ def _list_kept_words(context: click.Context, error: WrongStartOptions) -> Iterat
     if "--recover" in error.add:
         removed.add("--lost")
     if {"--recover", "--promote"}.isdisjoint([*error.add, *_list_words(context, removed)]):
-        removed.add("--apply-retention")
+        removed |= {"--apply-retention", "--no-consistent"}
     return _list_words(context, removed, error.add)
 
 

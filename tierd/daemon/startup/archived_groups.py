@@ -23,8 +23,7 @@ log = logging.getLogger(__name__)
 
 _NOT_EXACT = (
     "the logs from Kafka do not all end at the same point in time, so results are not exact: applications may process "
-    "records twice, even with transactions. For exact results, use `tierd restore --consistent`, then `tierd serve` on "
-    "its directory"
+    "records twice, even with transactions"
 )
 
 
@@ -38,7 +37,9 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
     archived, notes = None, list(point.notes)
     if point.offsets is not None:
         archived = _adapt_kafka_offsets(parse_groups(point.offsets, "Kafka's group offsets"), partitions)
-        notes = [_NOT_EXACT, *notes, *_describe_gaps(partitions), *_describe_needed_purges(archived, partitions)]
+        if not point.is_cut:
+            notes = [_NOT_EXACT, *notes, *_describe_gaps(partitions)]
+        notes += _describe_needed_purges(archived, partitions)
     file = merge_group_files(own, archived)
     uses_kafka_offsets = own is None or _name_groups(file) != _name_groups(own)
     if uses_kafka_offsets:

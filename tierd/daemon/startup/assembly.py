@@ -31,7 +31,9 @@ from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.clock_files import restore_slow_periods
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import disaster_recovery, mirror_marker, power_failure
+from tierd.daemon.startup.cut_step import CutStep
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
+from tierd.daemon.startup.disaster_recovery import DisasterRecovery
 from tierd.daemon.startup.durability_check import check_stored_topics
 from tierd.daemon.startup.flags import NO_FLAGS, StartFlags
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
@@ -64,7 +66,7 @@ from tierd.tierer.own_session import OwnSession
 from tierd.tierer.watch_session import WatchSession
 from tierd.tiering.model.host_state import HostState
 from tierd.tiering.model.mirror_options import mirror_options
-from tierd.tiering.model.options import OpenRequest, OtherOwnerPolicy, Role, TiererOptions
+from tierd.tiering.model.options import OpenRequest, Role, TiererOptions
 from tierd.tiering.model.watch_options import watch_options
 from tierd.tiering.startup.retired_logs import find_sole_copies_without_catalog
 from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
@@ -254,7 +256,13 @@ async def assemble_own_mode(
     claim that is pending on return finds that the startup must be repeated. Raise StartRefused.
     """
     settings = storage.settings
-    recovery, callbacks = _prepare_recovery(storage)
+    lost_host = _begin_recovery(storage)
+    is_cut = False
+    if storage.needs_promotion or (lost_host is not None and not lost_host.is_mirror):
+        begin_phase(_describe_scan(storage.clock))
+        async with scan_context():
+            is_cut = await _create_cut_step(storage, is_host_lost=lost_host is not None).run()
+    recovery, callbacks = _prepare_recovery(storage, lost_host, is_cut=is_cut)
     partitions, tierer = recovery.partitions, recovery.tierer
     host = recovery.describe_host(is_clean=storage.is_clean)
 
@@ -285,23 +293,57 @@ async def assemble_own_mode(
     return recovery
 
 
-def _prepare_recovery(storage: LocalStorage) -> tuple[Recovery, TiererCallbacks]:
-    """Load the partitions. Raise StartRefused if the flags do not fit the local state."""
-    settings, flags = storage.settings, storage.flags
-    has_mirrored_logs = mode_of(settings).mirrors_cluster or storage.needs_promotion
-    lost_host = disaster_recovery.begin_recovery(
+def _has_mirrored_logs(storage: LocalStorage) -> bool:
+    return mode_of(storage.settings).mirrors_cluster or storage.needs_promotion
+
+
+def _begin_recovery(storage: LocalStorage) -> DisasterRecovery | None:
+    """Raise StartRefused if the flags do not fit the local state."""
+    if storage.needs_promotion:
+        require_all_online(storage.unusable)
+    return disaster_recovery.begin_recovery(
         storage.registry,
         storage.directories,
-        settings.remote.url,
-        requested=flags.recover,
-        apply_retention=flags.apply_retention,
-        is_mirror=has_mirrored_logs,
+        storage.settings.remote.url,
+        requested=storage.flags.recover,
+        apply_retention=storage.flags.apply_retention,
+        is_mirror=_has_mirrored_logs(storage),
     )
+
+
+def _create_cut_step(storage: LocalStorage, *, is_host_lost: bool) -> CutStep:
+    logs = [local_log for directory in storage.directories for local_log in directory.logs.values()]
+    request = OpenRequest(
+        views=tuple(local_log.view() for local_log in logs),
+        topics=(),
+        claimed=None,
+        local_epoch=max((local_log.leader_epoch for local_log in logs), default=-1),
+        identity=new_identity(*registry_state.claim_holder(storage.registry, storage.directories)),
+        role=_choose_role(storage),
+        may_take_over=storage.flags.take_over,
+        archive_id=registry_state.archive_id(storage.registry),
+        lost_host=is_host_lost,
+    )
+    return CutStep(
+        options=tierer_options(storage.settings),
+        request=request,
+        disk=storage.disk,
+        clock=storage.clock,
+        registry=storage.registry,
+        directories=storage.directories,
+        bounds=storage.log_bounds,
+        is_wanted=not storage.flags.no_consistent,
+    )
+
+
+def _prepare_recovery(
+    storage: LocalStorage, lost_host: DisasterRecovery | None, *, is_cut: bool
+) -> tuple[Recovery, TiererCallbacks]:
+    """Load the partitions. Raise StartRefused if the flags do not fit them."""
+    settings, flags = storage.settings, storage.flags
     journal = RecoveryJournal(storage.registry)
-    has_served_producers = lost_host is None and not has_mirrored_logs
+    has_served_producers = lost_host is None and not _has_mirrored_logs(storage)
     partitions = _load_partitions(storage, journal.add_missing if has_served_producers else None)
-    if storage.needs_promotion:
-        require_all_online(partitions)
     if flags.take_over and lost_host is None:
         _require_partitions(settings, partitions)
     callbacks = TiererCallbacks(partitions, storage.clock)
@@ -313,6 +355,7 @@ def _prepare_recovery(storage: LocalStorage) -> tuple[Recovery, TiererCallbacks]
         journal=journal,
         tierer=None if settings.remote.url is None else _create_tierer_client(storage),
         lost_host=lost_host,
+        is_cut=is_cut,
         promotion=Promotion(storage.disk, flags.apply_retention) if storage.needs_promotion else None,
         delete_topic=callbacks.tombstone_written,
     )
@@ -328,7 +371,7 @@ def _build_request(storage: LocalStorage, recovery: Recovery, host: HostState) -
         local_epoch=recovery.local_epoch,
         identity=new_identity(*registry_state.claim_holder(registry, storage.directories)),
         role=_choose_role(storage),
-        other_owner=_choose_other_owner_policy(storage.flags),
+        may_take_over=storage.flags.take_over,
         registry_epoch=registry_state.last_epoch(registry),
         archive_id=registry_state.archive_id(registry),
         offline=tuple(part for part, _ in partitions.offline_partitions),
@@ -341,14 +384,6 @@ def _choose_role(storage: LocalStorage) -> Role:
     if mode_of(storage.settings).mirrors_cluster:
         return Role.MIRROR
     return Role.PROMOTION if storage.needs_promotion else Role.BROKER
-
-
-def _choose_other_owner_policy(flags: StartFlags) -> OtherOwnerPolicy:
-    if flags.take_over:
-        return OtherOwnerPolicy.TAKE_OVER
-    if flags.recover:
-        return OtherOwnerPolicy.TAKE_OVER_IF_IDLE
-    return OtherOwnerPolicy.REFUSE
 
 
 def _create_tierer_client(storage: LocalStorage) -> TiererClient:

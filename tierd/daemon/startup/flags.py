@@ -12,6 +12,8 @@ class StartFlags:
     """Start from the bucket alone, because the host that wrote it was lost."""
     promote: bool = False
     """Continue a mirror in own mode."""
+    no_consistent: bool = False
+    """In a promotion, or a recovery of watch mode's archive, keep the records after the cut in their logs."""
     apply_retention: bool = False
     """In a recovery or promotion, give topics from Kafka its retention limits."""
     lost: tuple[Path, ...] = ()

@@ -1,11 +1,14 @@
 """Promotion (`serve --promote`): continues a mirror's directory in own mode. It needs the bucket, but not the source.
 
+`cut_step.py` has ended the logs at the cut by now.
+
 An interrupted promotion can be repeated, and the registry records own mode last. Until then, no client is served,
 and only `--promote` starts the directory again. Event loop thread only.
 """
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.topic_state import TopicState
@@ -14,6 +17,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_partitions
+from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.security.acl_quota_backup import AccessBackup
@@ -32,6 +36,7 @@ from tierd.daemon.startup.kafka_settings import apply_topic_settings, keep_limit
 from tierd.daemon.startup.mirror_marker import remove_markers
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.mirror.saved_state import SavedState
+from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.group_offset_files import encode_groups
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.views import ClaimState
@@ -60,6 +65,8 @@ class Promotion:
         file = await MetadataBackupClient(tierer).newest_kafka_topics()
         archived = {} if file is None else file.by_id()
         for topic in [topic for topic in partitions.topics() if not topic.internal and not topic.read_only]:
+            if is_displaced(topic.name, topic.id):  # it keeps everything, and the source has no settings for it
+                continue
             if (source := archived.get(topic.id)) is not None:  # it may have partitions that the mirror has not seen
                 await restore_partitions(partitions, topic, min(source.partitions, MAX_PARTITIONS))
             row = self._plan_row(topic.row, source, partitions.defaults)
@@ -145,7 +152,7 @@ def warn_of_outdated_topics(registry: Registry) -> None:
             )
 
 
-def require_all_online(partitions: PartitionManager) -> None:
+def require_all_online(offline: Sequence[DataDir]) -> None:
     """Raise StartRefused if a data directory is offline, because its transactions and group offsets would be missed."""
-    if paths := [data_dir.path for data_dir in partitions.data_dirs.offline]:
+    if paths := [data_dir.path for data_dir in offline]:
         raise advise_lost(f"cannot promote while {paths[0]} is offline: repair it", paths)

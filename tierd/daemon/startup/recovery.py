@@ -36,6 +36,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import filterfalse
 
 from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
@@ -82,6 +83,18 @@ from tierd.tiering.startup.witnesses import StartKind, StateWitness, describe_da
 log = logging.getLogger(__name__)
 
 RECORD_INTERVAL_S = 5.0
+_SUSPECTED_LOSSES = (
+    RepairKind.CONTINUE_AFTER_LOSS,
+    RepairKind.REPORT_LOST_DIRECTORY,
+    RepairKind.REPORT_POWER_FAILURE,
+    RepairKind.REPORT_ROLLBACK,
+    RepairKind.REPORT_KEPT_TAIL,
+)
+
+
+def _suspects_loss(repair: Repair) -> bool:
+    """Return whether *repair* doubts where a log has ended. After a cut, that is known."""
+    return repair.kind in _SUSPECTED_LOSSES and repair.partition is not None
 
 
 @dataclass(kw_only=True)
@@ -99,6 +112,8 @@ class Recovery:
     tierer: TiererClient | None
     lost_host: DisasterRecovery | None
     promotion: Promotion | None
+    is_cut: bool = False
+    """Whether the logs are those of a Kafka cluster that end at its cut, whose notes describe the result."""
     delete_topic: Callable[[Uuid], None]
     broker: Broker = field(init=False)
     """Set by `run`, once the logs have begun."""
@@ -140,6 +155,8 @@ class Recovery:
 
     async def run(self, report: OpenReport, build_broker: Callable[[], Broker]) -> None:
         """Apply the repairs of *report*. Afterwards, `broker` may be started."""
+        if self.is_cut:
+            report = replace(report, repairs=tuple(filterfalse(_suspects_loss, report.repairs)))
         self._report = report
         self._record_findings()
         await apply_repairs(Phase.TOPICS, report.repairs, self)
@@ -190,6 +207,10 @@ class Recovery:
         self.journal.add_repairs(repairs, self.partitions)
         is_requested = self.lost_host is not None
         reported = select_repairs(repairs, RepairKind.REPORT_GROUP_CHANGES_LOST) if is_requested else repairs
+        if self.is_cut:  # it has removed local logs, and added displaced topics
+            reported = [
+                item for item in reported if item.kind not in (RepairKind.ADVANCE_LOG, RepairKind.RESTORE_TOPIC)
+            ]
         report_repairs(self.partitions.repair_log, reported, self.partitions.clock.now_ms())
         power_failure.clear(self._registry)
         kinds = {repair.kind for repair in repairs}
@@ -297,7 +318,7 @@ class Recovery:
             await self.promotion.restore_groups(self.broker, tierer)
         if self.lost_host is not None:
             await self.lost_host.restore_groups(self.broker, tierer)
-            if not self.lost_host.is_mirror:  # a mirror fetches the later records again
+            if not (self.lost_host.is_mirror or self.is_cut):  # a mirror fetches the later records again
                 report_lost_host(self.partitions, self._report)
             self.lost_host.complete(self.partitions)
 
@@ -354,6 +375,8 @@ class Recovery:
     def _is_in_cut(self, lost: set[PartitionId]) -> bool:
         """Return whether the bucket has a cut that includes the *lost* logs, or all logs of a lost host."""
         report = self._report
+        if self.is_cut:
+            return True
         if self.lost_host is not None:
             return report.has_cut and not report.backlogged and not report.had_offline_logs
         return report.has_cut and lost.isdisjoint(report.backlogged)

@@ -7,10 +7,9 @@ local checks alone. Blocking.
 
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 
-from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.base.errors import TierdError, WrongStartOptions
+from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
@@ -20,7 +19,7 @@ from tierd.daemon.startup.data_directories import has_partitions
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.open_bucket import open_bucket
-from tierd.tiering.startup.owner_check import foreign_claim_error, refuse_if_alive, require_no_archive
+from tierd.tiering.startup.owner_check import foreign_claim_error, require_no_archive, require_no_watch_nodes
 
 
 def complete_advice(refusal: WrongStartOptions, storage: LocalStorage) -> WrongStartOptions:
@@ -90,11 +89,11 @@ class _Advice:
         may_recover = not (recovers or self._has_local_data or "--lost" in self.refusal.add)
         with open_bucket(remote.url, remote, storage.disk, storage.clock) as bucket:
             newest = claims.read_newest_claim(bucket.store, bucket.keys)
-            server_ms = partial(server_time_ms, bucket.store, storage.clock)
+            has_partitions = self._has_local_data and not recovers
+            if newest is None and not mode_of(storage.settings).mirrors_cluster:
+                require_no_watch_nodes(bucket, has_partitions=has_partitions)
             if newest is not None and holder is not None and claims.is_foreign(newest, holder):
-                if recovers:
-                    refuse_if_alive(bucket, newest, server_ms)
-                elif self._has_local_data or may_recover:
-                    raise foreign_claim_error(bucket, newest, holder, server_ms, has_partitions=self._has_local_data)
+                if recovers or self._has_local_data or may_recover:
+                    raise foreign_claim_error(bucket, newest, holder, has_partitions=has_partitions)
             elif may_recover and registry_state.archive_id(storage.registry) is None:
                 require_no_archive(bucket, read_archive(bucket.store, bucket.keys))

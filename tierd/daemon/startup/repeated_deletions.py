@@ -42,10 +42,10 @@ def keep_retired_records(partitions: PartitionManager, repairs: Iterable[Repair]
 def _quarantine_from(partitions: PartitionManager, local_log: Log, offset: int) -> None:
     directory = partitions.data_dirs.of(local_log).directory
     assert directory is not None
-    _quarantine_batches(directory, local_log, offset)
+    quarantine_batches(directory, local_log, offset)
 
 
-def _quarantine_batches(directory: LogDirectory, local_log: Log, offset: int) -> None:
+def quarantine_batches(directory: LogDirectory, local_log: Log, offset: int) -> None:
     """Copy the batches from *offset* on. Earlier ones may have been deleted on request, or erased."""
     for segment in filter(None, (*local_log.closed(), local_log.active_view())):
         if segment.next_base > offset:
@@ -119,7 +119,7 @@ def _remove_retired(
         if not logs:
             continue
         for repair in find_sole_copies([local_log.view() for local_log in logs.values()]):
-            _quarantine_batches(directory, logs[repair.part.partition], repair.start)
+            quarantine_batches(directory, logs[repair.part.partition], repair.start)
             kept.append(repair)
         for local_log in logs.values():
             directory.remove(local_log.name)

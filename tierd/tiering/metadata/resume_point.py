@@ -8,6 +8,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import format_utc
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import list_some, printable
+from tierd.remote.metadata.cut_record import read_cut_record
 from tierd.remote.metadata.group_offset_files import GroupFile, encode_groups
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
@@ -35,13 +36,17 @@ _MAX_NAMES = 20
 def choose_resume_point(
     bucket: Bucket, logs: Sequence[ContinuedLog], topics: Sequence[TopicState], retired: Collection[Uuid]
 ) -> ResumePoint:
-    """Choose the archived Kafka offsets from which the groups resume.
+    """Choose the archived Kafka offsets from which the groups resume: those of the cut, if the logs end at one.
 
     *topics* are the bucket's, of which a mirror has ended the *retired*. Raises NewerFormat, RemoteUnavailable.
     """
     store, keys = bucket.store, bucket.keys
     listed = list_snapshots(store, keys, KafkaSeries.GROUPS)
-    if not listed or has_promotion_backup(bucket):
+    if has_promotion_backup(bucket):
+        return ResumePoint(offsets=None)
+    if (cut := read_cut_record(store, keys)) is not None:
+        return ResumePoint(offsets=cut.group_file, notes=cut.notes, is_cut=True)
+    if not listed:
         return ResumePoint(offsets=None)
     snapshots = read_snapshots(store, listed, parse_kafka_groups)
     if (newest := next(snapshots, None)) is None:

@@ -26,3 +26,5 @@ class ResumePoint:
     """An encoded `GroupFile`. None if the bucket has no readable one, or if a promotion has replaced it."""
     notes: tuple[str, ...] = ()
     """What the operator must know about these offsets."""
+    is_cut: bool = False
+    """Whether the logs end at a cut, to which the offsets belong."""

@@ -132,29 +132,9 @@ class Role(Enum):
     """`tierd import`, which never appends. Its claim has no first appends, so it supersedes no older records."""
 
 
-class OtherOwnerPolicy(Enum):
-    """What a startup does if another data directory or host has the bucket's newest claim."""
-
-    REFUSE = "refuse"
-    TAKE_OVER_IF_IDLE = "take over if idle"
-    """Refuse only if that owner has written to the bucket recently."""
-    TAKE_OVER = "take over"
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenRequest:
-    """The broker's request to claim the bucket, with the local state that the bucket is compared with.
-
-    The flags of `tierd serve` become `other_owner` and `lost_host`, whatever the role:
-
-        Flags                    other_owner          lost_host
-        none                     REFUSE               only if an interrupted recovery is continued
-        --take-over              TAKE_OVER            only if an interrupted recovery is continued
-        --recover                TAKE_OVER_IF_IDLE    True
-        --recover --take-over    TAKE_OVER            True
-
-    An import always has REFUSE and False.
-    """
+    """The broker's request to claim the bucket, with the local state that the bucket is compared with."""
 
     views: tuple[PartitionView, ...]
     topics: tuple[TopicState, ...]
@@ -164,7 +144,8 @@ class OpenRequest:
     claimed: Claim | None
     """This run's claim if only the tierer process is restarting; None when the daemon starts."""
     role: Role = Role.BROKER
-    other_owner: OtherOwnerPolicy = OtherOwnerPolicy.REFUSE
+    may_take_over: bool = False
+    """Whether `--take-over` allows the run to replace another owner. The bucket then wins over the local logs."""
     lost_host: bool = False
     """Whether this is a recovery from the bucket alone, without local data."""
     registry_epoch: int | None = None
@@ -174,11 +155,6 @@ class OpenRequest:
     offline: tuple[PartitionId, ...] = ()
     """Partitions in offline data directories. This run appends nothing to them."""
     host: HostState = field(default_factory=HostState)
-
-    @property
-    def may_take_over(self) -> bool:
-        """Whether the operator allows the run to replace another owner. The bucket then wins over the local logs."""
-        return self.other_owner is not OtherOwnerPolicy.REFUSE
 
     @property
     def continues_from_bucket(self) -> bool:

@@ -56,7 +56,7 @@ from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.comparison import compare, correct_head, find_retired
-from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
+from tierd.tiering.startup.encryption_key_check import require_intended_plain_text, require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.identity_objects import restore_identity_object, save_archive
 from tierd.tiering.startup.log_divergence import (
@@ -233,7 +233,7 @@ class BucketReconciler:
             archive, claims = self._read_identity(request)
         newest = claims[-1] if claims else None
         check_mode(self.bucket, archive, claims, request)
-        check_owner(self.bucket, newest, request, self._server_ms)
+        check_owner(self.bucket, newest, request)
         if self.catalog.get(ARCHIVE_ID) is None:
             archive = self._load_archive_id(archive, request)
         if archive is not None:
@@ -296,6 +296,7 @@ class BucketReconciler:
             from tierd.tiering.startup.wal_key_check import require_wal_keys  # few starts need the WAL's readers
 
             require_wal_keys(self.bucket, wal, claims)
+        require_intended_plain_text(tail, self.bucket.ring)
         return wal
 
     def _list_repairs(self, request: OpenRequest, bucket: BucketWitness) -> tuple[Repair, ...]:

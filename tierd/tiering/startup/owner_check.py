@@ -4,36 +4,30 @@ The newest claim always wins, so a daemon with a mistyped `--remote`, or on a co
 healthy owner just by starting. These checks prevent that. They raise StartRefused before any claim or fence is written.
 
 `check_mode` keeps a mirror's records apart from those that clients have produced. `check_empty` keeps an empty data
-directory from continuing an archive by accident. `check_owner` decides by the holder of the newest claim:
-
-    Newest claim                    No flag    --recover                               --take-over
-    None, or this holder's          starts     starts                                  starts
-    Another holder's                refused    refused if it wrote in the last 2 min   takes over
-
-An import is refused like a start without flags. The two minutes only catch an operator's mistake: a silent owner may be
-alive, and it is the fence that makes the takeover safe.
+directory from continuing an archive by accident. `check_owner` requires `--take-over` to replace another owner: the
+holder of the newest claim, or the nodes of watch mode. An idle owner writes nothing, so the bucket cannot show that it
+is gone. An import never takes over.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import ArchiveNotFound, StartRefused, WrongStartOptions
-from tierd.base.text import printable
+from tierd.base.text import list_some, printable
 from tierd.config.model import OWN
 from tierd.config.modes import MIRROR_OPTIONS
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
+from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.model.options import OpenRequest, OtherOwnerPolicy, Role
+from tierd.tiering.model.options import OpenRequest, Role
 
 log = logging.getLogger(__name__)
 
-ALIVE_MS = 120_000
-"""An owner that uploads segments or backs up group offsets writes to the bucket more often than this."""
-
+_RECOVERY_FLAGS = ("--recover", "--take-over")
 _IMPORT_HINT = (
     "to resume an import, use its original --state directory, not a copy; otherwise import into another prefix "
     "(--remote)"
@@ -68,7 +62,7 @@ def _require_promotable(bucket: Bucket, made: Sequence[OwnerClaim], holder: Clai
 
 def _advise_own_mode(problem: str) -> WrongStartOptions:
     reason = f"{problem}. To continue that archive here in own mode, with empty data and state directories"
-    return WrongStartOptions(reason, ["--recover", "--mode", OWN], MIRROR_OPTIONS)
+    return WrongStartOptions(reason, [*_RECOVERY_FLAGS, "--mode", OWN], MIRROR_OPTIONS)
 
 
 def require_mirror_archive(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim]) -> None:
@@ -115,42 +109,37 @@ def require_source_cluster(where: str, known_id: str, cluster_id: str) -> None:
         )
 
 
-def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest, server_ms: Callable[[], int]) -> None:
-    """Raise StartRefused if another data directory has claimed the bucket, unless a takeover was requested."""
-    if newest is None or not claims.is_foreign(newest, request.identity.holder):
+def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest) -> None:
+    """Raise StartRefused if the bucket has another owner, unless a takeover was requested."""
+    has_partitions = bool(request.views or request.offline) and not request.lost_host
+    if newest is None:
+        if request.role is Role.BROKER and not request.may_take_over:
+            require_no_watch_nodes(bucket, has_partitions=has_partitions)
         return
+    if not claims.is_foreign(newest, request.identity.holder):
+        return
+    if request.role is Role.IMPORT:
+        raise StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
     if not request.may_take_over:
-        raise _explain_refusal(bucket, newest, request, server_ms)
-    if request.other_owner is OtherOwnerPolicy.TAKE_OVER_IF_IDLE:
-        refuse_if_alive(bucket, newest, server_ms)
+        raise foreign_claim_error(bucket, newest, request.identity.holder, has_partitions=has_partitions)
     log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
 
 
-def _explain_refusal(
-    bucket: Bucket, newest: OwnerClaim, request: OpenRequest, server_ms: Callable[[], int]
-) -> StartRefused:
-    if request.lost_host:
-        return WrongStartOptions(
-            f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: remove the state "
-            "directory to start over. To continue it once that daemon is stopped",
-            _choose_recovery_flags(bucket, server_ms),
+def require_no_watch_nodes(bucket: Bucket, *, has_partitions: bool) -> None:
+    """Raise StartRefused if watch mode writes the bucket. Its nodes make no claims, and a claim would stop them."""
+    if hosts := sorted({printable(report.host) for report in read_nodes(bucket.store, bucket.keys)}):
+        raise WrongStartOptions(
+            f"{bucket.url} is the archive of a Kafka cluster, written in watch mode on {list_some(hosts)}; check "
+            "--remote. To replace that cluster once its watch mode nodes are stopped",
+            ["--take-over"] if has_partitions else _RECOVERY_FLAGS,
         )
-    if request.role is Role.IMPORT:
-        return StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
-    has_partitions = bool(request.views or request.offline)
-    return foreign_claim_error(bucket, newest, request.identity.holder, server_ms, has_partitions=has_partitions)
 
 
 def foreign_claim_error(
-    bucket: Bucket,
-    newest: OwnerClaim,
-    holder: ClaimHolder | None,
-    server_ms: Callable[[], int],
-    *,
-    has_partitions: bool,
+    bucket: Bucket, newest: OwnerClaim, holder: ClaimHolder | None, *, has_partitions: bool
 ) -> StartRefused:
-    """Return the error of a normal startup as *holder* that finds the claim of another data directory or host."""
-    flags = ["--take-over"] if has_partitions else _choose_recovery_flags(bucket, server_ms)
+    """Return the error of a startup as *holder* that finds the claim of another data directory or host."""
+    flags = ["--take-over"] if has_partitions else _RECOVERY_FLAGS
     is_same_directory = holder is not None and replace(holder, machine_id=newest.holder.machine_id) == newest.holder
     if is_same_directory:
         return WrongStartOptions(
@@ -167,30 +156,6 @@ def foreign_claim_error(
         "one must not write again",
         flags,
     )
-
-
-def _choose_recovery_flags(bucket: Bucket, server_ms: Callable[[], int]) -> list[str]:
-    return ["--recover", "--take-over"] if _measure_idle_ms(bucket, server_ms) < ALIVE_MS else ["--recover"]
-
-
-def refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
-    """Raise StartRefused if the owner wrote metadata so recently that it may still be running."""
-    idle_ms = _measure_idle_ms(bucket, server_ms)
-    if idle_ms < ALIVE_MS:
-        raise WrongStartOptions(
-            f"{bucket.url} was written to {max(0, idle_ms) // 1000} s ago and is claimed by {newest.describe()}. Stop "
-            f"that daemon and try again in {ALIVE_MS // 60_000} minutes. If you know that it is lost",
-            ["--recover", "--take-over"],
-        )
-
-
-def _measure_idle_ms(bucket: Bucket, server_ms: Callable[[], int]) -> int:
-    """Return the time since the owner last wrote metadata, by the bucket's clock."""
-    index_folder = bucket.keys.index_folder  # any host can write the key index, so it says nothing about the owner
-    metadata_objects = bucket.store.list(bucket.keys.own_folder)
-    write_times_ms = (info.modified_ms for info in metadata_objects if not info.key.startswith(index_folder))
-    last_write_ms = max(write_times_ms, default=0)
-    return server_ms() - last_write_ms
 
 
 def check_empty(bucket: Bucket, found: Archive | None, request: OpenRequest) -> None:

@@ -1,4 +1,4 @@
-"""`tierd replay --consistent`: ends the logs where `tierd restore --consistent` would. Blocking.
+"""Ends the logs of `tierd replay` at the cut, where `tierd restore` would. Blocking.
 
 tierd/tools/restore/cut/consistent/cut_planner.py explains the cut. A replay adds one problem: a later run may continue
 the same target up to a later cut, and must then neither lose records nor change their order.
@@ -37,6 +37,7 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import open_transactions
 from tierd.tools.replay.progress import Progress
+from tierd.tools.replay.request import is_filtered
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
 from tierd.tools.restore.cut.consistent.cut_planner import ConsistentCut, CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
@@ -44,7 +45,7 @@ from tierd.tools.restore.cut.consistent.log_scanner import read_producers_after
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, plan_topics
-from tierd.tools.restore.topic_selection import TopicSelection, omit_topics
+from tierd.tools.restore.topic_selection import TopicSelection, find_named_ids, omit_topics
 
 
 class LeftOut(NamedTuple):
@@ -77,7 +78,7 @@ class ReplayCut:
 
         Raises UsageError if *selection* has a filter, which would split transactions, and RemoteUnavailable.
         """
-        if replace(selection, until_ms=None) != Selection():
+        if is_filtered(selection):
             raise UsageError("--consistent replays whole topics, so it cannot be combined with any filter but --until")
         self._bucket = archive.inventory.bucket
         self._is_standby = standby
@@ -142,7 +143,8 @@ class ReplayCut:
             taken = {topic.original_name for topic in topics if topic.topic_id not in absent_ids}
             earlier = (topic for topic in topics if str(topic.topic_id) in selected_earlier)
             kept_ids = {topic.topic_id for topic in earlier if topic.original_name not in taken}
-            live = omit_topics(selection, absent_ids - kept_ids)
+            left_out_ids = absent_ids - kept_ids
+            live = omit_topics(selection, left_out_ids - find_named_ids(selection, left_out_ids, self._request))
             self.live_ids = {topic.topic_id for topic in live.topics}
             return plan_topics(contents, self._request, live)
 
@@ -291,7 +293,7 @@ def check_left_out(
             raise StartRefused(
                 f"an earlier run without --standby left out the transaction at offset {txn.first_offset} of "
                 f"{topic.name}-{txn.partition}, which cannot be added after the records that follow it. If clients "
-                "already use the target, stop replaying into it. To finish an interrupted run, use --consistent with "
+                "already use the target, stop replaying into it. To finish an interrupted run, add "
                 "the --until that it printed. To replay to a later point, delete the target topic, or use --restart"
             )
     return cut.resume(topic, progress) if cut else ()

@@ -434,6 +434,12 @@ def parse_selected(records: Iterable[ProgressRecord], target: str, target_id: st
     return parse_history(relevant, target, target_id, is_unwritten=False).selected_id
 
 
+def has_checkpoints(records: Iterable[ProgressRecord], target: str, target_id: str | None) -> bool:
+    """Return whether a run has written to this target since its last restart. The checkpoints are not parsed."""
+    current, _ = _split_at_last_restart(records)
+    return any(key.startswith(f"{target}/{target_id or ''}/".encode()) for key in current)
+
+
 def _split_at_last_restart(records: Iterable[ProgressRecord]) -> tuple[dict[bytes, bytes], list[bytes]]:
     """Return the last value of each key that was written since the last restart, and the other undeleted keys."""
     before: dict[bytes, bytes | None] = {}

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.not_covered import NotCovered
@@ -15,6 +15,11 @@ from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_settings import SettingsScope
 from tierd.tools.restore.access_policy import AccessPlan
 from tierd.tools.restore.topic_settings import SkippedSetting
+
+
+def is_filtered(selection: Selection) -> bool:
+    """Return whether *selection* leaves out records other than those after a time, so that no cut applies to it."""
+    return replace(selection, until_ms=None) != Selection()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -46,7 +46,7 @@ class SourceMetadata:
             return
         if metadata.are_offsets_unreadable:
             raise ArchiveIncomplete(
-                f"the group offsets in {bucket.url} are corrupt; run `tierd verify`, or omit --groups"
+                f"the group offsets in {bucket.url} are corrupt; run `tierd verify`, or use --no-groups"
             )
         tombstones = [item for item in archive.inventory.deleted if item.topic_id in ids]
         file = add_deleted_offsets(bucket, metadata, tombstones, until_ms).offsets

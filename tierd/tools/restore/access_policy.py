@@ -156,7 +156,7 @@ def advise_on_renamed(names: Collection[str], *, offers_live_only: bool) -> str:
     """Return how to leave out the renamed topics *names*, so that `--acls` is accepted."""
     exclusion = f"--exclude-topic {quote(','.join(names))}"
     if offers_live_only:
-        return f"add --live-only, which recovers only the topics that existed at the cut, or {exclusion}"
+        return f"use --live-only, which recovers only the topics that existed at the cut, or {exclusion}"
     return f"add {exclusion}"
 
 

@@ -13,6 +13,7 @@ from tierd.archive.verify.missing_offsets import check_record_count
 from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import Span
+from tierd.base.text import printable
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
@@ -40,6 +41,7 @@ def predict_failures(
     except DiskFull as error:
         listener.warn(f"WARNING: the restore would fail: {error}")
         failures.append("the disk has too little free space")
+        result = replace(result, predicted_error=result.predicted_error or error)
     return replace(result, predicted_failures=failures)
 
 
@@ -49,6 +51,8 @@ def predict_losses(result: RestoreResult) -> Iterator[str]:
         yield f"offsets are missing in {list_names(names)}"
     if result.is_incomplete:
         yield "objects of the archive are missing or unreadable"
+    if result.inexact_groups:
+        yield f"these groups are not exact: {list_names(list(map(printable, result.inexact_groups)))}"
 
 
 def predict_lost_ranges(

@@ -9,6 +9,7 @@ from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.text import printable
 from tierd.tools.restore.cut.until.target_scan import CutTarget
+from tierd.tools.restore.cut_flags import CutFlags
 from tierd.tools.restore.journal import EndOffset, RestoreJournal, RestoreRequest
 from tierd.tools.restore.plan import RestorePlan
 
@@ -17,20 +18,24 @@ _END_OF_LOG = -1
 """In an offsets file, as in Kafka, this offset stands for the end of the partition."""
 
 
-def check_request(request: RestoreRequest) -> None:
+def check_request(request: RestoreRequest, flags: CutFlags) -> None:
     """Raise UsageError if the options contradict each other."""
-    if request.ends and (request.until_ms is not None or request.consistent):
-        raise UsageError(f"{'--consistent' if request.consistent else '--until'} and --offsets cannot be combined")
+    flags.check({"--assume-archived": request.assumed_archived})
+    other_ends = {
+        "--consistent": flags.consistent,
+        "--live-only": flags.live_only,
+        "--assume-archived": request.assumed_archived,
+        "--until": request.until_ms is not None,
+    }
+    for option, value in other_ends.items():
+        if value and request.ends:
+            raise UsageError(f"{option} and --offsets cannot be combined")
     if request.kafka and request.zookeeper_broker is not None:
         raise UsageError("--kafka and --zookeeper-broker cannot be combined: --kafka is for KRaft clusters")
     if request.include_deleted and request.keep_ids:
         raise UsageError("--include-deleted and --keep-ids cannot be combined: the deletion applies to the old ids")
     if request.acls and not request.kafka:
         raise UsageError("--acls requires --kafka: the ACLs are added to the bootstrap.checkpoint of a KRaft cluster")
-    if request.assumed_archived and not request.consistent:
-        raise UsageError("--assume-archived requires --consistent")
-    if request.live_only and not request.consistent:
-        raise UsageError("--live-only requires --consistent")
 
 
 class _OffsetRow(BaseModel):
@@ -123,4 +128,6 @@ def check_ids(plan: RestorePlan, journal: RestoreJournal) -> None:
     cut = next((planned for planned in plan.partitions if planned.is_cut), None)
     if journal.asked.keep_ids and cut is not None:
         reason = f"the bucket ends at offset {cut.source_end}, but the restore ends at {cut.log_end}"
-        raise StartRefused(f"{cut.name} cannot keep its topic id: {reason}; restore it without --keep-ids")
+        has_default_end = journal.asked.consistent and journal.asked.until_ms is None
+        remedy = "restore it without --keep-ids" + (", or with --no-consistent" if has_default_end else "")
+        raise StartRefused(f"{cut.name} cannot keep its topic id: {reason}; {remedy}")

@@ -199,6 +199,9 @@ class ConsistentTime:
     def has_loss_outside_logs(self) -> bool:
         return any(item.is_outside_log and not item.is_avoided for item in self.absent)
 
+    def list_inexact(self) -> list[str]:
+        return sorted({item.group for item in self.inexact_groups})
+
     def with_inexact(self, groups: Iterable[str], reason: InexactReason, age_ms: int | None) -> "ConsistentTime":
         added = (InexactGroup(group=group, age_ms=age_ms, reason=reason) for group in sorted(set(groups)))
         return replace(self, inexact_groups=(*self.inexact_groups, *added))

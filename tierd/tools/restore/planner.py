@@ -36,7 +36,7 @@ from tierd.tools.restore.restorer import (
 )
 from tierd.tools.restore.result import RestoreResult
 from tierd.tools.restore.target import RestoreTarget
-from tierd.tools.restore.topic_selection import omit_topics, select_topics, use_original_names
+from tierd.tools.restore.topic_selection import find_named_ids, omit_topics, select_topics, use_original_names
 from tierd.tools.restore.topic_settings import plan_settings
 
 
@@ -70,7 +70,7 @@ def plan_restore(
         with refusals.collect():
             check_ids(plan, job)
         refusals.raise_all()
-        has_keys = _check_keys(bucket, plan, listener, dry_run=dry_run)
+        missing_key = _check_keys(bucket, plan, listener, dry_run=dry_run)
         plan = _add_compaction_notes(bucket, plan, request.until_ms)
         _report_limits(plan, job, listener)
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
@@ -102,7 +102,8 @@ def plan_restore(
         dropped=dropped,
         lost=predict_lost_ranges(inventory.bucket, plan, reads_indexes=target is not None) if dry_run else {},
         restored=None,
-        predicted_failures=() if has_keys else ("an encryption key is missing",),
+        predicted_failures=() if missing_key is None else ("an encryption key is missing",),
+        predicted_error=missing_key,
     )
 
 
@@ -150,7 +151,8 @@ class _LogPlanner:
         selection = select_topics(contents, request, ())
 
         def omit(absent_ids: frozenset[Uuid]) -> RestorePlan:
-            live = use_original_names(omit_topics(selection, absent_ids))
+            named_ids = find_named_ids(selection, absent_ids, request)
+            live = use_original_names(omit_topics(selection, absent_ids - named_ids), named_ids)
             return self._record_topics(plan_topics(contents, request, live))
 
         return planner.plan_live(plan_topics(contents, request, selection), omit)
@@ -205,16 +207,16 @@ def _supports_share_groups(request: RestoreRequest, target: RestoreTarget | None
     return read_formatted(target.data_dir).supports_share_groups
 
 
-def _check_keys(bucket: Bucket, plan: RestorePlan, listener: RestoreListener, *, dry_run: bool) -> bool:
-    """Raise KeyMissing. A dry run warns and returns False, because sizes and offsets are known without the keys."""
+def _check_keys(bucket: Bucket, plan: RestorePlan, listener: RestoreListener, *, dry_run: bool) -> KeyMissing | None:
+    """Raise KeyMissing. A dry run warns and returns it, because sizes and offsets are known without the keys."""
     try:
         check_keys(bucket, plan)
     except KeyMissing as error:
         if not dry_run:
             raise
         listener.warn(f"WARNING: the restore would fail, and open transactions cannot be listed: {error}")
-        return False
-    return True
+        return error
+    return None
 
 
 def _add_compaction_notes(bucket: Bucket, plan: RestorePlan, until_ms: int | None) -> RestorePlan:

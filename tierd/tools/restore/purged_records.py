@@ -25,7 +25,7 @@ def find_needed(purged: Iterable[Span], offsets: Mapping[str, int], log_end: int
     offset, group = min((offset, group) for group, offset in offsets.items())
     reason = (
         f"they were purged before they were archived, but group {group!r} resumes at offset {offset} and will skip "
-        "them; a restore or replay with --consistent chooses a time that does not need them"
+        "them; a consistent restore or replay chooses a time that does not need them"
     )
     for start, stop in intersect(purged, offset, log_end):
         yield Gap(start=start, stop=stop, reason=reason)

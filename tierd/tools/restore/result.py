@@ -3,6 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from tierd.base.errors import TierdError
+from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.ids import TopicPartition
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
 from tierd.tools.restore.dropped_transactions import DroppedTransaction
@@ -32,6 +34,19 @@ class RestoreResult:
     """None until the target is written, and so in a dry run."""
     predicted_failures: Sequence[str] = ()
     """In a dry run, why the restore would not exit with 0."""
+    predicted_error: TierdError | None = None
+    """In a dry run, the error at which the restore would stop."""
+
+    @property
+    def exit_code(self) -> Exit:
+        """That of a dry run is the one that the restore would have."""
+        if self.predicted_error is not None:
+            return exit_code_for(self.predicted_error)
+        return Exit.FAILED if self.is_incomplete or self.inexact_groups or self.predicted_failures else Exit.DONE
+
+    @property
+    def inexact_groups(self) -> list[str]:
+        return [] if self.job.consistent is None else self.job.consistent.list_inexact()
 
     @property
     def is_incomplete(self) -> bool:

@@ -3,10 +3,13 @@
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from tierd.archive.inventory.archive_origin import has_recovery_points
 from tierd.base.errors import StartRefused
 from tierd.config.state_files import CATALOG, REGISTRY, RESTORE
+from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.scratch_directory import is_scratch_name
+from tierd.tools.restore.cut_flags import CutChoice, CutFlags
 from tierd.tools.restore.formatted_directory import FORMATTED, check_formatted
 from tierd.tools.restore.journal import RestoreJournal, RestoreRequest, load_journal
 
@@ -23,8 +26,23 @@ class RestoreTarget:
         return self.state_dir / RESTORE
 
 
-def open_journal(target: RestoreTarget, request: RestoreRequest) -> RestoreJournal:
-    """Return the journal of an interrupted restore, or a new one. Raise StartRefused if the target is in use."""
+def begin_journal(bucket: Bucket, request: RestoreRequest, flags: CutFlags) -> RestoreJournal:
+    """Return the journal of a new restore, which ends at the cut if the archive has one. Raises the bucket's errors."""
+    has_default_cut = flags.consistent is None and not request.ends and has_recovery_points(bucket)
+    default = CutChoice(consistent=has_default_cut, live_only=not request.include_deleted)
+    return RestoreJournal(asked=_apply_flags(request, flags, default))
+
+
+def _apply_flags(request: RestoreRequest, flags: CutFlags, default: CutChoice) -> RestoreRequest:
+    choice = flags.choose(default, needs_cut=bool(request.assumed_archived))
+    return replace(request, consistent=choice.consistent, live_only=choice.live_only)
+
+
+def open_journal(target: RestoreTarget, request: RestoreRequest, flags: CutFlags) -> RestoreJournal | None:
+    """Return the journal of an interrupted restore, if there is one. Its choice applies where *flags* make none.
+
+    Raise StartRefused if the target is in use.
+    """
     to = target.data_dir
     saved = load_journal(target.journal_file)
     entries = {path.name for path in to.iterdir() if not is_scratch_name(path.name)} if to.exists() else set()
@@ -38,8 +56,9 @@ def open_journal(target: RestoreTarget, request: RestoreRequest) -> RestoreJourn
             )
         if entries - _IGNORED_FILES:
             raise StartRefused(f"{to} is not empty: restore to another directory")
-        return RestoreJournal(asked=request)
-    _check_same_request(target, saved, request)
+        return None
+    recorded = CutChoice(saved.asked.consistent, saved.asked.live_only)
+    _check_same_request(target, saved, _apply_flags(request, flags, recorded))
     if file_names.META_PROPERTIES in entries or (target.state_dir / CATALOG).exists():
         raise StartRefused(f"a broker used {to} before its restore was complete: restore to another directory")
     return saved

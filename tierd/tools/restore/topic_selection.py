@@ -73,17 +73,33 @@ def select_topics(
     return selection
 
 
+def find_named_ids(selection: TopicSelection, absent_ids: Set[Uuid], request: RestoreRequest) -> frozenset[Uuid]:
+    """Return the topics that did not exist at the cut, but come back because *request* names them exactly.
+
+    If another topic had the name at the cut, it refers to that one.
+    """
+    taken = {topic.original_name for topic in selection.topics if topic.topic_id not in absent_ids}
+    named = (topic for topic in selection.topics if topic.name in request.wanted and topic.name not in taken)
+    return frozenset(topic.topic_id for topic in named if topic.topic_id in absent_ids)
+
+
 def omit_topics(selection: TopicSelection, absent_ids: Set[Uuid]) -> TopicSelection:
     """Leave out the topics that did not exist at the cut, for `--live-only`. Raises UsageError if none remains."""
     live = [topic for topic in selection.topics if topic.topic_id not in absent_ids]
     if not live:
-        raise UsageError("none of the selected topics existed at the cut; omit --live-only, or give an earlier --until")
+        raise UsageError(
+            "none of the selected topics existed at the cut; name them, add --no-live-only, or give an earlier --until"
+        )
     return replace(selection, topics=live, excluded_ids=selection.excluded_ids.union(absent_ids))
 
 
-def use_original_names(selection: TopicSelection) -> TopicSelection:
-    """Give each selected topic its original name. *selection* has at most one topic of each name."""
-    return replace(selection, topics=[replace(topic, name=topic.original_name) for topic in selection.topics])
+def use_original_names(selection: TopicSelection, named_ids: Set[Uuid]) -> TopicSelection:
+    """Give the topics that existed at the cut their original names. Those in *named_ids* keep the requested ones."""
+    topics = [
+        replace(topic, name=_shorten(topic) if topic.topic_id in named_ids else topic.original_name)
+        for topic in selection.topics
+    ]
+    return replace(selection, topics=topics)
 
 
 def _is_requested(request: RestoreRequest, topic: ArchivedTopic) -> bool:

@@ -142,7 +142,9 @@ def find_ineffective(settings: Mapping[str, str]) -> set[str]:
 def _plan_topic(planned: TopicPlan, source: KafkaTopicSettings | None, request: RestoreRequest) -> RestoredSettings:
     topic = planned.topic
     # Retention may be what deleted the records, and would delete them again.
-    keeps_all = not request.apply_retention and any(partition.undeleted for partition in planned.partitions)
+    has_undeleted = any(partition.undeleted for partition in planned.partitions)
+    has_limit = any(topic.config.get(name, "-1") not in _UNLIMITED for name in _NO_RETENTION)
+    keeps_all = not request.apply_retention and (has_undeleted or has_limit)
     applied, skipped = choose_settings(
         topic.config,
         source,

@@ -106,7 +106,7 @@ class GroupComparison:
         history = {} if group.is_share_group else self._read_commits().get(group.name, {})
         behind = [name for name in due if history.get(name) != offsets[name]]
         if in_history := len(due) - len(behind):
-            detail = f"{in_history} of {total} only in the commit history, which a recovery with --consistent uses"
+            detail = f"{in_history} of {total} only in the commit history, which a recovery uses"
             yield SourceFinding(State.EQUAL, Verdict.OK, detail)
         if not behind:
             return

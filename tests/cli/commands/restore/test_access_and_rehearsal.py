@@ -1,5 +1,6 @@
 """What `tierd restore` applies and reports of ACLs, share groups and replicas, and the verdict of a dry run."""
 
+import json
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -34,7 +35,7 @@ def test_access_is_applied_only_on_request(restore):
 def test_repeated_restore_has_each_acl_once(restore):
     put_access(restore.archive)
     add_topic_with_hole(restore.archive)
-    assert [restore("--kafka", "--acls").code for _ in range(2)] == [1, 1]
+    assert [restore("--kafka", "--acls", "--no-consistent").code for _ in range(2)] == [1, 1]
     assert (restore.to / "bootstrap.checkpoint").read_bytes().count(b"alice") == 4
 
 
@@ -47,7 +48,7 @@ def test_unsafe_acls_are_refused_before_anything_is_written(restore, fault):
         archive.upload()
     else:
         archive.put(archive.keys.kafka_snapshot(KafkaSeries.ACCESS, 2), b"corrupt")
-    result = restore("--kafka", "--acls")
+    result = restore("--kafka", "--acls", "--no-consistent")
     assert (result.code, fault in result.err) == (4, True)
     assert not list(restore.to.glob("*-0"))
 
@@ -68,7 +69,7 @@ def test_similar_topics_share_their_lines(restore):
     archive.put_settings(*(archive.settings_of(name, {"retention.ms": "5"}) for name in archive.logs))
     lines = restore().out.splitlines()
     assert lines[0].startswith("topics idle, orders, payments: not applied: retention.ms=5 (")
-    alter = f'tierd topics alter --state {restore.to}.tierd --set retention.ms=5 -- "${{topic:?}}"'
+    alter = f'tierd topics alter --state {restore.to}.tierd --set retention.ms=5ms -- "${{topic:?}}"'
     assert any(line.endswith(f"do {alter}; done") for line in lines)
     assert any(line.startswith("WARNING: 3 topics get 1 replica instead of 3") for line in lines)
     with closing(Registry.open(restore.to.with_suffix(".tierd") / "registry.sqlite")) as registry:
@@ -87,7 +88,8 @@ def add_topic_with_hole(archive):
 def test_dry_run_predicts_the_exit_code(restore, is_accepted):
     log = add_topic_with_hole(restore.archive)
     restore.archive.put_head(log, gaps=(Gap(start=1, stop=2, reason="lost"),) if is_accepted else ())
-    assert restore.json("--dry-run")["ok"] is is_accepted
-    last = restore("--dry-run").out.splitlines()[-1]
+    planned = restore("--no-consistent", "--dry-run", "--json")
+    assert json.loads(planned.out)["ok"] is is_accepted
+    last = restore("--no-consistent", "--dry-run").out.splitlines()[-1]
     assert last.startswith("would be restored" if is_accepted else "FAILURE")
-    assert restore().code == (0 if is_accepted else 1)
+    assert restore("--no-consistent").code == planned.code == (0 if is_accepted else 1)

@@ -48,9 +48,10 @@ class Shop:
         point_ms = START_MS + DURATION_MS if is_requested else time_ms
         self.archive.report(1, orders=point_ms, receipts=point_ms)
         words = ["--remote", self.archive.url, "--to", self.to, *(["--until", str(time_ms)] if is_requested else [])]
-        result = tierd(capsys, "restore", "--consistent", "--dry-run", "--json", *words)
-        assert result.code == 0, result
-        return json.loads(result.out)
+        result = tierd(capsys, "restore", "--dry-run", "--json", *words)
+        document = json.loads(result.out)
+        assert (result.code, len(document["consistent"]["inexact_groups"])) == (1, 1), "there is no commit history"
+        return document
 
     def check(self, document):
         orders, receipts = (row["log_end"] for row in document["partitions"])
@@ -111,7 +112,7 @@ def test_cut_of_a_write_ahead_log_gives_up_only_seconds_for_end_offsets(capsys, 
     (key,) = (info.key for info in store.list("") if "tierd/nodes/" in info.key)
     NODE.put(store, key, replace(NODE.get(store, key)[0], wal=WalCoverage(node=1, written_ms=0, topics=())))
     words = "--remote", shop.archive.url, "--to", shop.to
-    document = json.loads(tierd(capsys, "restore", "--consistent", "--dry-run", "--json", *words).out)
+    document = json.loads(tierd(capsys, "restore", "--dry-run", "--json", *words).out)
     shop.check(document)
     assert document["consistent"]["end_ms"] == START_MS + end_ms
 

@@ -28,7 +28,7 @@ class Copy:
         archive = self.archive = WatchArchive(root / "bucket")
         self.orders, _ = logs = [archive.add_topic(name) for name in ("orders", "payments")]
         for offset in range(5):
-            archive.commit(START_MS + offset * step_ms, ends=dict.fromkeys(archive.logs, offset), orders=offset)
+            archive.commit(START_MS + offset * step_ms, ends=dict.fromkeys(archive.logs, offset))
             for log in logs if offset < 4 else ():
                 log.data(START_MS + offset * step_ms + 5_000)
             archive.upload()
@@ -55,7 +55,7 @@ class Copy:
         self.archive.put_head(self.orders, copied_to=3)
 
     def restore(self, *flags):
-        return tierd(self.capsys, "restore", "--consistent", "--remote", self.archive.url, "--to", self.to, *flags)
+        return tierd(self.capsys, "restore", "--remote", self.archive.url, "--to", self.to, *flags)
 
     def check(self, code, ends, *flags):
         result = self.restore("--json", *flags)
@@ -165,5 +165,5 @@ def test_replay_falls_back_or_fails_like_a_restore(capsys, tmp_path):
             copy = Copy(capsys, root, step_ms)
             copy.drop_unlisted_end()
             flags = "--remote", copy.archive.url, "--bootstrap", target.address, "--topic-prefix", name, *options
-            result = tierd(capsys, "replay", "--all", "--consistent", *flags)
+            result = tierd(capsys, "replay", "--all", *flags)
             assert (result.code, text in result.out) == (code, True), result

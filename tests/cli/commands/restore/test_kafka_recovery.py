@@ -47,8 +47,10 @@ class Restore:
 
     def json(self, *arguments: str) -> dict[str, Any]:
         result = self("--json", *arguments)
-        assert result.code == 0, result
-        return json.loads(result.out)
+        document = json.loads(result.out)
+        is_inexact = bool(document.get("consistent") and document["consistent"]["inexact_groups"])
+        assert result.code == (1 if is_inexact else 0), result
+        return document
 
     def interrupt(self, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> None:
         """Run a restore that fails at its last step."""
@@ -72,16 +74,18 @@ def ends(document: dict[str, Any]) -> dict[str, int]:
 
 def test_dropped_transactions_are_named(restore: Restore) -> None:
     line = "payments-0: the transaction at offset 0 is still open (producer id 7); "
-    assert f"{line}it would be aborted\n" in restore("--kafka", "--dry-run").out
+    words = "--kafka", "--no-consistent"
+    assert f"{line}it would be aborted\n" in restore(*words, "--dry-run").out
     dropped = [{"topic": "payments", "partition": 0, "first_offset": 0, "producer_id": 7, "gap_start": None}]
-    assert restore.json("--kafka", "--dry-run")["dropped_transactions"] == dropped
-    assert f"{line}it is aborted\nrestored to " in restore("--kafka").out
+    assert restore.json(*words, "--dry-run")["dropped_transactions"] == dropped
+    assert f"{line}it is aborted\nrestored to " in restore(*words).out
 
 
 def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
     restore: Restore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    restore.interrupt(monkeypatch, "--kafka")
+    """The first run is recorded like a plain one of release 0.4.0, and the plain command keeps that choice."""
+    restore.interrupt(monkeypatch, "--kafka", "--no-consistent")
     restore.archive.logs["payments"].marker(START_MS + 10, (7, 0))
     restore.archive.upload()
     document = restore.json("--kafka")
@@ -92,43 +96,43 @@ def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
 
 def test_consistent_restore_cuts_at_the_earliest_recovery_point(restore: Restore) -> None:
     restore.archive.commit(START_MS - 1_000, ends={"orders": 2, "payments": 2, "idle": 0})
-    out = (result := restore("--consistent", "--dry-run")).out
-    assert (" ends " in restore("--dry-run").err, " ends " in result.err) == (True, False)
-    end_ms = restore.json("--consistent", "--dry-run")["consistent"]["end_ms"]
+    out = (result := restore("--dry-run")).out
+    assert (" ends " in restore("--no-consistent", "--dry-run").err, " ends " in result.err) == (True, False)
+    end_ms = restore.json("--dry-run")["consistent"]["end_ms"]
     reason = "the last consistent point before the recovery point of payments-0, 3m"
     assert (out.count(" ms)"), f"({end_ms} ms), {reason}" in out, end_ms < START_MS + 11) == (1, True, True)
     assert "each transaction is committed in all of its restored partitions or in none" in out
-    document = restore.json("--consistent")
+    document = restore.json()
     assert ends(document) == {"idle": 0, "orders": 2, "payments": 2}
     assert [row["topic"] for row in document["dropped_transactions"]] == ["orders", "payments"]
     assert (document["consistent"]["time_ms"], document["consistent"]["guaranteed"]) == (START_MS + 11, True)
 
 
 def test_empty_partition_can_determine_the_time(restore: Restore) -> None:
-    document = restore.json("--consistent", "--topic", "orders", "--topic", "idle")
+    document = restore.json("--topic", "orders", "--topic", "idle")
     assert (document["consistent"]["partition"], ends(document)) == ("idle-0", {"idle": 0, "orders": 3})
 
 
 def test_reports_are_read_before_the_segments_are_listed(restore: Restore, monkeypatch: pytest.MonkeyPatch) -> None:
-    make_plan = planner.make_plan
+    scan_archive = planner.scan_archive
 
     def advance_after_listing(*arguments: Any) -> Any:
-        plan = make_plan(*arguments)
+        contents = scan_archive(*arguments)
         restore.archive.report(2, payments=START_MS + MINUTE_MS)
-        return plan
+        return contents
 
-    monkeypatch.setattr(planner, "make_plan", advance_after_listing)
-    assert restore.json("--consistent")["consistent"]["time_ms"] == START_MS + 11
+    monkeypatch.setattr(planner, "scan_archive", advance_after_listing)
+    assert restore.json()["consistent"]["time_ms"] == START_MS + 11
 
 
 def test_consistent_restore_resumes_with_the_same_cut(restore: Restore, monkeypatch: pytest.MonkeyPatch) -> None:
-    restore.interrupt(monkeypatch, "--kafka", "--consistent")
+    restore.interrupt(monkeypatch, "--kafka")
     restore.archive.logs["payments"].marker(START_MS + 10, (7, 0))
     restore.archive.upload()
     restore.archive.report(2, payments=START_MS + 3 * MINUTE_MS)
-    refusal = restore("--kafka").err
-    assert ("--consistent): repeat that command" in refusal, "format the directory again" in refusal) == (True, True)
-    document = restore.json("--kafka", "--consistent")
+    refusal = restore("--kafka", "--no-consistent").err
+    assert ("--live-only): repeat that command" in refusal, "format the directory again" in refusal) == (True, True)
+    document = restore.json("--kafka")
     assert (document["consistent"]["time_ms"], ends(document)) == (
         START_MS + 11,
         {"idle": 0, "orders": 3, "payments": 3},
@@ -153,7 +157,7 @@ def test_selected_topic_that_no_node_has_archived_voids_the_guarantee(restore, p
     archive.put_settings(credits)
     selection = ReportedSelection(include=("*",), exclude=(), compacted=False)
     put_node(archive.store, archive.keys, replace(read_node(archive.store, archive.keys, 1), selection=selection))
-    limits = restore.json("--consistent", "--dry-run", *words)["consistent"]["limits"]
+    limits = restore.json("--dry-run", *words)["consistent"]["limits"]
     assert ("nothing is archived of credits, which is selected for archiving" not in limits) == is_guaranteed
 
 
@@ -161,32 +165,30 @@ def test_selected_topic_that_no_node_has_archived_voids_the_guarantee(restore, p
 def test_new_topic_that_only_a_report_names_voids_the_guarantee(restore, written_ms, expected) -> None:
     store, keys = restore.archive.store, restore.archive.keys
     put_node(store, keys, replace(read_node(store, keys, 1), written_ms=written_ms, new_topics=("credits", "orders")))
-    assert restore.json("--consistent", "--dry-run")["consistent"]["unarchived_topics"] == expected
+    assert restore.json("--dry-run")["consistent"]["unarchived_topics"] == expected
 
 
 def test_partition_without_a_recovery_point_is_refused(restore: Restore) -> None:
     restore.archive.put(restore.archive.keys.node(1), b"{")
-    result = restore("--consistent")
+    result = restore()
     assert (result.code, restore.to.exists()) == (4, False)
     assert "no recovery point is known for idle-0, orders-0" in result.err
-    assert "has no recovery point for the selected topics" in restore("--consistent", "--topic", "idle").err
-    flags = result.err.split("without the guarantee: ")[1].split()
-    assert (
-        "WARNING: transactions may be incomplete: the archive of idle"
-        in restore("--consistent", "--dry-run", *flags).out
-    )
-    assert restore.json("--consistent", *flags)["consistent"]["guaranteed"] is False
+    assert restore("--dry-run", result.err.split()[-1]).code == 0, "the last word is the flag for an inexact recovery"
+    assert "has no recovery point for the selected topics" in restore("--topic", "idle").err
+    flags = result.err.split("without the guarantee: ")[1].splitlines()[0].split()
+    assert "WARNING: transactions may be incomplete: the archive of idle" in restore("--dry-run", *flags).out
+    assert restore.json(*flags)["consistent"]["guaranteed"] is False
 
 
 def test_stale_partition_does_not_silently_move_the_cut(restore: Restore) -> None:
     restore.archive.report(3, orders=START_MS + 90 * DAY_MS, idle=START_MS + 90 * DAY_MS)
-    result = restore("--consistent")
+    result = restore()
     assert (result.code, "payments-0 is archived only through" in result.err) == (4, True)
     assert (
         f"--assume-archived payments. To end all topics at the earlier time, add --until {START_MS + 11}" in result.err
     )
     for until_ms, time_ms in ((START_MS + 11, START_MS + 11), (START_MS + DAY_MS, START_MS + 11), (START_MS, START_MS)):
-        assert restore.json("--consistent", "--dry-run", "--until", str(until_ms))["consistent"]["time_ms"] == time_ms
+        assert restore.json("--dry-run", "--until", str(until_ms))["consistent"]["time_ms"] == time_ms
 
 
 def test_gap_below_the_cut_voids_the_guarantee(restore: Restore) -> None:
@@ -195,13 +197,17 @@ def test_gap_below_the_cut_voids_the_guarantee(restore: Restore) -> None:
     orders.data(START_MS + 2 * MINUTE_MS)
     orders.upload(restore.archive.store, (5, 6))
     restore.archive.put_head(orders)
-    result = restore("--consistent", "--topic", "orders")
+    result = restore("--topic", "orders")
     assert (result.code, "transactions may be incomplete: offsets are missing in orders-0" in result.out) == (1, True)
 
 
 @pytest.mark.parametrize(
     "arguments",
-    [("--assume-archived", "idle"), ("--consistent", "--assume-archived", "x"), ("--kafka", "--zookeeper-broker", "1")],
+    [
+        ("--no-consistent", "--assume-archived", "idle"),
+        ("--assume-archived", "x"),
+        ("--kafka", "--zookeeper-broker", "1"),
+    ],
 )
 def test_contradictory_options_are_refused(restore: Restore, arguments: tuple[str, ...]) -> None:
     assert restore(*arguments).code == 2
@@ -210,9 +216,9 @@ def test_contradictory_options_are_refused(restore: Restore, arguments: tuple[st
 def test_group_offsets_are_those_before_the_cut(restore: Restore) -> None:
     restore.archive.commit(START_MS - 1_000, orders=1)
     restore.archive.commit(START_MS + MINUTE_MS, orders=4, payments=3, idle=50)
-    groups = restore.json("--dry-run")["groups"]
+    groups = restore.json("--dry-run", "--no-consistent")["groups"]
     assert (groups["taken_ms"], groups["offsets"], groups["set_back"]) == (START_MS + MINUTE_MS, 3, 2)
-    assert restore.json("--dry-run", "--consistent")["groups"]["taken_ms"] == START_MS - 1_000
+    assert restore.json("--dry-run")["groups"]["taken_ms"] == START_MS - 1_000
 
 
 @pytest.mark.parametrize("has_earlier_snapshot", [True, False])
@@ -220,16 +226,16 @@ def test_offset_committed_after_the_cut_becomes_the_log_start(restore: Restore, 
     if has_earlier_snapshot:
         restore.archive.commit(START_MS - 1_000, orders=1)
     restore.archive.commit(START_MS + MINUTE_MS, payments=2)
-    out = restore("--consistent", "--dry-run").out
+    out = restore("--dry-run").out
     assert "WARNING: group 'readers' restarts at the log start offset of payments-0" in out
     assert "before the cut (2023-11-14" in out
-    reset = restore.json("--consistent")["groups"]["reset_to_log_start"]
+    reset = restore.json()["groups"]["reset_to_log_start"]
     assert reset == [{"group": "readers", "topic": "payments", "partition": 0}]
 
 
 def test_offset_that_is_unchanged_since_before_the_cut_is_kept(restore: Restore) -> None:
     restore.archive.commit(START_MS + MINUTE_MS, START_MS - 1_000, payments=2)
-    groups = restore.json("--consistent")["groups"]
+    groups = restore.json()["groups"]
     assert (groups["offsets"], groups["reset_to_log_start"]) == (1, [])
 
 
@@ -302,10 +308,10 @@ def test_deleted_topic_does_not_affect_the_cut(restore: Restore, age_ms: int | N
     archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=START_MS + 20))
     assert (
         "replaced and deleted topics are restored outside this guarantee: payments"
-        in restore("--consistent", "--dry-run").out
+        in restore("--no-live-only", "--dry-run").out
     )
-    assert ends(restore.json("--consistent", "--dry-run", "--topic", "payments")) == {"payments": 2}
-    document = restore.json("--consistent")
+    assert ends(restore.json("--dry-run", "--topic", "payments")) == {"payments": 2}
+    document = restore.json("--no-live-only")
     assert (document["consistent"]["time_ms"], document["consistent"]["deleted_topics"]) == (now_ms, ["payments"])
     assert ends(document) == {"idle": 0, "orders": 4, "payments": 2}
 
@@ -314,7 +320,7 @@ def test_topic_that_was_deleted_after_the_cut_is_within_the_guarantee(restore: R
     archive = restore.archive
     archive.report(1, orders=START_MS + MINUTE_MS, idle=START_MS + MINUTE_MS, payments=START_MS + 2 * MINUTE_MS)
     archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=START_MS + 3 * MINUTE_MS))
-    document = restore.json("--consistent")
+    document = restore.json()
     assert (document["consistent"]["deleted_topics"], ends(document)["orders"]) == ([], 2)
 
 
@@ -325,7 +331,7 @@ def test_topic_whose_name_was_reused_counts_as_deleted(restore: Restore) -> None
     archive.logs["payments"].append_ms[1] = START_MS + MINUTE_MS
     archive.logs["payments"].upload(archive.store, (0, 1))
     archive.report(3, payments=START_MS + 3 * MINUTE_MS)
-    document = restore.json("--consistent")
+    document = restore.json("--no-live-only")
     assert [row["topic"] for row in document["topics"] if row["deleted"]] == [old_name]
     cut = document["consistent"]
     assert (cut["partition"], cut["deleted_topics"]) == ("idle-0", [old_name])
@@ -345,7 +351,7 @@ def test_topic_that_was_created_after_the_cut_needs_no_recovery_point(
         restore.archive.upload()
     settings = restore.archive.settings_of("new", {})
     restore.archive.put_settings(replace(settings, kafka_topic_id=log.topic_id if has_kafka_id else None))
-    assert restore("--consistent").code == code
+    assert restore().code == code
 
 
 def test_group_offsets_are_from_before_a_removed_commit(restore: Restore) -> None:
@@ -353,7 +359,7 @@ def test_group_offsets_are_from_before_a_removed_commit(restore: Restore) -> Non
     restore.archive.report(2, payments=START_MS + MINUTE_MS)
     restore.archive.commit(START_MS - 1_000, orders=1)
     restore.archive.commit(START_MS + 500, orders=2)
-    assert restore.json("--consistent")["groups"]["taken_ms"] == START_MS - 1_000
+    assert restore.json()["groups"]["taken_ms"] == START_MS - 1_000
 
 
 @pytest.mark.parametrize("target", [(), ("--kafka",)])
@@ -365,7 +371,7 @@ def test_compacted_topic_keeps_its_policy_and_history(
     if policy is not None:
         overrides = {"cleanup.policy": policy, "retention.ms": "1", "retention.bytes": "1"}
         restore.archive.put_settings(restore.archive.settings_of("state", overrides))
-    (topic,) = restore.json("--topic", "state", *target)["topics"]
+    (topic,) = restore.json("--no-consistent", "--topic", "state", *target)["topics"]
     limits = {"retention.ms": "-1", "retention.bytes": "-1"} if target else {}
     assert topic["settings"] == limits | {"cleanup.policy": policy or "compact"}
 
@@ -373,9 +379,9 @@ def test_compacted_topic_keeps_its_policy_and_history(
 def test_deleted_topic_is_marked_and_can_be_excluded(restore: Restore) -> None:
     archive = restore.archive
     archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=1), archive.settings_of("idle", {}))
-    assert "topic payments: DELETED in Kafka" in restore("--dry-run").out
-    assert [row["deleted"] for row in restore.json("--dry-run")["topics"]] == [False, False, True]
-    assert "determined by no selected topic" in restore("--dry-run", "--consistent", "--topic", "payments").out
+    assert "topic payments: DELETED in Kafka" in restore("--dry-run", "--no-live-only").out
+    assert [row["deleted"] for row in restore.json("--dry-run", "--no-live-only")["topics"]] == [False, False, True]
+    assert "determined by no selected topic" in restore("--dry-run", "--topic", "payments").out
     assert restore("--exclude-topic", "payment").code == restore("--topic=idle", "--exclude-topic=idle").code == 2
     document = restore.json("--exclude-topic", "payments", "--exclude-topic", "idle")
     assert (list(ends(document)), document["unarchived_topics"]) == (["orders"], [])
@@ -389,7 +395,7 @@ def test_selected_topic_without_archived_records_is_explained(restore: Restore) 
 
 def test_topic_that_tierd_created_without_overrides_has_known_settings(restore: Restore) -> None:
     restore.archive.add_topic("own", adopted=False)
-    assert "the bucket has no topic settings for idle, orders, payments;" in restore("--dry-run").out
+    assert "the bucket has no topic settings for idle, orders, payments;" in restore("--dry-run", "--no-consistent").out
 
 
 def test_restore_that_met_a_missing_object_can_be_repeated(restore: Restore) -> None:
@@ -401,7 +407,7 @@ def test_restore_that_met_a_missing_object_can_be_repeated(restore: Restore) -> 
     archive.commit(START_MS, orders=1)
     raw = archive.store.get(first)
     archive.put(first, raw[:-1] + b"?")
-    result = restore("--kafka")
+    result = restore("--kafka", "--no-consistent")
     assert (result.code, "repeat this command" in result.out) == (1, True)
     archive.put(first, raw)
     assert [row["lost"] for row in restore.json("--kafka")["partitions"]] == [[], [], []]

@@ -19,10 +19,11 @@ def archive(tmp_path):
 
 @pytest.fixture
 def restore(capsys, archive, tmp_path):
-    def run(*words, code=0):
+    def run(*words, code=None):
         done = tierd(capsys, "restore", "--remote", archive.url, "--to", tmp_path / "data", "--json", *words)
-        assert done.code == code, done
-        return json.loads(done.out)
+        document = json.loads(done.out)
+        assert done.code == (code or int(bool(document["consistent"]["inexact_groups"]))), done
+        return document
 
     return run
 
@@ -41,20 +42,36 @@ def test_resumed_run_has_the_topics_of_the_first(restore, archive, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(writer, "register_topics", fail)
-        restore("--consistent", "--live-only", code=5)
+        restore(code=5)
     archive.report(1, **dict.fromkeys(archive.logs, CUT_MS + 20_000))
-    result = restore("--consistent", "--live-only")
+    result = restore()
     assert list_ends(result) == {"late": 1, "orders": 3, "reused": 2, "staging": 1}
     assert list_omitted(result) == ["reused", f"staging.{archive.earlier['staging'].topic_id}", "temporary"]
     assert result["unarchived_topics"] == []
 
 
 def test_name_selects_or_excludes_whichever_topic_had_it(restore):
-    words = "--consistent", "--live-only", "--dry-run", "--until", str(CUT_MS)
+    words = "--dry-run", "--until", str(CUT_MS)
     assert list_ends(restore(*words, "--topic", "reused")) == {"reused": 2}
     assert "reused" not in list_ends(restore(*words, "--exclude-topic", "reused"))
-    assert "existed at the cut" in restore(*words, "--topic", "temporary", code=2)["error"]
-    assert "requires --consistent" in restore("--live-only", code=2)["error"]
+    assert "existed at the cut" in restore(*words, "--topic", "temp*", code=2)["error"]
+    assert "cannot be combined" in restore("--live-only", "--no-consistent", code=2)["error"]
+
+
+def test_deleted_topic_comes_back_if_it_is_named(restore, archive):
+    earlier = f"staging.{archive.earlier['staging'].topic_id}"
+    result = restore("--topic", "temporary", "--topic", earlier, "--topic", "staging")
+    assert list_ends(result).keys() == {"temporary", earlier, "staging"}
+    assert all(list_ends(result).values())
+
+
+def test_inexact_group_fails_the_restore_and_its_dry_run(restore):
+    for words in (["--dry-run"], []):
+        result = restore(*words, code=1)
+        assert (result["ok"], [item["reason"] for item in result["consistent"]["inexact_groups"]]) == (
+            False,
+            ["no_history"],
+        )
 
 
 def test_topic_that_was_deleted_after_a_cut_that_moved_back_is_restored(restore, archive):
@@ -64,7 +81,7 @@ def test_topic_that_was_deleted_after_a_cut_that_moved_back_is_restored(restore,
     archive.upload()
     archive.put_head(orders)
     archive.store.delete([info.key for info in archive.store.list("") if f"/{3:020}-" in info.key])
-    result = restore("--consistent", "--live-only", "--dry-run")
+    result = restore("--dry-run")
     assert result["consistent"]["time_ms"] < CUT_MS - 30_000
     assert "temporary" in list_ends(result)
 
@@ -76,9 +93,9 @@ def test_refusals_come_at_once_and_their_advice_works(restore, archive, tmp_path
     (tmp_path / "data" / "bootstrap.checkpoint").write_bytes(FORMATTED)
     archive.add_topic("unreported").data(CUT_MS - 5_000)
     archive.upload()
-    words = "--consistent", "--kafka", "--acls"
-    error = restore(*words, code=4)["error"]
-    assert ("--assume-archived unreported" in error, "add --live-only" in error) == (True, True)
+    words = "--kafka", "--acls"
+    error = restore(*words, "--no-live-only", code=4)["error"]
+    assert ("--assume-archived unreported" in error, "use --live-only" in error) == (True, True)
     result = restore(*words, "--assume-archived", "unreported", "--live-only")
     assert result["access"]["applied"]
     (command,) = result["next_steps"][-1]["commands"]

@@ -72,7 +72,7 @@ def test_dry_run_warns_if_the_target_is_too_small(restore, monkeypatch):
     assert "not enough space" not in restore("--dry-run").err
     monkeypatch.setattr(PosixDisk, "free_bytes", lambda self, path: 1024 * 1024)
     result = restore("--dry-run")
-    assert result.code == 0
+    assert result.code == restore().code == 1
     assert f"the restore would fail: not enough space in {restore.to}" in result.err
     assert "1048576 are free" in result.err
 
@@ -135,7 +135,9 @@ def test_settings_and_new_ids_are_written_to_the_registry(restore: RestoreComman
     (row,) = registry.topics()
     registry.close()
     assert (row.name, row.partitions, row.created_ms, row.adopted) == ("plain", 3, 7, False)
-    assert row.config == {"retention.ms": "86400000000", "segment.bytes": "1048576"}
+    assert row.config == {"retention.ms": "-1", "retention.bytes": "-1", "segment.bytes": "1048576"}
+    assert "topics alter plain --state" in result.out
+    assert "--set retention.ms=86400000000" in result.out
     assert str(row.id) in (restore.to / "plain-2" / "partition.metadata").read_text()
     assert row.id != PLAIN
 
@@ -159,7 +161,7 @@ def test_missing_key_is_reported_once_before_anything_is_written(
 ) -> None:
     aiven_bucket(restore.bucket, "enc")
     result = restore(*arguments)
-    assert (result.code, bool(result.out)) == ((0, True) if "--dry-run" in arguments else (5, False))
+    assert (result.code, bool(result.out)) == (5, "--dry-run" in arguments)
     assert (restore.to.exists(), restore.state.exists()) == (False, False)
     assert ("'key1'" in result.err, "remote.encryption.key.files" in result.err) == (True, True)
     assert not [record for record in caplog.records if record.levelname == "WARNING"]

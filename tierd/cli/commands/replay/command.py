@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tierd.api import Archive
+from tierd.archive.inventory.archive_origin import has_recovery_points
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.topic_patterns import match_topics
 from tierd.archive.segments.stoppable_group import stoppable_group
@@ -23,7 +23,7 @@ from tierd.cli.commands.replay.report import Report, print_refusal
 from tierd.cli.commands.replay.settings_report import print_settings_report
 from tierd.cli.common.damage_advice import may_be_damage, print_damage_advice
 from tierd.cli.common.decode_options import decode_options
-from tierd.cli.common.options import PATH, dry_run_option, json_option, live_only_option
+from tierd.cli.common.options import PATH, consistent_option, dry_run_option, json_option, live_only_option
 from tierd.cli.common.parameter_types import (
     BrokerListType,
     ByteRateType,
@@ -39,17 +39,20 @@ from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.thaw_options import Thaw, thaw_options
 from tierd.cli.common.topic_arguments import topic_arguments
 from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
-from tierd.config.topic_names import is_pattern
+from tierd.config.topic_names import find_name_error, is_pattern, matches_any
 from tierd.config.topic_precedence import is_internal
 from tierd.kafka_client.replay_properties import load_properties
+from tierd.remote.metadata.topic_files import list_topic_keys
+from tierd.tools.replay.live_topics import is_begun_without_selection
 from tierd.tools.replay.replayer import Replayer
-from tierd.tools.replay.request import ReplayResult
+from tierd.tools.replay.request import ReplayResult, is_filtered
 from tierd.tools.replay.source_policy import default_target
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_settings import SettingsScope
 from tierd.tools.replay.topic_replay import ReplayContext
 from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_metadata import read_metadata
+from tierd.tools.restore.cut_flags import CutChoice
 from tierd.tools.restore.refusals import Refusals
 from tierd.tools.thaw.needed_objects import NeededObjects
 
@@ -78,16 +81,17 @@ _WalOpener = Callable[
               help="Replicas of new topics. Default: as archived, but at least the cluster's default.")  # fmt: skip
 @selection_options
 @decode_options
-@click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
+@consistent_option
 @click.option("--assume-archived", metavar="TOPIC", type=ListType(), multiple=True, callback=flatten,
-              help="With --consistent, ignore this topic's recovery point; may be repeated.")  # fmt: skip
+              help="Let the cut ignore this topic's recovery point; may be repeated.")  # fmt: skip
 @live_only_option
-@click.option("--standby", is_flag=True, help="With --consistent, stop before open transactions, to continue later.")
+@click.option("--standby", is_flag=True, help="Stop before open transactions, so that a later run can continue.")
 @click.option("--append", is_flag=True, help="Add to a target that has other records.")
 @click.option("--restart", is_flag=True, help="Begin again in a target whose records were all deleted.")
 @click.option("--at-least-once", is_flag=True, help="Use no transactions; a failure may then duplicate records.")
 @click.option("--skip-missing", is_flag=True, help="Continue after records that cannot be read; still exits with 1.")
-@click.option("--groups", "all_groups", is_flag=True, help="Translate and set the archived offsets of all groups.")
+@click.option("--groups/--no-groups", "all_groups", default=None,
+              help="Translate and set the archived offsets of all groups. Default: on with --all.")  # fmt: skip
 @click.option("--group", "groups", metavar="NAME", multiple=True, help="Like --groups, for one group; may be repeated.")
 @click.option("--overwrite-offsets", is_flag=True, help="Also replace offsets that consumers have set in the target.")
 @click.option("--acls", is_flag=True, help="Apply the archived ACLs and quotas, and list users that need a password.")
@@ -127,6 +131,11 @@ def replay(archive: Archive, /, *, dry_run: bool, thaw: Thaw | None, **values: A
     Records keep their partition, order, key, headers and timestamp. Every target is checked before anything is written.
     Repeating the command resumes it, without duplicates for read_committed consumers.
 
+    An archive of mirror or watch mode is replayed as it was at the cut: all partitions end at the same time, and each
+    transaction is in all of its partitions or in none. Topics that Kafka had deleted by then are replayed only if they
+    are named. Exits with 1 if a group's offsets do not match the cut. With a filter other than --until, there is no
+    cut, and --all sets no group offsets.
+
     Retention and timestamp rules would delete or reject replayed records, so they are postponed. The output ends with
     the commands that apply them.
     """
@@ -147,13 +156,48 @@ class _ReplayCommand:
     def __init__(self, archive: Archive, options: ReplayOptions) -> None:
         self._archive = archive
         self._options = options
-        self._request = options.build_request()
         self._clock = SystemClock()
         self._inventory = archive.reader.inventory
         """It is not scanned yet, and lacks the records of the write-ahead log."""
         self._notes: dict[str, None] = {}
         """The notes that have been printed, in order."""
         self._cluster = self._start_connecting()
+        self._options = options.with_cut(self._find_default_cut())
+        self._request = self._options.build_request()
+
+    def _find_default_cut(self) -> CutChoice:
+        """Return what applies where no flag decides. A replay that has begun without a cut continues without one."""
+        options, bucket = self._options, self._inventory.bucket
+        if options.consistent is False or is_filtered(options.selection) or not has_recovery_points(bucket):
+            return CutChoice(consistent=False, live_only=not self._archive.reader.include_deleted)
+        if self._archive.reader.include_deleted or options.live_only is not None:
+            return CutChoice(consistent=True, live_only=False)
+        self._cluster.connect()
+        if options.restart or not is_begun_without_selection(
+            self._cluster, options.progress_topic, self._list_targets()
+        ):
+            return CutChoice(consistent=True, live_only=True)
+        if options.consistent is None and not (options.apply_settings or options.standby or options.assume_archived):
+            self._warn(
+                "this replay was begun without a cut, and continues so; for exact results, use new target topics"
+            )
+        return CutChoice(consistent=False, live_only=False)
+
+    def _list_targets(self) -> set[str]:
+        """Return the targets of the selected topics by their original names, without scanning the archive."""
+        options, bucket = self._options, self._inventory.bucket
+        if options.to_topic is not None:
+            return {options.to_topic}
+        wanted, excluded = options.topics.wanted or ("*",), options.topics.excluded
+        targets = set()
+        for key in list_topic_keys(bucket.store, bucket.keys):
+            is_wanted = matches_any(key.topic, wanted) or f"{key.topic}.{key.topic_id}" in wanted
+            if is_wanted and not (matches_any(key.topic, excluded) or self._is_hidden(key.topic)):
+                targets.add(options.topic_prefix + key.topic)
+        return {name for name in targets if find_name_error(name) is None}
+
+    def _is_hidden(self, name: str) -> bool:
+        return is_internal(name) or name in (_PROGRESS_TOPIC, self._options.progress_topic)
 
     def run(self) -> int:
         """Replay the topics, print the report, and return the exit code."""
@@ -223,8 +267,7 @@ class _ReplayCommand:
             open_wal(self._inventory, self._list_read_topics(), options.topics.excluded) as (inventory, wal),
             stoppable_group(inventory.bucket) as (bucket, group),
         ):
-            scan = ScanOptions(reads_wal=inventory is self._inventory)  # only then are the WAL's records left out
-            reader = ArchiveReader(inventory, include_deleted=self._archive.reader.include_deleted, scan_options=scan)
+            reader = ArchiveReader(inventory, include_deleted=self._archive.reader.include_deleted)
             new_decoder = options.decoding.load(reader) if options.decoding else None
             cut = self._create_cut(reader) if options.consistent else None
             metadata = None if cut else group.submit(read_metadata, bucket, options.selection.until_ms)
@@ -272,12 +315,8 @@ class _ReplayCommand:
         """
         options = self._options
         topics = options.topics
-
-        def is_hidden(name: str) -> bool:
-            return is_internal(name) or name in (_PROGRESS_TOPIC, options.progress_topic)
-
         sources = match_topics(
-            reader, topics.wanted, topics.excluded, self._warn, is_hidden, with_namesakes=options.live_only
+            reader, topics.wanted, topics.excluded, self._warn, self._is_hidden, with_namesakes=bool(options.live_only)
         )
         given_names = {reader.topic(name).name: name for name in topics.wanted if not is_pattern(name)}
         results = []

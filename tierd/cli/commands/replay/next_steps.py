@@ -22,6 +22,7 @@ _TOPIC_OPTIONS = (
     *("--include-deleted", "--as-of", "--until"),
 )
 _CUT_OPTIONS = ("--consistent", "--live-only", "--assume-archived", "--skip-missing")
+_ALL_TOPICS_OPTIONS = ("--no-consistent", "--no-live-only")
 _MAX_LISTED = 50
 
 
@@ -73,7 +74,7 @@ class ReplaySteps:
 
     def _format_settings_command(self, scope: SettingsScope) -> str:
         running = self._build_command()
-        cut_options = _CUT_OPTIONS if self.options.live_only else ()  # the cut then decides the topics
+        cut_options = _CUT_OPTIONS if self.options.live_only else _ALL_TOPICS_OPTIONS  # they decide the topics
         carried = (*_TOPIC_OPTIONS, *cut_options, *LOCATION_OPTIONS, *_CONNECTION_OPTIONS)
         command = ShellCommand(running.program, running.arguments).with_options_of(running, carried)
         return str(command.with_options({"--apply-settings": scope}))
@@ -114,6 +115,7 @@ class ReplaySteps:
             return {}
         return {
             "--groups": False,
+            "--no-groups": not (groups or self.options.topics.wanted),
             "--group": groups,
             "--overwrite-offsets": self.options.overwrite_offsets and bool(groups),
         }

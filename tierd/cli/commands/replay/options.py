@@ -12,9 +12,10 @@ from tierd.cli.common.topic_arguments import TopicArguments
 from tierd.config.location_types import HostPort
 from tierd.config.times import parse_time_ms
 from tierd.config.topic_names import find_name_error
-from tierd.tools.replay.request import ReplayRequest
+from tierd.tools.replay.request import ReplayRequest, is_filtered
 from tierd.tools.replay.source_policy import check_name
 from tierd.tools.replay.target_settings import SettingsScope
+from tierd.tools.restore.cut_flags import CutChoice, CutFlags
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,15 +31,16 @@ class ReplayOptions:
     to_topic: str | None
     topic_prefix: str
     replicas: int | None
-    consistent: bool
+    consistent: bool | None
+    """Like `live_only`, None if neither form of the flag is given, until `with_cut` has decided."""
     assume_archived: tuple[str, ...]
-    live_only: bool
+    live_only: bool | None
     standby: bool
     append: bool
     restart: bool
     at_least_once: bool
     skip_missing: bool
-    all_groups: bool
+    all_groups: bool | None
     groups: tuple[str, ...]
     overwrite_offsets: bool
     acls: bool
@@ -54,7 +56,19 @@ class ReplayOptions:
 
     @property
     def has_groups(self) -> bool:
-        return bool(self.groups) or self.all_groups
+        if self.groups or self.all_groups is not None:
+            return bool(self.groups or self.all_groups)
+        return not (self.topics.wanted or self.apply_settings or is_filtered(self.selection))
+
+    @property
+    def cut_flags(self) -> CutFlags:
+        return CutFlags(consistent=self.consistent, live_only=self.live_only)
+
+    def with_cut(self, default: CutChoice) -> "ReplayOptions":
+        """Return the options with *default* in place of the flags that are not given."""
+        choice = self.cut_flags.choose(default, needs_cut=self.standby or bool(self.assume_archived))
+        is_cut_needed = choice.live_only or self.apply_settings is None  # for settings, it only decides the topics
+        return replace(self, consistent=choice.consistent and is_cut_needed, live_only=choice.live_only)
 
     @property
     def bootstrap(self) -> str:
@@ -92,10 +106,9 @@ class ReplayOptions:
     def _check_flags(self) -> None:
         if self.overwrite_offsets and not self.has_groups:
             raise UsageError("--overwrite-offsets requires --groups or --group")
-        for_cut = {"--standby": self.standby, "--assume-archived": self.assume_archived, "--live-only": self.live_only}
-        for option, value in for_cut.items():
-            if value and not self.consistent:
-                raise UsageError(f"{option} requires --consistent")
+        if self.groups and self.all_groups is False:
+            raise UsageError("--group and --no-groups cannot be combined")
+        self.cut_flags.check({"--standby": self.standby, "--assume-archived": self.assume_archived})
         if self.apply_settings and (self.has_groups or self.acls or self.standby or self.restart):
             raise UsageError(
                 "--apply-settings changes nothing but settings, so it cannot be combined with --groups, --group, "
@@ -146,7 +159,7 @@ class ReplayOptions:
             overwrite_offsets=self.overwrite_offsets,
             replicas=self.replicas,
             acls=self.acls,
-            live_only=self.live_only,
+            live_only=bool(self.live_only),
         )
 
 

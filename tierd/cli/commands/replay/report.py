@@ -77,10 +77,18 @@ class Report:
     next_steps: Sequence[NextStep] = ()
 
     @property
+    def _has_inexact_group(self) -> bool:
+        """Whether a group that this run sets does not match the cut."""
+        groups = self.request.groups
+        if self.cut is None or groups is None:
+            return False
+        return any(not groups or name in groups for name in self.cut.cut.list_inexact())
+
+    @property
     def _is_complete(self) -> bool:
         if self.cut is not None and self.cut.cut.has_loss_outside_logs:
             return False
-        if self.wal is not None and self.wal.failures:
+        if self._has_inexact_group or (self.wal is not None and self.wal.failures):
             return False
         return all(result.is_complete for result in self.results) and not (self.access and self.access.errors)
 

@@ -9,7 +9,6 @@ import click
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.segments.segment_cache import SegmentCache
 from tierd.base.errors import StartRefused, UsageError
-from tierd.base.exit_codes import Exit
 from tierd.cli.commands.restore.console import ConsoleListener
 from tierd.cli.commands.restore.next_steps import list_next_steps
 from tierd.cli.commands.restore.summary import print_summary, restore_document
@@ -21,6 +20,7 @@ from tierd.cli.common.next_steps import format_steps, to_steps_json
 from tierd.cli.common.options import (
     READABLE_PATH,
     config_option,
+    consistent_option,
     dry_run_option,
     include_deleted_option,
     json_option,
@@ -38,13 +38,15 @@ from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
 from tierd.config.load import CommandLineOptions, load_for_reading, load_for_restore
 from tierd.config.model import Settings
 from tierd.daemon.offline.restore.writer import write_restore
+from tierd.remote.errors import KeyMissing
 from tierd.storage.fs.scratch_directory import remove_abandoned_scratch
+from tierd.tools.restore.cut_flags import CutFlags
 from tierd.tools.restore.dry_run import predict_failures
 from tierd.tools.restore.end_offsets import check_request, read_ends
-from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
+from tierd.tools.restore.journal import RestoreRequest
 from tierd.tools.restore.planner import plan_restore
 from tierd.tools.restore.rehearsal import add_needed_objects
-from tierd.tools.restore.target import RestoreTarget, open_journal
+from tierd.tools.restore.target import RestoreTarget, begin_journal, open_journal
 from tierd.tools.thaw.needed_objects import NeededObjects
 
 _SEGMENT_CACHE_BYTES = 16 * 1024 * 1024
@@ -60,14 +62,14 @@ _SEGMENT_CACHE_BYTES = 16 * 1024 * 1024
 @click.option("--until", metavar="TIME", type=TimeType(relative=False),
               help="Restore only records before TIME (ISO 8601 or epoch milliseconds).")  # fmt: skip
 @click.option("--offsets", metavar="FILE", type=READABLE_PATH, help="End partitions at the offsets in this JSON file.")
-@click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
+@consistent_option
 @click.option(
     "--assume-archived",
     metavar="TOPIC",
     type=ListType(),
     multiple=True,
     callback=flatten,
-    help="With --consistent, ignore this topic's recovery point; may be repeated.",
+    help="Let the cut ignore this topic's recovery point; may be repeated.",
 )
 @live_only_option
 @include_deleted_option
@@ -80,7 +82,7 @@ _SEGMENT_CACHE_BYTES = 16 * 1024 * 1024
     help="Restore for the broker with this id in a new ZooKeeper-mode cluster.",
 )
 @click.option("--acls", is_flag=True, help="With --kafka, apply the archived ACLs and quotas.")
-@click.option("--apply-retention", is_flag=True, help="Apply Kafka's archived retention, which deletes older records.")
+@click.option("--apply-retention", is_flag=True, help="Apply the archived retention, which deletes older records.")
 @click.option("--state", metavar="DIR", type=READABLE_PATH, help="State directory. Default: <to>.tierd.")
 @config_option
 @set_option
@@ -95,9 +97,9 @@ def restore(
     excluded: tuple[str, ...],
     until: int | None,
     offsets: Path | None,
-    consistent: bool,
+    consistent: bool | None,
     assume_archived: tuple[str, ...],
-    live_only: bool,
+    live_only: bool | None,
     include_deleted: bool,
     keep_ids: bool,
     kafka: bool,
@@ -110,14 +112,16 @@ def restore(
 ) -> int:
     """Restore partition directories from a bucket, with identical batches, as a clean shutdown would leave them.
 
-    With --until, a partition ends before the first batch that has a record of that time or later, unless that
-    record was appended earlier. With --offsets, it ends at the given offset. Either end is lowered if it would split a
-    transaction in any partition. With --consistent, all partitions end at the same time, at or shortly before the
-    earliest recovery point that mirror or watch mode has published for them, and each transaction is committed in all
-    of its partitions or in none.
+    An archive of mirror or watch mode is restored as it was at the cut: all partitions end at the same time, at or
+    shortly before their earliest recovery point or --until, and each transaction is committed in all of its partitions
+    or in none. Topics that Kafka had deleted by then are restored only if --topic names them.
 
-    Consumer group offsets are restored too, limited to the restored logs, and so are topic settings. Kafka's retention
-    and the settings that need several brokers are only printed. Transactions without a marker are aborted and listed.
+    In other archives, and with --no-consistent, each partition ends at its last archived record. With --until, it ends
+    before the first batch that has a record of that time or later, unless that record was appended earlier. With
+    --offsets, it ends at the given offset. Either end is lowered if it would split a transaction in any partition.
+
+    Consumer group offsets are restored too, limited to the restored logs, and so are topic settings. Retention and the
+    settings that need several brokers are only printed. Transactions without a marker are aborted and listed.
 
     With --kafka, the topics are added to the bootstrap.checkpoint of a directory that kafka-storage.sh has formatted
     for a combined broker and controller that has never started. Topics without their own retention keep everything.
@@ -134,9 +138,9 @@ def restore(
     interrupted restore, repeat the command. Restored topics are separate logs and get new ids. Use --keep-ids only if
     the owner of the bucket is permanently gone.
 
-    Exits with 1 if offsets are missing from the bucket or its metadata is unreadable; everything else is restored.
-    The output then says whether repeating the command can add objects that have come back. A dry run exits with 0
-    even then: its last line starts with FAILURE, and `ok` is false in its JSON output.
+    Exits with 1 if offsets are missing from the bucket, its metadata is unreadable, or a group's offsets do not match
+    the cut; everything else is restored. The output then says whether repeating the command can add objects that have
+    come back. A dry run exits as the restore would, but reads no segments to check them.
     """
     if to is None and thaw is None:
         raise click.UsageError("Missing option '--to'")
@@ -156,25 +160,26 @@ def restore(
         keep_ids=keep_ids,
         kafka=kafka,
         zookeeper_broker=zookeeper_broker,
-        consistent=consistent,
         assumed_archived=tuple(sorted(set(assume_archived))),
         apply_retention=apply_retention,
         include_deleted=include_deleted,
         acls=acls,
-        live_only=live_only,
         as_of_ms=settings.as_of_ms,
     )
-    check_request(request)
+    flags = CutFlags(consistent=consistent, live_only=live_only)
+    check_request(request, flags)
     if thaw is not None:
         with advising_on_damage(settings), scan_bucket(settings, url) as inventory:
             print_as_of_note(settings)
-            return thaw.run(inventory.bucket, partial(_rehearse, inventory, request, target))
+            return thaw.run(inventory.bucket, partial(_rehearse, inventory, request, flags, target))
     assert target is not None
-    return _run(settings, request, target, dry_run=dry_run, as_json=as_json)
+    return _run(settings, request, flags, target, dry_run=dry_run, as_json=as_json)
 
 
-def _run(settings: Settings, request: RestoreRequest, target: RestoreTarget, *, dry_run: bool, as_json: bool) -> int:
-    job = open_journal(target, request)
+def _run(
+    settings: Settings, request: RestoreRequest, flags: CutFlags, target: RestoreTarget, *, dry_run: bool, as_json: bool
+) -> int:
+    resumed = open_journal(target, request, flags)
     listener = ConsoleListener()
     if dry_run:
         open_wal = partial(open_for_preview, is_rehearsal=False)
@@ -190,9 +195,12 @@ def _run(settings: Settings, request: RestoreRequest, target: RestoreTarget, *, 
         open_wal(unscanned, request.wanted, request.excluded) as (with_wal, wal),
     ):
         print_as_of_note(settings)
+        job = resumed or begin_journal(unscanned.bucket, request, flags)
         inventory = BucketInventory(with_wal.bucket, with_wal.catalog, SegmentCache(_SEGMENT_CACHE_BYTES))
         planned = plan_restore(inventory, job.with_wal(wal), target, listener, dry_run=dry_run)
         if dry_run:
+            if wal is not None and with_wal is unscanned:  # only a missing key leaves the WAL out of a dry run
+                planned = replace(planned, predicted_error=KeyMissing("; ".join(wal.failures)))
             result = predict_failures(inventory.bucket, target, planned, listener)
         else:
             result = write_restore(settings, inventory, target, planned, listener)
@@ -206,19 +214,24 @@ def _run(settings: Settings, request: RestoreRequest, target: RestoreTarget, *, 
     if result.is_incomplete or (dry_run and any(partition.missing for partition in result.plan.partitions)):
         print_damage_advice(settings)
     print_thaw_hint(inventory.bucket)
-    return Exit.FAILED if result.is_incomplete and not dry_run else Exit.DONE
+    return result.exit_code
 
 
 def _rehearse(
-    unscanned: BucketInventory, request: RestoreRequest, target: RestoreTarget | None, needed: NeededObjects
+    unscanned: BucketInventory,
+    request: RestoreRequest,
+    flags: CutFlags,
+    target: RestoreTarget | None,
+    needed: NeededObjects,
 ) -> None:
     """Add what the restore would download. An unusable target counts as an empty one."""
-    job = RestoreJournal(asked=request)
+    resumed = None
     if target is not None:
         try:
-            job = open_journal(target, request)
+            resumed = open_journal(target, request, flags)
         except (StartRefused, UsageError) as error:
             needed.problems.append(str(error))
             target = None
+    job = resumed or begin_journal(unscanned.bucket, request, flags)
     with open_for_preview(unscanned, request.wanted, request.excluded, is_rehearsal=True) as (inventory, wal):
         add_needed_objects(inventory, job.with_wal(wal), target, ConsoleListener(), needed)

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from tierd.base.shell_command import ShellCommand, Variable, quote
 from tierd.cli.common.command_line import BUCKET_OPTIONS, parse_running_command
 from tierd.cli.common.next_steps import STREAMS_ADVICE, NextStep, describe_retention_step, list_password_steps
+from tierd.config.forgotten_units import add_unit
 from tierd.daemon.offline.restore.writer import ZOOKEEPER_COMMANDS
 from tierd.tools.replay.target_settings import SettingsScope
 from tierd.tools.restore.result import RestoreResult
@@ -14,7 +15,7 @@ from tierd.tools.restore.topic_settings import SkipKind, SkippedSetting
 
 _BOOTSTRAP = Variable("BOOTSTRAP")
 _TOPIC_OPTIONS = ("--exclude-topic", "--include-deleted", "--until")
-_CUT_OPTIONS = ("--consistent", "--live-only", "--assume-archived")
+_CUT_OPTIONS = ("--consistent", "--no-consistent", "--live-only", "--no-live-only", "--assume-archived")
 
 
 def list_next_steps(result: RestoreResult, target: RestoreTarget) -> Iterator[NextStep]:
@@ -60,8 +61,10 @@ def _build_replay_command(result: RestoreResult) -> ShellCommand:
     # A replay omits the id from the target of an earlier topic that is named exactly, but not of one that is matched.
     with_id = {item.topic.name for item in result.plan.topics if item.topic.name != item.topic.original_name}
     wanted = tuple(f"{name}*" if name in with_id else name for name in request.wanted)
-    carried = (*_TOPIC_OPTIONS, *(_CUT_OPTIONS if request.live_only else ()), *BUCKET_OPTIONS)
+    carried = (*_TOPIC_OPTIONS, *_CUT_OPTIONS, *BUCKET_OPTIONS)
     command = ShellCommand("tierd replay", wanted).with_options({"--all": not wanted})
+    if request.ends and "--no-consistent" not in (option[0] for option in parse_running_command().options):
+        command = command.with_options({"--no-consistent": True})
     return command.with_options_of(parse_running_command(), carried).with_options(
         {
             "--as-of": None if request.as_of_ms is None else str(request.as_of_ms),
@@ -75,7 +78,7 @@ def _build_replay_command(result: RestoreResult) -> ShellCommand:
 def _format_alter_commands(postponed: dict[str, list[SkippedSetting]], target: RestoreTarget) -> Iterator[str]:
     for names, settings in group_topics(postponed):
         topic = names[0] if len(names) == 1 else Variable("topic")
-        pairs = [f"{item.name}={item.value}" for item in settings]
+        pairs = [f"{item.name}={add_unit(item.name, item.value)}" for item in settings]
         command = ShellCommand("tierd topics alter", (topic,)).with_options(
             {"--state": target.state_dir, "--set": pairs}
         )

@@ -10,6 +10,7 @@ import click
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.verify.findings import FindingKind
 from tierd.base.clock import format_utc
+from tierd.base.exit_codes import Exit
 from tierd.base.offset_ranges import covers
 from tierd.base.text import counted
 from tierd.cli.commands.restore.access import access_document, describe_access
@@ -38,7 +39,7 @@ def restore_document(result: RestoreResult) -> dict[str, Any]:
     return {
         "url": result.plan.url,
         "dry_run": restored is None,
-        "ok": not (result.is_incomplete or result.predicted_failures),
+        "ok": result.exit_code is Exit.DONE,
         "predicted_failures": list(result.predicted_failures),
         "bytes": result.plan.size_bytes,
         "groups": groups_document(result.groups),
@@ -85,7 +86,10 @@ def print_summary(result: RestoreResult, to: Path) -> None:
     total = _format_total(result, sum(partition.size_bytes + partition.indexes_bytes for partition in result.restored))
     incomplete = sum(partition.has_unaccepted_loss for partition in result.restored)
     losses = f"; offsets are LOST in {counted(incomplete, 'partition')}" if incomplete else ""
-    click.echo(f"restored to {to}: {total}{losses}")
+    inexact = (
+        f"; {counted(len(groups), 'group is', 'groups are')} NOT EXACT" if (groups := result.inexact_groups) else ""
+    )
+    click.echo(f"restored to {to}: {total}{losses}{inexact}")
     if result.is_repeatable:
         click.echo("if the missing objects can be put back, repeat this command before a broker uses the directory")
     if not result.job.asked.keep_ids:

@@ -1,4 +1,4 @@
-"""The consistent cut: where `restore --consistent` and `replay --consistent` end each partition. Blocking.
+"""The consistent cut: where a restore, a replay and a promotion end each partition. Blocking.
 
 The problem
 -----------
@@ -26,7 +26,7 @@ Producers can give records any timestamp, so those are the last resort. The cut 
 
 The procedure
 -------------
-Both commands use `CutPlanner`. The order of the first two steps is part of the rule.
+All of them use `CutPlanner`. The order of the first two steps is part of the rule.
 
 1. Read the node reports.
 2. List the topics and their segments. A report is written after the uploads that it covers, so they are all listed. In

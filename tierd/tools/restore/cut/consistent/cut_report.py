@@ -1,4 +1,4 @@
-"""States where `--consistent` has cut the logs and whether its guarantee holds, for `restore` and `replay`. No I/O.
+"""States where a recovery has cut the logs, and whether its guarantee holds. No I/O.
 
 The cut is `guaranteed` only if there is no *limit*: no reason why a transaction may be split, and none why an effect
 may be kept without its cause. Inexact groups, deleted topics and a fallback to an earlier time are reported too, but
@@ -71,6 +71,14 @@ class CutReport:
         if cut.omitted_topics:
             names = list_some([printable(item.topic) for item in cut.omitted_topics], _MAX_OMITTED)
             yield f"these topics did not exist at the cut, and are not {self.participle}: {names}"
+
+    def summarize(self) -> Iterator[str]:
+        """Yield the cut and what limits its guarantee, without advice on options."""
+        yield self._describe_end()
+        yield from (f"transactions may be incomplete: {limit}" for limit in self._transaction_limits())
+        yield from self._order_limits()
+        for inexact in self.cut.inexact_groups:
+            yield f"group {printable(inexact.group)} is not exact: {_explain_inexact(inexact)}"
 
     def filter_notes(self, notes: Iterable[NotCovered]) -> list[NotCovered]:
         """Omit the times at which archives end, unless they may be before the cut."""

@@ -180,5 +180,5 @@ def _ends_after(prefix: SegmentPrefix, time_ms: int) -> bool:
 def _explain_unreadable(plan: PartitionRestorePlan, error: Exception) -> CutPointUnreadable:
     return CutPointUnreadable(
         f"cannot find a consistent end of {plan.name}: a segment is missing or corrupt: {error}; choose an earlier "
-        "time with --until, select other topics, or omit --consistent"
+        "time with --until, select other topics, or use --no-consistent"
     )

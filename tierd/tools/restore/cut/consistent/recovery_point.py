@@ -25,11 +25,20 @@ from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
 from tierd.tools.restore.plan import RestorePlan, TopicPlan
 
 _MAX_NAMED = 10
-_OMIT_CONSISTENT = "Omit --consistent and the options that require it"
+_NO_CUT_ADVICE = "To recover everything that the bucket has, inexactly, use --no-consistent"
 _NOT_WATCHED = (
     "the topic was imported or excluded, or its node is down, is of an earlier release, or has an unreadable report"
 )
 _NOT_MIRRORED = "the topic was excluded, or the mirror was behind the source or waiting for an open transaction"
+
+
+class NoCut(StartRefused):
+    """The archive has no usable cut. Each of the *refusals* is a cause, and its remedy in a restore or replay."""
+
+    def __init__(self, refusals: Sequence[tuple[str, str]]) -> None:
+        lines = (f"{cause}. {remedy}" if remedy else cause for cause, remedy in refusals)
+        super().__init__("\n".join(lines) + f"\n{_NO_CUT_ADVICE}")
+        self.causes = [cause for cause, _ in refusals]
 
 
 def choose_time(
@@ -46,15 +55,12 @@ def choose_time(
     unknown = set(request.assumed_archived) - {planned.topic.name for planned in plan.topics}
     if unknown:
         raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the selected topics")
-    found = _find_time(plan, reports, settings, request, search_snapshots)
+    found = find_time(plan, reports, settings, request, search_snapshots)
     if found is None:
-        raise StartRefused(
-            f"{plan.url} has no recovery point for the selected topics; only watch mode of this release or later "
-            f"and mirror mode publish them. {_OMIT_CONSISTENT}, and use --until with a time that every "
-            "partition has reached"
-        )
+        cause = f"{plan.url} has no recovery point for the selected topics; only mirror and watch mode publish them"
+        raise NoCut([(cause, "")])
     if refusals := list(_list_refusals(found, plan, reports, request)):
-        raise StartRefused("\n".join(refusals))
+        raise NoCut(refusals)
     is_set_by_partition = found.has_live_topics and found.time_ms == found.oldest.time_ms
     unarchived = (name for name in found.unarchived_topics if request.wants(name) and not request.excludes(name))
     return ConsistentTime(
@@ -77,19 +83,20 @@ def find_absent_ids(
 
     If there is no time at all, they are the earlier topics of each name, so that the others can still be checked.
     """
-    found = _find_time(plan, reports, settings, request, search_snapshots)
+    found = find_time(plan, reports, settings, request, search_snapshots)
     if found is not None:
         return found.absent_topic_ids
     return frozenset(item.topic.topic_id for item in plan.topics if item.topic.name != item.topic.original_name)
 
 
-def _find_time(
+def find_time(
     plan: RestorePlan,
     reports: Sequence[NodeReport],
     settings: KafkaTopicFile | None,
     request: RestoreRequest,
     search_snapshots: TimeSearch,
 ) -> RecoveryTime | None:
+    """Like `choose_time`, but refuse nothing."""
     return find_recovery_time(
         [_describe_topic(planned) for planned in plan.topics],
         reports,
@@ -102,22 +109,22 @@ def _find_time(
 
 def _list_refusals(
     found: RecoveryTime, plan: RestorePlan, reports: Sequence[NodeReport], request: RestoreRequest
-) -> Iterator[str]:
+) -> Iterator[tuple[str, str]]:
     time_ms = found.oldest.time_ms
     if is_promoted(reports, plan.newest_claim) and request.until_ms is None:
         yield (
-            f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}. "
-            f"{_OMIT_CONSISTENT}, or add --until {time_ms} to leave out everything that was written later"
+            f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}",
+            f"Add --until {time_ms} to leave out everything that was written later",
         )
     missing = list(found.without_point.values())
     if missing:
         why = _NOT_MIRRORED if is_mirrored(reports) else _NOT_WATCHED
-        yield f"no recovery point is known for {list_names(missing)}: {why}. {_remedy(missing)}"
+        yield f"no recovery point is known for {list_names(missing)}: {why}", _remedy(missing)
     if found.stale and request.until_ms is None:
         yield (
             f"{found.oldest.name} is archived only through {format_utc(time_ms)}, but other partitions through "
-            f"{format_utc(found.newest_ms)}. {_remedy(found.stale)}. To end all topics at the earlier time, add "
-            f"--until {time_ms}"
+            f"{format_utc(found.newest_ms)}",
+            f"{_remedy(found.stale)}. To end all topics at the earlier time, add --until {time_ms}",
         )
 
 

@@ -1,0 +1,240 @@
+"""Plans where own mode continues the logs of a Kafka cluster, and at which offsets its groups do. Blocking."""
+
+from base64 import b64encode
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from tierd.archive.inventory.archive_contents import ArchiveContents
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.recovery_reader import include_wal
+from tierd.archive.inventory.snapshot_counts import SnapshotCounts
+from tierd.base.errors import StartRefused, WrongStartOptions
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import counted, list_some
+from tierd.config.topic_precedence import is_internal
+from tierd.remote.errors import KeyMissing
+from tierd.remote.metadata.claims import TopicStart
+from tierd.remote.metadata.cut_record import CutRecord, EndedTopic, TruncatedLog
+from tierd.remote.metadata.displaced_topics import is_displaced
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
+from tierd.remote.metadata.node_reports import NodeReport, read_nodes
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.status.views import ArchivedTopic
+from tierd.storage.view import PartitionView
+from tierd.tiering.metadata.resume_point import describe_unsupported_groups
+from tierd.tools.restore.archived_groups import read_archived_groups
+from tierd.tools.restore.cut.consistent.cut_planner import ConsistentCut, CutPlanner
+from tierd.tools.restore.cut.consistent.cut_report import CutReport
+from tierd.tools.restore.cut.consistent.recovery_point import NoCut, choose_time, find_time
+from tierd.tools.restore.encryption_keys import check_keys
+from tierd.tools.restore.group_offsets import clamp_to_partition
+from tierd.tools.restore.journal import RestoreRequest
+from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, plan_topics, scan_archive
+from tierd.tools.restore.topic_selection import TopicSelection
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tail:
+    """The offsets of a partition from the cut on."""
+
+    topic: str
+    part: PartitionId
+    start: int
+    archived: PartitionRestorePlan | None
+    """The whole log in the bucket. None if only the mirror's disk has the partition."""
+    local: PartitionView | None
+
+    @property
+    def archived_end(self) -> int:
+        return self.start if self.archived is None else self.archived.log_end
+
+    @property
+    def stop(self) -> int:
+        return max(self.archived_end, 0 if self.local is None else self.local.log_end)
+
+
+class KeptTail(NamedTuple):
+    displaced_topic: str
+    segment_ids: tuple[Uuid, ...]
+    """The archived segments that were copied."""
+    has_losses: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlannedCut:
+    cut: ConsistentCut
+    tails: Sequence[Tail]
+    ended: Sequence[ArchivedTopic]
+    notes: Sequence[str]
+
+
+class _Topics(NamedTuple):
+    logs: RestorePlan
+    """The topics that own mode continues."""
+    ended: Sequence[ArchivedTopic]
+    known_ids: frozenset[Uuid]
+
+
+def check_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> int | None:
+    """Return the highest leader epoch of the archive, or None if it has no topics. It downloads no records.
+
+    Raises WrongStartOptions if it has no cut, and StartRefused if a key is missing.
+    """
+    bucket = inventory.bucket
+    reports = include_wal(bucket, list(read_nodes(bucket.store, bucket.keys)))
+    topics = _select_topics(inventory, reports, views)
+    if not (topics.logs.topics or topics.ended):
+        return None
+    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
+    search = SnapshotCounts(bucket).find_times_before_addition
+    try:
+        choose_time(topics.logs, reports, settings, _build_request(inventory), search)
+    except NoCut as error:
+        raise _advise_no_cut(error) from error
+    try:
+        check_keys(bucket, topics.logs)
+    except KeyMissing as error:
+        raise StartRefused(str(error)) from error
+    return max((entry.epoch for partition in topics.logs.partitions for entry in partition.epochs), default=-1)
+
+
+def plan_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> PlannedCut:
+    """No writer may be active. *views* are the mirror's logs. Raises as `CutPlanner.plan` does."""
+    bucket, request = inventory.bucket, _build_request(inventory)
+    planner = CutPlanner(bucket, request)
+    topics = _select_topics(inventory, list(read_nodes(bucket.store, bucket.keys)), views)
+    try:
+        cut = planner.plan(topics.logs)
+    except NoCut as error:
+        raise _advise_no_cut(error) from error
+    with_losses = [str(partition.name) for partition in cut.plan.partitions if partition.missing]
+    groups = read_archived_groups(bucket, cut.time.offsets_ms).inventory
+    notes = [
+        *CutReport(cut.time, request, with_losses, participle="recovered").summarize(),
+        *describe_unsupported_groups(groups),
+        *groups.describe_unarchived(),
+    ]
+    if cut.metadata.are_offsets_unreadable:
+        notes.append("Kafka's group offsets are in the bucket, but are unreadable")
+    return PlannedCut(cut=cut, tails=list(_list_tails(topics, cut.plan, views)), ended=topics.ended, notes=notes)
+
+
+def _build_request(inventory: BucketInventory) -> RestoreRequest:
+    return RestoreRequest(url=inventory.bucket.url, consistent=True)
+
+
+def _advise_no_cut(error: NoCut) -> WrongStartOptions:
+    consequence = "To continue after all records instead, so that applications may process some twice"
+    return WrongStartOptions(
+        f"cannot end the logs at a cut: {'; '.join(error.causes)}. {consequence}", ["--no-consistent"]
+    )
+
+
+def _select_topics(
+    inventory: BucketInventory, reports: Sequence[NodeReport], views: Sequence[PartitionView]
+) -> _Topics:
+    """A topic that was deleted after the cut stays, unless a mirror has retired it or another one has its name."""
+    bucket, request = inventory.bucket, _build_request(inventory)
+    contents = scan_archive(inventory, request)
+    untiered = {view.id.topic_id for view in views if not view.settings.remote_storage_enable}
+    candidates = [
+        topic
+        for topic in contents.live.values()
+        if topic.topic_id not in untiered and not is_displaced(topic.original_name, topic.topic_id)
+    ]
+    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
+    search = SnapshotCounts(bucket).find_times_before_addition
+
+    def is_retired(topic: ArchivedTopic) -> bool:
+        if topic.ended_ms is None:
+            return False
+        file = read_topic(bucket.store, bucket.keys, topic.original_name, topic.topic_id)
+        return file is not None and file.retired_ms is not None
+
+    # Earlier topics of a name are left out first, or the live one would yield to one that cannot be continued.
+    current = [topic for topic in candidates if topic.name == topic.original_name and not is_retired(topic)]
+    found = find_time(_plan_logs(contents, request, current), reports, settings, request, search)
+    continued_ids = {topic.topic_id for topic in current} - (set() if found is None else found.absent_topic_ids)
+    ended = {topic.topic_id: topic for topic in candidates if topic.topic_id not in continued_ids}
+    logs = _plan_logs(contents, request, [topic for topic in candidates if topic.topic_id not in ended])
+    known_ids = frozenset({*(topic.topic_id for topic in contents.live.values()), *contents.tombstones})
+    return _Topics(logs, list(ended.values()), known_ids)
+
+
+def _plan_logs(contents: ArchiveContents, request: RestoreRequest, topics: Sequence[ArchivedTopic]) -> RestorePlan:
+    """The newest claim is left out, because the fence of an earlier attempt does not end the recovery points."""
+    return replace(plan_topics(contents, request, TopicSelection(topics, frozenset())), newest_claim=None)
+
+
+def _list_tails(topics: _Topics, truncated: RestorePlan, views: Sequence[PartitionView]) -> Iterator[Tail]:
+    """A recovery point waits for the topic files, so a local partition that the bucket does not show began later."""
+    local = {
+        view.id: view for view in views if view.settings.remote_storage_enable and not is_internal(view.name.topic)
+    }
+    tails = []
+    for whole, kept in zip(topics.logs.partitions, truncated.partitions, strict=True):
+        view = local.pop(whole.source, None)
+        tails.append(Tail(topic=whole.name.topic, part=whole.source, start=kept.log_end, archived=whole, local=view))
+    planned_ids = {planned.topic.topic_id for planned in topics.logs.topics}
+    for part, view in local.items():
+        if part.topic_id in planned_ids or part.topic_id not in topics.known_ids:
+            tails.append(Tail(topic=view.name.topic, part=part, start=view.log_start, archived=None, local=view))
+    return (tail for tail in tails if tail.start < tail.stop)
+
+
+def build_record(planned: PlannedCut, kept: Mapping[PartitionId, KeptTail], wal_failures: Sequence[str]) -> CutRecord:
+    """No I/O."""
+    cut = planned.cut
+    starts = tuple(
+        TopicStart(
+            topic=item.topic.name,
+            topic_id=item.topic.topic_id,
+            first_append={part.name.partition: part.log_end for part in item.partitions if part.log_end},
+        )
+        for item in cut.plan.topics
+    )
+    truncated = tuple(
+        TruncatedLog(
+            topic=tail.topic,
+            topic_id=tail.part.topic_id,
+            partition=tail.part.partition,
+            end=tail.start,
+            kept_segments=kept[tail.part].segment_ids,
+            has_losses=kept[tail.part].has_losses or bool(wal_failures),
+        )
+        for tail in planned.tails
+    )
+    notes = [*planned.notes, *wal_failures]
+    if planned.tails:
+        offsets = counted(sum(tail.stop - tail.start for tail in planned.tails), "offset")
+        names = list_some(sorted({item.displaced_topic for item in kept.values()}))
+        notes.append(f"kept {offsets} after the cut in {names}")
+    if planned.ended:
+        names = list_some(sorted(topic.name for topic in planned.ended))
+        notes.append(f"these topics were deleted in Kafka, and stay only in the bucket: {names}")
+    offsets_file = cut.metadata.offsets
+    return CutRecord(
+        time_ms=cut.time.time_ms,
+        topics=starts,
+        truncated=truncated,
+        ended_topics=tuple(EndedTopic(topic=item.original_name, topic_id=item.topic_id) for item in planned.ended),
+        groups=None if offsets_file is None else b64encode(_encode_offsets(offsets_file, cut)).decode(),
+        notes=tuple(notes),
+    )
+
+
+def _encode_offsets(file: GroupFile, cut: ConsistentCut) -> bytes:
+    """Fit the offsets to the truncated logs, as a restore does. Those of other partitions stay as they are."""
+    by_id = {plan.source: plan for plan in cut.plan.partitions}
+    by_name = {(plan.name.topic, plan.name.partition): plan for plan in cut.plan.partitions}
+
+    def fit(group: str, entry: GroupOffset) -> GroupOffset:
+        plan = by_name.get((entry.topic, entry.partition))
+        if entry.topic_id is not None:
+            plan = by_id.get(PartitionId(entry.topic_id, entry.partition))
+        return entry if plan is None else clamp_to_partition(group, entry, plan, cut.time.offsets_ms).entry
+
+    groups = (GroupOffsets(item.group, tuple(fit(item.group, entry) for entry in item.offsets)) for item in file.groups)
+    return encode_groups(file.taken_ms, groups)

@@ -1,0 +1,118 @@
+"""Applies a cut record to the segments, heads and topic files of the bucket. Blocking, and idempotent.
+
+In each partition, the part of a segment before the cut is uploaded first, then the head is replaced, and only then are
+the later segments deleted.
+"""
+
+import logging
+from contextlib import closing
+from dataclasses import replace
+
+from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
+from tierd.archive.catalog.segment_loader import to_head_entry
+from tierd.archive.inventory.archive_contents import ArchiveContents, PartitionContents
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.base.offset_ranges import intersect
+from tierd.remote.metadata.cut_record import CutRecord, EndedTopic, TruncatedLog
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Head, update_head
+from tierd.remote.metadata.topic_files import put_topic, read_topic
+from tierd.remote.object_keys import ObjectKind, SegmentObject
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.download.segment_prefix import whole_segment
+from tierd.tools.restore.in_place.displaced_writer import MAX_PARALLEL_PARTITIONS
+from tierd.tools.restore.in_place.slice_uploader import SliceUploader
+
+log = logging.getLogger(__name__)
+
+
+def truncate_logs(uploader: SliceUploader, record: CutRecord) -> None:
+    """Raises TierdError and OSError."""
+    bucket = uploader.bucket
+    for ended in record.ended_topics:
+        _retire(uploader, ended, record.time_ms)
+    if not record.truncated:
+        return
+    with closing(Catalog.open(IN_MEMORY)) as catalog:
+        contents = ArchiveContents(BucketInventory(bucket, catalog))
+        topics = {topic.topic_id: topic for topic in contents.live.values()}
+        found = [
+            (item, contents.partition(topics[item.topic_id], item.partition))
+            for item in record.truncated
+            if item.topic_id in topics and item.partition < len(topics[item.topic_id].partitions)
+        ]
+    with bucket.transfers.group(max_running=MAX_PARALLEL_PARTITIONS) as group:
+        list(group.imap(lambda pair: _truncate(uploader, *pair), found))
+
+
+def _retire(uploader: SliceUploader, ended: EndedTopic, time_ms: int) -> None:
+    store, keys = uploader.bucket.store, uploader.bucket.keys
+    file = read_topic(store, keys, ended.topic, ended.topic_id)
+    if file is not None and file.retired_ms is None:
+        uploader.require_owned()
+        put_topic(store, keys, replace(file, retired_ms=time_ms))
+
+
+def _truncate(uploader: SliceUploader, item: TruncatedLog, stored: PartitionContents) -> None:
+    bucket, end = uploader.bucket, item.end
+    entries = [to_head_entry(row) for row in stored.rows if row.remote.next_base <= end]
+    prefixes = [whole_segment(row.remote) for row in stored.rows]
+    for at, prefix in enumerate(prefixes):
+        if max(prefix.base, stored.view.log_start) < end < prefix.stop:
+            with uploader.download(bucket, prefixes, at, stored.view.epochs) as slicer:
+                entries.append(uploader.upload(slicer, prefix.base, end, item.topic, item.part))
+    first_head = Head(
+        topic=item.topic,
+        topic_id=item.topic_id,
+        partition=item.partition,
+        epoch=0,
+        incarnation=uploader.fence.incarnation,
+        updated_ms=0,
+        log_start=min(stored.view.log_start if stored.rows else 0, end),
+    )
+    now_ms = uploader.resources.clock.now_ms()
+    uploader.require_owned()
+    update_head(
+        bucket.store,
+        bucket.keys,
+        lambda head: replace(_end_head(head or first_head, entries, end), updated_ms=now_ms),
+        topic=item.topic,
+        topic_id=item.topic_id,
+        partition=item.partition,
+        on_rotten=lambda raw, why: log.error("replacing a corrupt head: %s", why),
+    )
+    _delete_kept_segments(bucket, item)
+
+
+def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
+    """Return *head* without its offsets from *end* on. *live* are the unexpired segments that remain."""
+    live_from = live[0].base if live else end
+    entries = (*(entry for entry in head.entries if entry.next_base <= live_from), *live)
+    copied_to = max([min(head.copied_to or 0, end), *(entry.next_base for entry in live)])
+    return replace(
+        head,
+        entries=entries,
+        copied_to=copied_to or None,
+        lineage=tuple(entry for entry in head.lineage if entry.start < end),
+        gaps=tuple(replace(gap, stop=min(gap.stop, end)) for gap in head.gaps if gap.start < end),
+        lost=tuple(intersect(head.lost, 0, end)),
+        purged_to=min(head.purged_to, end),
+        filling=None,
+        ended_at=None,
+    )
+
+
+def _delete_kept_segments(bucket: Bucket, item: TruncatedLog) -> None:
+    """Manifests go first, so that no committed segment is left incomplete. A refused delete only leaves a duplicate."""
+    kept_ids = set(item.kept_segments)
+    manifests: list[str] = []
+    others: list[str] = []
+    for info in bucket.store.list(bucket.keys.partition_folder(item.topic, item.topic_id, item.partition)):
+        if isinstance(key := bucket.keys.parse(info.key), SegmentObject) and key.name.segment_id in kept_ids:
+            (manifests if key.kind is ObjectKind.MANIFEST else others).append(info.key)
+    for keys in filter(None, (manifests, others)):
+        if refused := [outcome for outcome in bucket.store.delete(keys) if outcome.refused is not None]:
+            log.warning(
+                "the bucket refused to delete %s, which is after the cut: %s", refused[0].key, refused[0].refused
+            )
+            return

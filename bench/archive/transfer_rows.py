@@ -56,9 +56,7 @@ def measure_import(testbed: Testbed) -> Iterator[Comparison]:
         baseline.upload, topics.list_segments(daemon.data), plus_s=testbed.measure_launch_s("import")
     )
     state = testbed.directory / "import-state"
-    measurement, _ = _measure_offline(
-        testbed, "import", "imported", "--from", str(daemon.data), "--state", str(state), "--active"
-    )
+    measurement, _ = _measure_offline(testbed, "import", "imported", "--from", str(daemon.data), "--state", str(state))
     topics.list_segment_objects(testbed, "imported")
     yield testbed.compare("import", measurement, baseline_s, upload_target(testbed.workload.shape))
 

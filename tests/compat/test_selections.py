@@ -32,7 +32,7 @@ def test_exports(installation, selected):
     progress = installation.root / "progress"
     job, *_ = map(json.loads, (progress / "state" / ".tierd-export").read_text().splitlines())
     assert (job["version"], job["bounds"]["end_offsets"]) == (4, {"0": 8})
-    assert installation.run_checked(EXPORT_WHERE)["total"]["unevaluated"] == 3
+    assert installation.run_checked(EXPORT_WHERE, code=1)["total"]["unevaluated"] == 3
     installation.run_checked(EXPORT_STATE)
     for name, values in selected.items():
         lines = [line for path in progress.glob(f"{name}/*.jsonl") for line in path.read_text().splitlines()]
@@ -42,7 +42,7 @@ def test_exports(installation, selected):
 def test_replays(installation, selected):
     with installation.serve() as daemon:
         assert {"bounds", "unevaluated"} <= {key for checkpoint in read_checkpoints(daemon) for key in checkpoint}
-        assert installation.run_checked(REPLAY_WHERE, daemon.address)["unevaluated"] == 3
+        assert installation.run_checked(REPLAY_WHERE, daemon.address, code=1)["unevaluated"] == 3
         notes = installation.run_checked(REPLAY_SHARED, daemon.address)["notes"]
         assert "no checkpoint describes some records of shared" in str(notes)
         installation.run_checked(REPLAY_STATE, daemon.address)

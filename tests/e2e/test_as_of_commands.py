@@ -199,12 +199,12 @@ def test_saved_progress_is_resumed_only_as_of_its_own_time(capsys, bucket, targe
         ["replay", "orders", "--bootstrap", target.address, "--to-topic", "resumed"],
     ):
         first = tierd(capsys, *words, *locate(bucket), "--as-of", "now")
-        assert first.code == 0, first
+        assert first.code == (3 if words[0] == "verify" else 0), first
         time = re.search(r"--as-of (\S+Z)", first.err)[1]
         for other in (["--as-of", "now"], []):
             refused = tierd(capsys, *words, *locate(bucket), *other)
             assert (refused.code, f"--as-of {time}" in refused.err) == (4, True), (first, refused)
-        assert tierd(capsys, *words, *locate(bucket), "--as-of", time).code == 0
+        assert tierd(capsys, *words, *locate(bucket), "--as-of", time).code in (0, first.code)
 
 
 @pytest.mark.full

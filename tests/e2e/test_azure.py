@@ -274,7 +274,7 @@ def test_import_archive_mode_and_the_archive_tier(
     azurite_server, container, url, store, command, tmp_path, capsys, monkeypatch
 ):
     shutil.copytree(golden("kafka") / "clean" / "codec-none-0", tmp_path / "kafka" / "codec-none-0")
-    command("import", "--from", tmp_path / "kafka", "--state", tmp_path / "state", "--remote", url)
+    command("import", "--from", tmp_path / "kafka", "--state", tmp_path / "state", "--remote", url, code=3)
     imported = offsets(url, "codec-none")
     assert imported == list(range(len(imported))) != []
     with serving(url, tmp_path / "archive") as archive:

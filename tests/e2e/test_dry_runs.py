@@ -143,4 +143,5 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
     # storage classes (see test_thaw.py).
     for command in rounds[0].keys() - {"refetch", "gaps acknowledge", "gaps vouch", "cat", "ls", "groups", "verify"}:
         results = [result for round_results in rounds for result in round_results[command]]
-        assert any(result.code == Exit.DONE for result in results), (command, results)
+        expected = Exit.PINNED if command == "import" else Exit.DONE  # it leaves the active segment
+        assert any(result.code == expected for result in results), (command, results)

@@ -72,7 +72,7 @@ def test_killed_import_resumes_and_restores_completely(place: ImportSetup, tmp_p
     assert 0 < before < len(CLOSED)
     ended = tierd(place.capsys, *place.importing("--json"))
     report = json.loads(ended.out)
-    assert (ended.code, report["left"], place.bases()) == (0, [], CLOSED)
+    assert (ended.code, report["left"], place.bases()) == (3, [], CLOSED)
     assert len(CLOSED) - before - 1 <= report["segments"] <= len(CLOSED) - before
     assert json.loads(tierd(place.capsys, *place.importing("--json")).out)["segments"] == 0, (
         "everything is already imported"
@@ -88,7 +88,7 @@ def test_killed_import_resumes_and_restores_completely(place: ImportSetup, tmp_p
 
 def test_thaw_reports_a_server_without_restore_support(place: ImportSetup, tmp_path: Path) -> None:
     """SeaweedFS stores the storage class but serves the object at once and rejects RestoreObject."""
-    assert tierd(place.capsys, *place.importing("--set", "remote.s3.storage.class.log=GLACIER")).code == 0
+    assert tierd(place.capsys, *place.importing("--set", "remote.s3.storage.class.log=GLACIER")).code == 3
     size_bytes = sum((place.source / PARTITION / f"{base}.log").stat().st_size for base in CLOSED)
     thaw = ["restore", "--thaw", "--to", tmp_path / "to"]
     (row,) = json.loads(place.ask(*thaw, "--dry-run", "--json").out)["classes"]

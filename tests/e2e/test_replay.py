@@ -110,12 +110,12 @@ def test_killed_replay_of_the_state_keeps_the_end_offsets_of_its_first_run(repla
     assert "fixed_end" in [note["kind"] for note in result["not_covered"]]
 
 
-def test_each_run_warns_of_a_key_in_several_partitions(replay, tmp_path):
+def test_each_run_fails_for_a_key_whose_latest_partition_is_unknown(replay, tmp_path):
     replay.source = SourceTopic(tmp_path / "moved", 2)
     for partition in range(2):
         replay.source.add([Record(0, T0_MS, b"a", b"1")], partition)
     for _ in range(2):
-        assert "moved_keys" in [note["kind"] for note in replay("--latest-per-key")["not_covered"]]
+        assert "moved_keys" in [note["kind"] for note in replay("--latest-per-key", code=1)["not_covered"]]
 
 
 def test_replay_of_the_state_sends_nothing_before_a_gap_until_it_is_skipped(replay, source):
@@ -140,7 +140,7 @@ def test_where_sees_decoded_records_and_the_original_bytes_are_sent(replay, sour
     result = replay(*words, code=1)
     assert (result["complete"], result["undecodable"], result["unevaluated"]) == (False, 1, 1)
     assert received_pairs(replay) == [(b"b", frame(1, b"\x04"))]
-    assert replay(*words)["unevaluated"] == 1
+    assert replay(*words, code=1)["unevaluated"] == 1
     assert "earlier runs left out 1 record of t" in replay.err
     assert "--decode`" in replay.refusal(*words[:2])
 

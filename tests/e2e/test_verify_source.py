@@ -98,7 +98,9 @@ def test_every_state_of_a_healthy_archive(tmp_path, source, mirror, check, capsy
     assert (first["state"], first["compared_records"], second["behind_by"]) == ("equal", 10, 3)
     assert old_ms + DAY_MS < second["since_ms"] < found.document["started_ms"]
     assert found.topic("again")["archived_as"] is None
-    assert check("--topic", "e*,tmp-1").document["verdict"] == "OK"
+    assert check("--topic", "e*,tmp-*").document["verdict"] == "OK"
+    for name in ("orders", "tmp-1", "expiring", "new"):
+        assert check("--topic", name).code == 1, name
     text = tierd(capsys, "verify", "--remote", mirror.remote, "--source", source.address).out
     assert "  orders-1: behind by 3 offsets since " in text
     assert "group busy: behind by 5 offsets since " in text
@@ -155,6 +157,7 @@ def test_sample_budget_and_lost_objects(tmp_path, source, mirror, check):
         daemon_ops.copy(mirror, roll=True)
     mirror.stop()
     only_t = ("--deep", "--topic", "t")
+    assert (check(*only_t).code, check("--deep", "--budget-bytes", "1").code) == (0, 3)
     assert check(*only_t, "--sample", "0.01%").partition("t")["compared_records"] == 10
     limited = check(*only_t, "--budget-bytes", "1")
     assert (limited.document["complete"], limited.ranges("t")) == (False, [("unknown", 10, 30)])

@@ -78,7 +78,7 @@ def test_finds_records_that_the_release_took_for_absent_in_a_slow_source(kafka, 
 
     found = compare(capsys, mirror.remote, kafka.address, "--topic", "slow", "--deep")
 
-    assert (found.document["verdict"], found.ranges("slow")) == ("WARNING", [("behind", 0, 1000)])
+    assert (found.document["verdict"], found.ranges("slow")) == ("FAILURE", [("behind", 0, 1000)])
 
 
 @pytest.mark.full
@@ -172,11 +172,11 @@ def test_topic_that_was_compacted_for_a_while(kafka, start, capsys):
     until("the tombstone is removed", lambda: b"k1" not in {row[3] for row in read_to_end(kafka.address, "purged")})
     daemon_ops.alter(kafka, "purged", cleanup_policy="delete", delete_retention_ms=str(DAY_MS))
     found = compare(capsys, mirror.remote, kafka.address, "--topic", "purged", "--deep")
-    assert (found.code, found.ranges("purged")) == (0, [("behind", 10, 13)])
+    assert (found.code, found.ranges("purged")) == (1, [("behind", 10, 13)])
 
     daemon_ops.copy(mirror.start(), roll=True)
     found = compare(capsys, mirror.remote, kafka.address, "--topic", "purged", "--deep")
-    assert (found.code, found.ranges("purged")) == (0, [("unknown", 6, 7)])  # the last value of the deleted key
+    assert (found.code, found.ranges("purged")) == (1, [("unknown", 6, 7)])  # the last value of the deleted key
 
 
 @pytest.mark.full
@@ -212,5 +212,5 @@ def test_imported_archive(kafka, tmp_path, capsys):
     until("the closed segment is imported", import_closed_segment)
     found = compare(capsys, url, kafka.address, "--topic", "imported", "--deep")
 
-    assert (found.code, found.ranges("imported")) == (0, [("behind", 20, 25)])
+    assert (found.code, found.ranges("imported")) == (1, [("behind", 20, 25)])
     assert found.partition("imported")["compared_records"] == 20

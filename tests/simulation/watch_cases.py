@@ -40,7 +40,7 @@ class Case(Scenario):
         if imported_batches:
             self.produce(imported_batches)
             where = "--from", self.old.data, "--remote", self.bucket.url, "--state", root / "import"
-            assert command("import", "import", *where).exit_code == 0
+            assert command("import", "import", *where).exit_code in (0, 3)  # 3 with an active segment
         for node in self.nodes:
             node.settings |= _SETTINGS
             self.start(node)

@@ -179,17 +179,15 @@ class Scenario(ClusterHosts):
     def import_logs(self, node):
         """Import a broker's directory, which is often stopped for that. The import may be killed at any time."""
         self.ledger.note_first_starts()
-        rng, broker, flags = self.rng, node.broker, []
+        rng, broker = self.rng, node.broker
         if all(other.is_connected for other in self.cluster.brokers.values()) and rng.random() < 0.6:
-            replicas = [partition.replicas[broker.id] for partition in self.cluster.partitions]
             self.workload.disconnect(broker, "stopped")
-            flags = ["--active"] if all(replica.high_watermark == replica.end for replica in replicas) else []
             self.ledger.follow_cluster()
         where = "--from", node.data, "--remote", self.bucket.url, "--state", self.root / "import"
         settings = "--set", f"remote.request.timeout.ms={REQUEST_TIMEOUT_MS}"
         timeout_s = rng.choice([rng.uniform(0, 1), 120, 120])
-        process = command("import", "import", *where, *settings, *flags, timeout_s=timeout_s, usage_errors=True)
-        kernel.record("import", f"from broker {broker.id} {flags}: exit {process.exit_code} {process.err[-300:]}")
+        process = command("import", "import", *where, *settings, timeout_s=timeout_s, usage_errors=True)
+        kernel.record("import", f"from broker {broker.id}: exit {process.exit_code} {process.err[-300:]}")
         self.cluster.reconnect(broker)
 
     def fail_over(self, node):

@@ -13,7 +13,7 @@ class Exit(IntEnum):
     USAGE = 2
     """Invalid arguments or settings."""
     PINNED = 3
-    """Some data cannot be uploaded yet, for example because of an open transaction."""
+    """Work is left for a later run, such as data that cannot be uploaded yet because of an open transaction."""
     REFUSED = 4
     """Startup was refused: directory locked, bucket claimed by another instance, or wrong bucket."""
     BUCKET_SILENT = 5

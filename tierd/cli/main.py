@@ -89,7 +89,7 @@ EXIT_CODES = {
     Exit.DONE: "Success.",
     Exit.FAILED: "Failure.",
     Exit.USAGE: "Invalid arguments or settings.",
-    Exit.PINNED: "Some segments cannot be uploaded yet.",
+    Exit.PINNED: "Work is left for a later run: segments that cannot be uploaded yet, or the rest of a verification.",
     Exit.REFUSED: "Refused to run: directory in use, wrong bucket, or bucket owned by another instance.",
     Exit.BUCKET_SILENT: "The bucket is unavailable or not claimed.",
 }

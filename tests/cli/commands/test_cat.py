@@ -35,13 +35,13 @@ def start_cat(*words, **options):
     return subprocess.Popen([sys.executable, "-m", "tierd", "cat", "t", *words], stderr=subprocess.PIPE, **options)
 
 
-def test_the_last_of_several_keys_is_selected_with_a_note(capsys, tmp_path):
+def test_several_keys_are_refused(capsys, tmp_path):
     log = PartitionBuilder("t")
     log.batches.append(encode_batch([Record(0, T0_MS, b"a", b""), Record(1, T0_MS, b"b", b"")], leader_epoch=EPOCH))
     upload(tmp_path, log, (0, log.end))
     result = tierd(capsys, "cat", "t", f"--remote=file:{tmp_path}", "--key", "a", "--key", "b", "-f", "%k")
-    assert (result.code, result.out) == (0, "b")
-    assert "only the last key is selected" in result.err
+    assert (result.code, result.out) == (2, "")
+    assert "only one key can be selected" in result.err
 
 
 def test_options_select_records_in_every_output_form(capsys, tmp_path):

@@ -136,13 +136,14 @@ def test_compacted_topic_is_imported_once_and_keeps_its_policy(importing):
 @pytest.mark.parametrize("encode", [v2, v1_gzip, v0])
 def test_import_continues_from_a_replica_with_other_boundaries(importing, encode):
     write_partition(importing.source, "t-0", BOUNDS, encode, per_batch=5)
-    assert importing.run()[0] == 0
+    (importing.source / ".kafka_cleanshutdown").unlink()
+    assert importing.run()[0] == 3
     write_partition(importing.source, "t-0", [0, 15, 30, 45, 50], encode, per_batch=5)
     planned, done = importing.run("--dry-run"), importing.run()
-    assert [(code, document["segments"]) for code, document in (planned, done)] == [(0, 2), (0, 2)]
+    assert [(code, document["segments"]) for code, document in (planned, done)] == [(0, 3), (0, 3)]
     assert planned[1]["bytes"] == done[1]["bytes"]
-    assert bases(importing.bucket, "t") == [0, 10, 20, 30]
-    assert (importing.restored(), importing.verify().code) == ({"t-0": expected(range(45))}, 0)
+    assert bases(importing.bucket, "t") == [0, 10, 20, 30, 45]
+    assert (importing.restored(), importing.verify().code) == ({"t-0": expected(range(50))}, 0)
 
 
 def import_without_middle_segment(importing):
@@ -222,7 +223,9 @@ def test_records_removed_with_delete_records_do_not_return(importing):
 def test_import_without_uploads_leaves_a_log_start_at_which_a_batch_begins(importing):
     write_partition(importing.source, "t-0", [10, 20], per_batch=5)
     (importing.source / "log-start-offset-checkpoint").write_text("0\n1\nt 0 13\n")
-    assert (importing.run()[0], head(importing.bucket, "t")["log_start"]) == (0, 10)
+    (marker := importing.source / ".kafka_cleanshutdown").unlink()
+    assert (importing.run()[0], head(importing.bucket, "t")["log_start"]) == (3, 10)
+    marker.touch()
     assert (importing.run("--active")[0], head(importing.bucket, "t")["log_start"]) == (0, 13)
 
 
@@ -318,7 +321,7 @@ def test_recreated_topic_gets_a_new_id_and_a_warning(importing):
     assert importing.run()[0] == 0
     write_partition(importing.source, "t-0", [0, 10, 20, 30, 40], partial(v2, content="other"), with_id=False)
     code, document = importing.run()
-    assert (code, document["segments"], len(topic_ids(importing))) == (0, 3, 2)
+    assert (code, document["segments"], len(topic_ids(importing))) == (0, 4, 2)
     assert "under a new id" in reasons(document, "warnings")
 
 

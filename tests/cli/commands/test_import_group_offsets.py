@@ -189,7 +189,7 @@ def test_verify_reports_corrupt_offsets_and_another_import_repairs_them(importer
 
 @pytest.mark.e2e
 def test_recovery_applies_kafkas_state_only_once(importer, archived, tmp_path):
-    write_commits(importer, 0, ("g", "t", 3), ("ahead", "t", 15))
+    write_commits(importer, 0, ("g", "t", 3), ("ahead", "t", 25))
     importer.run()
     topic_id, store, keys = read_topic_id(importer.source / "t-0"), archived.bucket.store, archived.bucket.keys
     overrides = {"max.message.bytes": "5000", "retention.bytes": "999999", "min.insync.replicas": "2"}
@@ -197,7 +197,7 @@ def test_recovery_applies_kafkas_state_only_once(importer, archived, tmp_path):
     topic = replace(topic, inherited={"cleanup.policy": "delete"})
     put_snapshot(store, keys, KafkaSeries.TOPICS, 0, encode_kafka_topics(KafkaTopicFile(1, (topic,))))
     with running(tmp_path / "first", importer.remote, "--recover", "--take-over", "--apply-retention") as first:
-        assert [committed_confluent(first.address, "t", group) for group in ("g", "ahead")] == [3, 10]
+        assert [committed_confluent(first.address, "t", group) for group in ("g", "ahead")] == [3, 20]
         copy(first)
         file = read_topic(store, keys, "t", topic_id)
         assert (file.partitions, file.config) == (2, {"max.message.bytes": "5000", "retention.bytes": "999999"})

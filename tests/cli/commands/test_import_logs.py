@@ -18,7 +18,7 @@ from kit.harnesses.daemon_ops import bases, head, until
 from kit.servers.archive_daemon import serving, tree
 from tierd.base.ids import TopicPartition
 from tierd.storage.format.batch import encode_batch
-from tierd.storage.format.checkpoint_files import encode_checkpoint
+from tierd.storage.format.checkpoint_files import encode_checkpoint, read_checkpoint
 from tierd.storage.format.records import Record
 
 TOPICS = ("codec-none-0", "delrec-0", "txn-0")
@@ -41,7 +41,9 @@ class ImportCommand:
             if found.is_dir():
                 shutil.copytree(found, self.source / name)
             else:
-                shutil.copy(found, self.source / name)
+                offsets = read_checkpoint(found) if name in CHECKPOINTS else None
+                kept = {key: at for key, at in (offsets or {}).items() if (self.source / str(key)).exists()}
+                (self.source / name).write_bytes(found.read_bytes() if offsets is None else encode_checkpoint(kept))
 
     @property
     def arguments(self) -> list[str | Path]:
@@ -80,7 +82,7 @@ def test_imported_segments_verify_and_restore_unchanged(importer: ImportCommand,
     code, planned = importer.run_json("--dry-run")
     active = [importer.segments(name)[-1].stat().st_size for name in TOPICS]
     assert (planned["active_segments"], planned["active_bytes"]) == (sum(map(bool, active)), sum(active))
-    assert (code, importer.bucket.exists(), importer.state.exists()) == (0, False, False)
+    assert (code, importer.bucket.exists(), importer.state.exists()) == (3, False, False)
     code, done = importer.run_json()
     assert code == 3
     assert (done["outcome"], done["segments"], done["bytes"]) == ("pinned", planned["segments"], planned["bytes"])
@@ -107,7 +109,7 @@ def test_imported_segments_verify_and_restore_unchanged(importer: ImportCommand,
 def test_archive_mode_serves_an_imported_bucket(importer: ImportCommand, tmp_path: Path) -> None:
     importer.add("codec-none-0")
     result = importer()
-    assert (result.code, "not imported: 1 active segment, " in result.err) == (0, True)
+    assert (result.code, "not imported: 1 active segment, " in result.err) == (3, True)
     with serving(importer.bucket, tmp_path / "archive") as archive:
         host, port = archive.address
         read = consume_confluent(f"{host}:{port}", "codec-none", 0, 350)
@@ -118,7 +120,7 @@ def test_topics_are_selected_by_pattern(importer: ImportCommand) -> None:
     importer.add(*TOPICS)
     (importer.source / "delrec-0" / "partition.metadata").unlink()
     code, run_json = importer.run_json("--topic", "codec-*", "--topic", "delrec")
-    assert (code, run_json["segments"], run_json["outcome"], run_json["left"]) == (0, 7, "done", [])
+    assert (code, run_json["segments"], run_json["outcome"], run_json["left"]) == (3, 7, "done", [])
     assert (bases(importer.bucket, "delrec"), bases(importer.bucket, "txn")) == ([75, 150], [])
     assert bases(importer.bucket, "codec-none") == SEGMENTS
     assert head(importer.bucket, "codec-none")["copied_to"] == 350
@@ -129,12 +131,12 @@ def test_later_import_continues_and_keeps_segments_that_kafka_deleted(importer: 
     importer.add("codec-none-0")
     logs = importer.segments("codec-none-0")
     importer.delete_segments("codec-none-0", logs[3:])
-    assert importer().code == 0
+    assert importer().code == 3
     assert bases(importer.bucket, "codec-none") == SEGMENTS[:2]
     shutil.rmtree(importer.source / "codec-none-0")
     importer.add("codec-none-0")
     importer.delete_segments("codec-none-0", logs[:2])
-    assert importer().code == 0
+    assert importer().code == 3
     assert bases(importer.bucket, "codec-none") == SEGMENTS
     assert importer.verified() == ["codec-none-0: OK: offsets 0 to 349"]
 
@@ -143,7 +145,7 @@ def test_offsets_deleted_before_their_import_are_reported(importer: ImportComman
     importer.add("codec-none-0")
     logs = importer.segments("codec-none-0")
     importer.delete_segments("codec-none-0", logs[3:])
-    assert importer().code == 0
+    assert importer().code == 3
     shutil.rmtree(importer.source / "codec-none-0")
     importer.add("codec-none-0", "delrec-0")
     importer.delete_segments("codec-none-0", logs[:3])
@@ -168,7 +170,7 @@ def test_unflushed_or_unreplicated_segments_are_deferred(importer: ImportCommand
 
 def test_prefix_of_another_owner_is_rejected(importer: ImportCommand, tmp_path: Path) -> None:
     importer.add("codec-none-0")
-    assert importer().code == 0
+    assert importer().code == 3
     existing = tree(importer.bucket)
     other = tierd(importer.capsys, *importer.arguments[:-1], tmp_path / "other")
     assert other.code == 4
@@ -182,7 +184,7 @@ def test_prefix_of_another_owner_is_rejected(importer: ImportCommand, tmp_path: 
 
 def test_diverging_records_need_another_prefix(importer: ImportCommand) -> None:
     importer.add("codec-none-0")
-    assert importer().code == 0
+    assert importer().code == 3
     existing = tree(importer.bucket)
     (importer.source / "codec-none-0" / "leader-epoch-checkpoint").write_text("0\n1\n7 0\n")
     refused = importer()
@@ -210,7 +212,7 @@ def test_killed_import_resumes(importer: ImportCommand) -> None:
     before = committed()
     assert 0 < before < 10
     code, run_json = importer.run_json()
-    assert (code, run_json["left"], committed()) == (0, [], 10)
+    assert (code, run_json["left"], committed()) == (3, [], 10)
     assert 10 - before - 1 <= run_json["segments"] <= 10 - before
     assert len(importer.verified()) == 2
 
@@ -219,12 +221,12 @@ def test_partitions_and_segments_added_by_a_later_import_are_authoritative(impor
     """An import never appends, so segments of an epoch older than its claim are valid whenever they arrive."""
     importer.add("codec-none-0", "idempotent-0")
     importer.delete_segments("idempotent-0", importer.segments("idempotent-0")[3:])
-    assert importer().code == 0
-    assert importer("--topic", "codec-none").code == 0
+    assert importer().code == 3
+    assert importer("--topic", "codec-none").code == 3
     shutil.rmtree(importer.source / "idempotent-0")
     importer.add("idempotent-0")
     shutil.copytree(importer.source / "codec-none-0", importer.source / "codec-none-1")
-    assert importer().code == 0
+    assert importer().code == 3
     assert importer.verified() == [
         "codec-none-0: OK: offsets 0 to 349",
         "codec-none-1: OK: offsets 0 to 349",
@@ -232,13 +234,13 @@ def test_partitions_and_segments_added_by_a_later_import_are_authoritative(impor
     ]
 
 
-def test_active_segments_need_a_clean_shutdown(importer: ImportCommand) -> None:
+def test_active_segments_are_imported_after_a_clean_shutdown(importer: ImportCommand) -> None:
     importer.add(*TOPICS, "multi-1")
     result = importer("--active")
     assert (result.code, importer.bucket.exists()) == (4, False)
     importer.add(*CHECKPOINTS, ".kafka_cleanshutdown")
     before = tree(importer.source)
-    assert importer("--active").code == 0
+    assert importer().code == 0
     assert tree(importer.source) == before
     ends = {name: line.rpartition(" ")[2] for line in importer.verified() for name in [line.partition(":")[0]]}
     assert set(ends) == {"codec-none-0", "delrec-0", "multi-1", "txn-0"}
@@ -269,7 +271,7 @@ def test_erased_offsets_are_not_imported_again(
 ) -> None:
     command = ImportCommand(capsys, tmp_path)
     command.add("codec-none-0", *CHECKPOINTS)
-    assert command().code == 0
+    assert command().code == 3
     for path in command.bucket.glob("codec-none-*/0/*"):
         path.unlink()
     (path,) = command.bucket.glob("tierd/partitions/*/0.json")
@@ -280,7 +282,7 @@ def test_erased_offsets_are_not_imported_again(
         shutil.rmtree(command.state)
         shutil.rmtree(command.bucket / "tierd/owner")
     for _ in range(2):
-        assert command().code == 0
+        assert command().code == 3
         assert bases(command.bucket, "codec-none") == expected
         assert head(command.bucket, "codec-none")["erased_to"] == erased_to
     command.verified()
@@ -294,6 +296,7 @@ def test_offsets_that_are_only_in_kafkas_tiered_storage_are_reported(importer: I
     (importer.source / "log-start-offset-checkpoint").write_text("0\n1\ncodec-none 0 10\n")
     (importer.source / "codec-none-0/leader-epoch-checkpoint").write_text(f"0\n1\n0 {10 if is_tiered else 150}\n")
     for result in (importer("--dry-run"), importer()):
-        assert (result.code, "offsets 10 to 149 are not imported" in result.out + result.err) == (0, is_tiered)
+        assert result.code == (1 if is_tiered else 3)
+        assert ("offsets 10 to 149 are not imported" in result.err) == is_tiered
     read = tierd(importer.capsys, "cat", "codec-none", "--limit", "1", "--remote", f"file:{importer.bucket}")
     assert ("offsets 10 to 149 are unverified" in read.err) == is_tiered

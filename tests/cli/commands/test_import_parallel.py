@@ -33,7 +33,7 @@ def before(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, hook: Call
 
 def write_partitions(importer: ImportHarness, count: int) -> None:
     for number in range(count):
-        write_partition(importer.source, f"orders-{number}", (0, 3, 4))
+        write_partition(importer.source, f"orders-{number}", (0, 3))
 
 
 def test_partitions_are_uploaded_together_and_share_a_listing(
@@ -112,7 +112,7 @@ def test_copy_threads_is_an_upper_limit(importer: ImportHarness, monkeypatch: py
 def test_segments_are_sent_ahead_and_committed_in_order_up_to_a_failure(
     importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_partition(importer.source, "orders-0", range(8))
+    write_partition(importer.source, "orders-0", range(7))
     sending, committed = threading.Barrier(5, timeout=30), []
     sent: set[int] = set()
 
@@ -136,7 +136,7 @@ def test_segments_are_sent_ahead_and_committed_in_order_up_to_a_failure(
 
 
 def test_missing_snapshots_are_rebuilt_in_one_pass(importer: ImportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_partition(importer.source, "orders-0", range(6))
+    write_partition(importer.source, "orders-0", range(5))
     replayed: list[int] = []
     before(monkeypatch, producer_snapshots, "_replay", lambda segment: replayed.append(segment.base))
     assert importer.run()[0] == 0

@@ -14,6 +14,7 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import parse_json_lines, read_export, upload, with_position
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, upload_with_tierer
 from tierd.archive.records import hash_files, key_table, offset_file, segment_reader, shared_keys
+from tierd.archive.records.latest_reader import LatestReader
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
 from tierd.storage.format.batch import encode_batch
@@ -90,7 +91,7 @@ def small_memory(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_memory")
 @pytest.mark.parametrize("seed", range(3))
-def test_state_is_the_table_of_the_committed_records_of_each_partition(topic, monkeypatch, seed):
+def test_state_is_the_table_of_the_committed_records(topic, monkeypatch, seed):
     monkeypatch.setattr(segment_reader, "_BLOCK_BYTES", 2000)
     random = Random(seed)
     committed = []
@@ -100,12 +101,14 @@ def test_state_is_the_table_of_the_committed_records_of_each_partition(topic, mo
         upload(topic.bucket, log, *pairwise([0, *starts[8::8], log.end]))
         committed += with_position("t", partition, records)
     for stop in (30, 70, 1000):
-        table = {(item.partition, item.key): item for item in committed if item.timestamp < T0_MS + 1000 * stop}
-        expected = [item for item in committed if item.key is not None and item.value is not None]
-        expected = [item for item in expected if table.get((item.partition, item.key)) is item]
+        last = {(item.key, item.partition): item for item in committed if item.timestamp < T0_MS + 1000 * stop}
+        latest_ms = {key: max(item.timestamp for item in last.values() if item.key == key) for key, _ in last}
+        winners = [item for item in last.values() if item.key is not None and item.timestamp == latest_ms[item.key]]
+        expected = [item for item in committed if item.value is not None and any(item is one for one in winners)]
+        is_ambiguous = any(sum(item.key == one.key for one in winners) > 1 for item in expected)
         result = topic.cat("--json", *until(stop))
-        assert (result.code, parse_json_lines(result.out)) == (0, expected)
-        assert result.err.count("WARNING") == result.err.count("keys are in several partitions") == 1
+        assert (result.code, parse_json_lines(result.out)) == (is_ambiguous, expected)
+        assert result.err.count("keys are in several partitions") == is_ambiguous
         assert "records without a key are left out" in result.err
         assert sorted(parse_json_lines(topic.cat("--json", "--order=time", *until(stop)).out)) == expected
 
@@ -237,27 +240,28 @@ def test_export_fails_if_the_archive_has_lost_the_end_of_its_state(topic):
     assert (ranges(topic.export(code=1)), topic.exported()) == ([(2, 3, False)], "")
 
 
-def test_lost_start_is_a_warning_unless_the_selection_begins_later(topic):
+def test_lost_start_fails_unless_the_selection_begins_later(topic):
     topic.add("a1 b1", is_uploaded=False)
     topic.add("b2")
     topic.add("c1")
     result = topic.cat()
-    assert result.code == 0
-    assert "WARNING: the archive of t-0 starts at offset 2; keys that were last written earlier" in result.err
-    assert "WARNING" in topic.cat("--since", str(T0_MS + 1000)).err
-    assert "WARNING" not in topic.cat("--since", str(T0_MS + 3000)).err + topic.cat("--from-offset", "2").err
+    assert result.code == 1
+    assert "tierd: the archive of t-0 starts at offset 2; keys that were last written earlier" in result.err
+    assert topic.cat("--since", str(T0_MS + 1000)).code == 1
+    assert topic.cat("--since", str(T0_MS + 3000)).code == topic.cat("--from-offset", "2").code == 0
 
 
 @pytest.mark.parametrize("removed", ["batch", "record"])
-def test_compaction_before_the_end_of_the_range_is_a_warning_in_every_run(topic, removed):
+def test_compaction_before_the_end_of_the_range_fails_every_run(topic, removed):
     first = [[to_record(0, b"x1")], [to_record(1, b"y1")], [to_record(2, b"z1")]]
     kept = [to_record(4, b"b1")] if removed == "batch" else [to_record(3, b"c1"), to_record(5, b"b1")]
     topic.log.batches += [encode_batch(records, leader_epoch=EPOCH) for records in (*first, kept)]
     topic.upload((0, topic.log.end))
     topic.add("a2 d1")
-    assert "WARNING" not in topic.cat().err + topic.cat(*until(100)).err
-    assert "WARNING: t-0: compaction may have removed records" in topic.cat("--to-offset", "6").err
-    assert kinds(topic.export(*until(6))) == kinds(topic.export(*until(6))) == {"compacted_state"}
+    assert topic.cat().code == topic.cat(*until(100)).code == 0
+    result = topic.cat("--to-offset", "6")
+    assert (result.code, "tierd: t-0: compaction may have removed records" in result.err) == (1, True)
+    assert kinds(topic.export(*until(6), code=1)) == kinds(topic.export(*until(6), code=1)) == {"compacted_state"}
 
 
 def test_partition_with_an_unknown_end_is_held_back(topic):
@@ -277,7 +281,7 @@ def test_key_index_does_not_hide_the_compaction(topic):
     topic.add("a2")
     assert topic.run("index", "t", f"--remote=file:{topic.bucket}").code == 0
     result = topic.cat("--key", "a", "--to-offset", "204")
-    assert (result.out, "WARNING: t-0: compaction" in result.err) == ("", True)
+    assert (result.code, result.out, "t-0: compaction" in result.err) == (1, "", True)
 
 
 @pytest.mark.parametrize(("first_kept", "expected"), [(2, []), (4, ["compacted_state"])])
@@ -302,7 +306,7 @@ def test_old_message_sets_are_not_taken_for_compaction(tmp_path):
         assert reader.compacted_partitions == set()
 
 
-def test_keys_that_cannot_be_decoded_fail_once_and_are_a_warning_in_every_run(topic):
+def test_keys_that_cannot_be_decoded_fail_every_run(topic):
     registry = Registry()
     registry.register("t-key", '"int"')
     upload_topic(topic.bucket, "_schemas", registry.records)
@@ -310,8 +314,8 @@ def test_keys_that_cannot_be_decoded_fail_once_and_are_a_warning_in_every_run(to
     result = topic.cat("--decode")
     assert (result.code, result.err.count("cannot decode the key")) == (1, 2)
     assert "could not decode 2 keys or values" in result.err
-    assert "WARNING: t-0: keys that cannot be decoded are compared as bytes" in result.err
-    assert kinds(topic.export("--decode", code=1)) == kinds(topic.export("--decode")) == {"undecodable_keys"}
+    assert "tierd: t-0: keys that cannot be decoded are compared as bytes" in result.err
+    assert kinds(topic.export("--decode", code=1)) == kinds(topic.export("--decode", code=1)) == {"undecodable_keys"}
 
 
 def upload_partitions(topic, *texts):
@@ -323,16 +327,57 @@ def upload_partitions(topic, *texts):
 
 
 @pytest.mark.parametrize(
-    ("texts", "sharing"),
-    [(("a1 b1 a2", "c1 d", "e1"), None), (("a1 b1", "c1", "a2"), [0, 2]), (("a1 b1", "c1 b", "d1"), [0, 1])],
+    ("texts", "state", "ambiguous"),
+    [
+        (("a1 b1 a2", "c1 d", "e1"), "b1 a2 c1 e1", None),
+        (("a1 b1", "c1", "d1 a2"), "b1 c1 d1 a2", None),
+        (("b1 a1", "a2"), "b1 a1", None),
+        (("a1 b1", "c1 d1 b"), "a1 c1 d1", None),
+        (("a1 b", "c1 d1 b2"), "a1 c1 d1 b2", None),
+        (("a b1", "a"), "b1", None),
+        (("a1", "a2", "c1 a3"), "c1 a3", None),
+        (("a1 b1", "c1", "a2"), "a1 b1 c1 a2", [0, 2]),
+        (("a1 b1", "c1 b", "d1"), "a1 b1 c1 d1", [0, 1]),
+    ],
 )
-def test_key_or_tombstone_in_several_partitions_is_a_warning_in_every_run(topic, texts, sharing):
+def test_latest_timestamp_decides_among_partitions_and_a_tie_fails_every_run(topic, texts, state, ambiguous):
     upload_partitions(topic, *texts)
-    assert ("WARNING" in topic.cat("--where", "value == '1'").err) == bool(sharing)
-    assert "WARNING" not in topic.cat("--partition", "0").err
-    for summary in (topic.export(), topic.export()):
-        warnings = [note["partitions"] for note in summary["not_covered"] if note["kind"] == "moved_keys"]
-        assert warnings == ([sharing] if sharing else [])
+    code = 1 if ambiguous else 0
+    assert (topic.cat().code, topic.state()) == (code, state)
+    assert topic.state("--where", "value == '1'").split() == [word for word in state.split() if word[1] == "1"]
+    assert topic.cat("--partition", "0").code == 0
+    for summary in (topic.export(code=code), topic.export(code=code)):
+        notes = [note["partitions"] for note in summary["not_covered"] if note["kind"] == "moved_keys"]
+        assert (notes, summary["complete"]) == ([ambiguous] if ambiguous else [], not ambiguous)
+    assert topic.exported() == state
+
+
+def test_resumed_export_compares_with_the_partitions_that_it_has_finished(topic, monkeypatch):
+    upload_partitions(topic, "x1 a2", "a1 b1")
+    original = LatestReader.read_partition
+
+    def stop_at_second(reader, plan, *arguments, **options):
+        return iter(()) if plan.log.partition else original(reader, plan, *arguments, **options)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(LatestReader, "read_partition", stop_at_second)
+        topic.export()
+    assert topic.exported() == "x1 a2"
+    topic.export()
+    assert topic.exported() == "x1 a2 b1"
+
+
+def test_export_holds_back_the_partitions_that_share_keys_with_one_that_has_a_gap(topic):
+    topic.add("a1")
+    topic.add("b2", is_uploaded=False)
+    topic.add("c1")
+    other = PartitionBuilder("t", 1, topic.log.topic_id)
+    other.batches += [encode_batch([to_record(0, b"b1"), to_record(1, b"a2")], leader_epoch=EPOCH)]
+    upload(topic.bucket, other, (0, 2))
+    assert topic.export(code=1)["records"] == 0
+    topic.upload((1, 2))
+    topic.export()
+    assert topic.exported() == "b2 c1 a2"
 
 
 @pytest.mark.usefixtures("small_memory")
@@ -350,6 +395,6 @@ def test_keys_that_differ_only_in_an_unknown_protobuf_field_stay_apart(topic, tm
     (schema := tmp_path / "key.proto").write_text('syntax = "proto3"; message K { int32 id = 1; }')
     upload_topic(topic.bucket, "t", [(b"\x08\x01\x10\x01", b"a"), (b"\x08\x01\x10\x02", b"b")])
     result = topic.cat("--key-schema", schema, "-f", "%s")
-    assert (result.code, result.out) == (0, "ab")
+    assert (result.code, result.out) == (1, "ab")
     assert "are compared as bytes" in result.err
     assert "left out fields that the schema does not define in 2 keys" in result.err

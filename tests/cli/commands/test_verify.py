@@ -64,7 +64,7 @@ def test_failure_is_reported_as_a_range_and_exits_1(capsys: pytest.CaptureFixtur
 def test_run_resumes_after_its_budget_ran_out(capsys: pytest.CaptureFixture[str], bucket: Path, tmp_path: Path) -> None:
     words: list[str | Path] = ["verify", "--remote", f"file:{bucket}", "--deep", "--resume", tmp_path / "how-far"]
     result = tierd(capsys, *words, "--budget-bytes", "9KiB")
-    assert result.code == 0
+    assert result.code == 3
     assert "incomplete: the budget ran out at plain-0, offset " in result.err
     assert "repeat the command to continue" in result.err
     result = tierd(capsys, *words)
@@ -198,14 +198,14 @@ def test_failure_shows_in_status_until_a_run_that_covers_it_succeeds(capsys, tmp
         return code, "verification failed at " in tierd(capsys, "status", "--data", tmp_path / "data").out
 
     resumed = ("--deep", "--resume", tmp_path / "progress.json")
-    assert verify(*resumed, "--budget-requests", "1") == (0, False)
+    assert verify(*resumed, "--budget-requests", "1") == (3, False)
     path = logs(bucket)[0]
     intact = path.read_bytes()
     path.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
     assert verify("--deep") == (1, True)
     path.write_bytes(intact)
     for flags in ((), ("--deep", "--sample", "50"), ("--deep", "--budget-requests", "1"), resumed):
-        assert verify(*flags) == (0, True), flags
+        assert verify(*flags) == (3 if "--budget-requests" in flags else 0, True), flags
     assert verify("--deep") == (0, False)
 
 

@@ -107,7 +107,7 @@ def test_records_that_cannot_be_evaluated_are_counted_once(cat, bucket, words):
     values = [b'{"n":5}', b'{"n":5', frame(1, b"\x0a"), b"\xff", b'{"n":"5"}', b"[" * 100_000, b'{"n":7}', None]
     upload_topic(bucket, "t", [(None, value) for value in values])
     result = cat("--where", "value.n > `1`", *words)
-    assert (result.code, result.out) == (0, "0 6 ")
+    assert (result.code, result.out) == (1, "0 6 ")
     assert "4 records are left out, because --where cannot be evaluated; the first is offset 1 of t-0" in result.err
     assert "1 record is left out, because --where cannot be evaluated; the first is offset 4 of t-0" in result.err
 
@@ -168,7 +168,21 @@ def test_decoded_keys_match_whatever_their_schema_id(cat, bucket):
     assert cat("--latest-per-key", "--decode").out == "5 "
 
 
-def test_undecodable_record_fails_the_search_and_is_mentioned_by_later_runs(export, bucket):
+def test_search_in_avro_fails_without_decoding(cat, bucket):
+    upload_topic(bucket, "t", [(None, frame(1, b"\x02"))])
+    result = cat("--where", "value.n == `1`")
+    assert (result.code, result.out) == (1, "")
+    assert "Avro and Protobuf need --decode" in result.err
+
+
+def test_condition_excludes_records_for_which_a_function_would_fail(cat, bucket):
+    upload_topic(bucket, "t", [(None, b"{}"), (None, None), (None, b'{"tags":["gift"]}')])
+    assert cat("--where", "contains(value.tags, 'gift')").code == 1
+    result = cat("--where", "value.tags && contains(value.tags, 'gift')")
+    assert (result.code, result.out) == (0, "2 ")
+
+
+def test_undecodable_record_fails_the_search_and_its_later_runs(export, bucket):
     registry = Registry()
     registry.register("t-value", record("V", n="int"))
     upload_topic(bucket, "_schemas", registry.records)
@@ -177,7 +191,7 @@ def test_undecodable_record_fails_the_search_and_is_mentioned_by_later_runs(expo
     first = export(*words)
     second = export(*words)
     counts = {"records": 1, "undecodable": 1, "without_schema": 1, "unevaluated": 2}
-    assert (first.code, second.code) == (1, 0)
+    assert (first.code, second.code) == (1, 1)
     assert counts.items() <= json.loads(first.out).items()
     assert counts.items() <= json.loads(second.out)["total"].items()
     assert "earlier runs" not in first.err

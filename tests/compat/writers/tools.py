@@ -43,7 +43,7 @@ def write_tools(checkout):
         for command in (INDEX, EXPORT_JSONL, EXPORT_PARQUET):
             run(command)
         archive(workload)
-    run(f"{VERIFY} --budget-requests 20")
+    run(f"{VERIFY} --budget-requests 20", code=3)
     (segment,) = (installation.root / "bucket").glob(f"keyed-*/0/{10:020}-*.log")
     with corrupted([segment]):
         run(RESTORE, code=1)

@@ -55,5 +55,5 @@ def compare(capsys, remote, source, *words):
     assert done.out, done.err
     document = json.loads(done.out)
     assert "topics" in document, document
-    assert done.code == (document["verdict"] == "FAILURE")
+    assert done.code == (1 if document["verdict"] == "FAILURE" else 0 if document["complete"] else 3)
     return Compared(done.code, document)

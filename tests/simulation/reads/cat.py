@@ -5,7 +5,7 @@ import math
 from itertools import zip_longest
 
 from simulation.kernel import Violation, kernel
-from simulation.reads.frozen_archive import EXIT_FAILED, Report, parse_lines
+from simulation.reads.frozen_archive import Report, parse_lines
 from simulation.reads.omissions import require_no_false_alarm, require_reported, require_unreadable_reported
 from simulation.reads.selection import Selection
 
@@ -27,7 +27,7 @@ def check_cat(topic, rng, selection=None):
     process = topic.archive.run(*words)
     reader = " ".join(map(str, words))
     report = Report.from_cat(process)
-    if process.exit_code != (EXIT_FAILED if report.missing else 0):
+    if process.exit_code != report.choose_exit_code(selection):
         raise Violation(f"3: {reader} exited with {process.exit_code}: {process.err}")
     rows = [[(partition, record) for record in records] for partition, records in selection.apply(topic).items()]
     if shape == "--last":

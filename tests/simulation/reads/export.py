@@ -38,7 +38,8 @@ def check_export(topic, rng, advance, selection=None):
         document = parse_document(process)
         if "complete" in document:
             report = Report.from_document(document, stops_at_missing=stops_at_missing)
-            if process.exit_code != (EXIT_FAILED if report.missing else 0):
+            expected = EXIT_FAILED if document["total"]["unevaluated"] else report.choose_exit_code(selection)
+            if process.exit_code != expected:
                 raise Violation(f"8: {reader} exited with {process.exit_code}, and reports {report}")
             output.check_complete(written, report)
             kernel.count("export: resumed" if document["resumed"] else "export: complete in one run")

@@ -17,6 +17,8 @@ from tierd.archive.records.not_covered import NotCovered
 from tierd.base.errors import RemoteUnavailable
 
 EXIT_FAILED, EXIT_USAGE, EXIT_REFUSED = 1, 2, 4
+_FAILURES = {"not_evaluated", "replaced"}
+_STATE_FAILURES = {"compacted_start", "compacted_state", "moved_keys", "unknown_partitions", "unknown_start"}
 _WAITS = 4
 """A day may pass during a command, which ends one wait."""
 
@@ -47,6 +49,10 @@ class Report:
     """The partitions with a missing range whose loss is not accepted."""
     has_fixed_end: bool = False
     """Whether it leaves out records that were archived after the first run."""
+    kinds: set = field(default_factory=set)
+    """Those of its notes."""
+    moved: set = field(default_factory=set)
+    """The partitions with a key of which the latest partition is unknown."""
 
     @classmethod
     def from_cat(cls, process):
@@ -70,6 +76,8 @@ class Report:
         for note in notes:
             self.has_all_partitions &= note["kind"] != "unknown_partitions"
             self.has_fixed_end |= note["kind"] == "fixed_end"
+            self.kinds.add(note["kind"])
+            self.moved.update(note["partitions"] if note["kind"] == "moved_keys" else ())
             for partition in note["partitions"]:
                 if note["kind"] in ("archive_end", "archiving_stopped"):
                     self.end_ms[partition] = note["time_ms"]
@@ -79,6 +87,10 @@ class Report:
                     self.replaced.add(partition)
                 elif note["kind"] == "partial_transaction":
                     self.split.add(partition)
+
+    def choose_exit_code(self, selection):
+        failures = _FAILURES | _STATE_FAILURES if selection.latest_per_key else _FAILURES
+        return EXIT_FAILED if self.missing or self.kinds & failures else 0
 
     def is_missing(self, partition, offset):
         return any(partition == number and first <= offset < stop for number, first, stop in self.missing)

@@ -96,19 +96,27 @@ class Selection:
 
     def apply(self, topic, end_offsets=None):
         """Return the selected records of the reference, by partition. A partition without an end offset has none."""
-        selected = {}
+        covered = {}
         for partition, records in topic.read(is_committed=self.is_committed).records.items():
             end = math.inf if end_offsets is None else end_offsets.get(partition, 0)
-            covered = [record for record in records if record.offset < end and self._covers(partition, record)]
-            if self.latest_per_key:
-                covered = _keep_latest(covered)
-            selected[partition] = [record for record in covered if self._matches(partition, record)]
-        return selected
+            covered[partition] = [one for one in records if one.offset < end and self._covers(partition, one)]
+        if self.latest_per_key:
+            covered = _keep_latest(covered)
+        return {number: [one for one in found if self._matches(number, one)] for number, found in covered.items()}
 
 
-def _keep_latest(records):
-    latest = {record.key: record for record in records}
-    return [record for record in records if latest[record.key] is record and record.value is not None]
+def _keep_latest(by_partition):
+    """Among the last records of a key in each partition, all with the latest timestamp stay."""
+    last = {(partition, record.key): record for partition, records in by_partition.items() for record in records}
+    latest_ms = {}
+    for (_, key), record in last.items():
+        latest_ms[key] = max(record.timestamp_ms, latest_ms.get(key, -1))
+
+    def is_in_state(partition, record):
+        is_latest = record.timestamp_ms == latest_ms[record.key] or record.timestamp_ms < 0
+        return last[partition, record.key] is record and is_latest and record.value is not None
+
+    return {number: [one for one in found if is_in_state(number, one)] for number, found in by_partition.items()}
 
 
 def choose_time(rng, archive, records):

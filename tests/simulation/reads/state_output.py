@@ -58,6 +58,8 @@ class StateOutput:
             records = written.get(partition, [])
             if partition in report.unaccepted and not self._skips_missing:
                 self._require_held_back(partition, records)
+            elif partition in report.moved and report.unaccepted and not self._skips_missing:
+                kernel.count("state: partition that shares keys may be held back")
             else:
                 self._require_state(partition, set(records), report)
         require_no_false_alarm(self._reader, topics, self._selection, report)
@@ -74,9 +76,8 @@ class StateOutput:
 
     def _require_state(self, partition, records, report):
         """Unless the report has a missing range, a run that could not read the state has had no effect."""
-        intact = [topic for topic in self._states if self._is_state_readable(topic, partition)]
-        has_missing = any(missing.partition == partition for missing in report.missing)
-        topics = intact if intact and not has_missing else self._states
+        intact = [topic for topic in self._states if all(self._is_state_readable(topic, n) for n in topic.offsets)]
+        topics = intact if intact and not report.missing else self._states
         states = [set(self._states[topic].get(partition, ())) for topic in topics]
         if lacking := set.intersection(*states) - records:
             self._fail(f"lacks {min(lacking)}, and reports {report}", partition)

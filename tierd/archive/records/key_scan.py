@@ -11,6 +11,7 @@ from typing import cast
 from tierd.archive.records.decoded_fields import Caveat, Decoded, FieldDecoder, Undecodable
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
 from tierd.archive.records.key_table import TOMBSTONE, KeyTable
+from tierd.archive.records.moved_keys import open_moved_keys
 from tierd.archive.records.offset_file import OffsetFile, OffsetList
 from tierd.archive.records.packed_records import find_tombstones, view_offsets
 from tierd.archive.records.shared_keys import SharedKeys
@@ -52,6 +53,25 @@ class KeyScan:
             self.sharing = shared.finish()
         if self._decoder is not None and self.is_counting:
             self._decoder.stop_reporting("key")
+
+    def compare(
+        self, events: Iterable[Event], partitions: Iterable[int], on_progress: Callable[[], None]
+    ) -> tuple[set[int], list[MissingRecords]]:
+        """Replace the results of `run` for *partitions* that share keys, given their *events*. Raises like it.
+
+        Return those with an ambiguous key (`moved_keys.py`), and the missing ranges.
+        """
+        self.is_counting, missing, file = False, [], OffsetFile()
+        with open_moved_keys() as moved:
+            for event in events:
+                if isinstance(event, MissingRecords):
+                    missing.append(event)
+                elif event.records:
+                    moved.add(event, self._identify_keys(event))
+                on_progress()
+            ambiguous = moved.resolve()
+            self.latest |= {partition: file.add(moved.read_offsets(partition)) for partition in partitions}
+        return ambiguous, missing
 
     def _fill(self, table: KeyTable, events: Iterable[Event], on_progress: Callable[[], None]) -> None:
         for event in events:

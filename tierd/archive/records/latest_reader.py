@@ -1,8 +1,9 @@
-"""Reads the state of a topic: the last record of each key in each partition, without deleted keys. Blocking.
+"""Reads the state of a topic: the last record of each key, without deleted keys. Blocking.
 
 The range is read twice. A scan finds the offsets of these records, and an ordinary read then returns them, with the
 filters on headers and values. Whether a record is in the state depends only on later ones, so a resumed run scans only
-the rest, up to the end offsets of the first run.
+the rest, up to the end offsets of the first run. Partitions that turn out to have keys in common are scanned once more,
+together and from the start (`moved_keys.py`).
 
 A missing range may replace or delete any earlier record. It is therefore reported before all records of its partition,
 so that a caller which stops at it has written none of them. A range that a run has passed stays out of the state even
@@ -42,8 +43,8 @@ _PROBED_BYTES = 64 * 1024
 _ENDS_EARLIER = "the archive had the data in the first run, but now ends before it"
 _MAY_BE_WRONG = "any key of this partition may be missing or outdated"
 _MOVED_KEYS = (
-    "some keys are in several partitions, as after partitions were added, and the result has the last record of each "
-    "partition, so it may have outdated or deleted keys; `tierd cat --key KEY --order time` shows a key's history"
+    "some keys are in several partitions, and it is unknown which record is the latest, so the result may have "
+    "outdated or deleted keys; select one --partition, or see a key's history with `tierd cat --key KEY --order time`"
 )
 
 
@@ -71,6 +72,8 @@ class LatestReader(RecordReader):
         self._skipped = _group_spans(skipped)
         self._scan = KeyScan(decoder)
         self._scanned_missing: dict[int, list[Span]] = {}
+        self._undecided: set[int] = set()
+        """The partitions that share keys, if any of them has a missing range that a later run may be able to read."""
 
     def stop_counting(self) -> None:
         super().stop_counting()
@@ -82,26 +85,49 @@ class LatestReader(RecordReader):
         Compaction can remove a record of the range for one after it. If it has removed all such records of a segment,
         the scan skips that segment, so the probe reads its start.
         """
-        ranges = replace(self.selection, headers=(), grep=None, where=None, limit=None)
-        scan = RecordReader(self.bucket, [plan.log for plan in self.plans], ranges, self._resume_at)
+        scan = self._plan_scan([plan.log for plan in self.plans], self._resume_at)
         exposed = [plan for plan in scan.plans if _is_exposed_to_compaction(plan, self.selection)]
         probe = RecordReader(self.bucket, [plan.log for plan in exposed], Selection(read_committed=False), {})
         probe.plans = [replace(plan, fixed_steps=list(_plan_probe(plan))) for plan in exposed]
-        return [scan, probe]
+        return [scan, probe, self._plan_comparison()]
+
+    def _plan_scan(self, logs: Sequence[PartitionLog], resume_at: Mapping[int, int]) -> RecordReader:
+        ranges = replace(self.selection, headers=(), grep=None, where=None, limit=None)
+        return RecordReader(self.bucket, logs, ranges, resume_at)
+
+    def _plan_comparison(self) -> RecordReader:
+        """Return the scan of the partitions that are known to share keys, unless earlier runs have finished them."""
+        plans = [plan for plan in self.plans if plan.log.partition in self.bounds.compared]
+        is_finished = all(plan.start >= plan.stop for plan in plans)
+        return self._plan_scan([] if is_finished else [plan.log for plan in plans], {})
+
+    def _compare(self, on_progress: Callable[[RecordReader], None]) -> set[int]:
+        """Decide the state of the partitions that share keys, and return those with an ambiguous one."""
+        scan = self._plan_comparison()
+        if not (partitions := {plan.log.partition for plan in scan.plans}):
+            return set()
+        with closing(scan.events(skip_missing=True)) as events:
+            unskipped = map(self._drop_skipped, events)
+            ambiguous, missing = self._scan.compare(unskipped, partitions, lambda: on_progress(scan))
+        if any(_subtract(item, self._skipped) for item in missing if self._is_in_state(item) and not item.is_accepted):
+            self._undecided = partitions
+        return ambiguous
 
     def prepare(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Scan the keys, with the progress in `done_bytes`. Raises RemoteUnavailable and DiskFull."""
         if self.selection.limit == 0:
             return
-        scan, probe = self.plan_scans()
+        scan, probe, _ = self.plan_scans()
 
-        def show_progress() -> None:
-            self.done_bytes = scan.done_bytes
+        def show_progress(reader: RecordReader) -> None:
+            self.done_bytes = reader.done_bytes
             on_progress()
 
         try:
             with closing(scan.events(skip_missing=True)) as events:
-                self._scan.run(map(self._drop_skipped, events), len(scan.plans), show_progress)
+                self._scan.run(map(self._drop_skipped, events), len(scan.plans), lambda: show_progress(scan))
+            self.bounds = replace(self.bounds, compared=sorted({*self.bounds.compared, *self._scan.sharing}))
+            ambiguous = self._compare(show_progress)
         except OSError as error:
             raise DiskFull(
                 f"cannot keep the keys for --latest-per-key in {choose_scratch_parent()}: {error.strerror}; "
@@ -111,7 +137,7 @@ class LatestReader(RecordReader):
             self.bounds,
             compacted=sorted({*self.bounds.compacted, *_find_compacted(scan, probe)}),
             undecodable=sorted({*self.bounds.undecodable, *self._scan.undecodable}),
-            sharing_keys=sorted({*self.bounds.sharing_keys, *self._scan.sharing}),
+            sharing_keys=sorted({*self.bounds.sharing_keys, *ambiguous}),
         )
         self._scanned_missing = _group_spans(chain.from_iterable(map(self._find_scanned_missing, self._scan.latest)))
         self.plans = [replace(p, log=replace(p.log, latest=self._scan.latest[p.log.partition])) for p in self.plans]
@@ -128,6 +154,10 @@ class LatestReader(RecordReader):
             if not (skip_missing or all(item.is_accepted for item in missing)):
                 self._unfinished.discard(partition)
                 return
+        if partition in self._undecided and not skip_missing:
+            yield RecordBlock(partition, RecordColumns(), self._resume_at.get(partition, plan.start))
+            self._unfinished.discard(partition)
+            return
         yield from super().read_partition(plan, *arguments, skip_missing=skip_missing, **options)
 
     def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords, None, None]:
@@ -162,13 +192,12 @@ class LatestReader(RecordReader):
         return RecordBlock(event.partition, take(event.records, kept), event.next_offset)
 
     def _find_scanned_missing(self, partition: int) -> list[MissingRecords]:
+        return list(filter(self._is_in_state, self._scan.missing[partition]))
+
+    def _is_in_state(self, item: MissingRecords) -> bool:
         """A range after the end of the state is left to the second pass, unless that end itself is unknown."""
-        end = self.bounds.end_offsets.get(partition, 0)
-        return [
-            item
-            for item in self._scan.missing[partition]
-            if item.start < end or (item.stop is None and item.start == end)
-        ]
+        end = self.bounds.end_offsets.get(item.partition, 0)
+        return item.start < end or (item.stop is None and item.start == end)
 
     def _list_missing(self, plan: ReadPlan) -> list[MissingRecords]:
         """Return the missing ranges that can change the state, except those that an earlier run has passed."""
@@ -202,8 +231,8 @@ class LatestReader(RecordReader):
         if self.bounds.undecodable:
             text = "keys that cannot be decoded are compared as bytes, so a key may also appear with an outdated record"
             yield note(NotCoveredKind.UNDECODABLE_KEYS, self.bounds.undecodable, text)
-        if self.bounds.sharing_keys:
-            yield note(NotCoveredKind.MOVED_KEYS, self.bounds.sharing_keys, _MOVED_KEYS)
+        if moved := sorted({*self.bounds.sharing_keys, *self._undecided}):
+            yield note(NotCoveredKind.MOVED_KEYS, moved, _MOVED_KEYS)
         if keyless := self._scan.keyless:
             text = f"{counted(keyless.total(), 'record without a key is', 'records without a key are')} left out"
             yield note(NotCoveredKind.NO_KEY, sorted(keyless), text)

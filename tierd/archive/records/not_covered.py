@@ -1,9 +1,10 @@
 """The one account of what the archive does not cover of a selection, for every reader and for `tierd restore`.
 
-These are notes, not errors. Records that the archive should have but cannot supply are `MissingRecords` instead.
+Most of these are notes, and `is_failure` names the others. Records that the archive should have but cannot supply are
+`MissingRecords` instead.
 """
 
-from collections.abc import Collection, Container, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
@@ -61,6 +62,12 @@ class NotCoveredKind(StrEnum):
             NotCoveredKind.MOVED_KEYS,
         )
 
+    def is_failure(self, selection: Selection) -> bool:
+        """Return whether the result of a read is not what *selection* asks for, although no record is missing."""
+        if self in (NotCoveredKind.NOT_EVALUATED, NotCoveredKind.REPLACED):
+            return True
+        return selection.latest_per_key and (self.is_warning or self is NotCoveredKind.UNKNOWN_PARTITIONS)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NotCovered:
@@ -111,6 +118,10 @@ def find_not_covered(
             found.append(_describe_end(contents, topic, selection, bounded))
             found.append(_describe_unknown_partitions(contents, topic, selection))
     return list(filter(None, found))
+
+
+def has_failure(notes: Iterable[NotCovered], selection: Selection) -> bool:
+    return any(note.kind.is_failure(selection) for note in notes)
 
 
 def name_partitions(topic: str, partitions: Sequence[int]) -> str:
@@ -244,6 +255,8 @@ def _describe_compacted_start(
     )
     if is_whole_table:
         message = f"topic {topic.name} is compacted, but {message}, although the source may still have them"
+    if selection.latest_per_key:
+        message += "; --since or --from-offset selects the keys that were written later"
     return NotCovered(kind=NotCoveredKind.COMPACTED_START, topic=topic.name, partitions=tuple(starts), message=message)
 
 

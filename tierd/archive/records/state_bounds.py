@@ -12,4 +12,7 @@ class StateBounds:
     undecodable: list[int] = field(default_factory=list)
     """The partitions with keys that had to be compared as bytes, because they could not be decoded."""
     sharing_keys: list[int] = field(default_factory=list)
-    """The partitions with a key that another partition has too. Release 0.3.0 did not store them."""
+    """The partitions with a key that another partition has too, and of which it is unknown which record is the latest.
+    Release 0.3.0 did not store them, and release 0.4.0 never knew it."""
+    compared: list[int] = field(default_factory=list)
+    """The partitions that have keys in common. Their state is decided together, from the start of the selection."""

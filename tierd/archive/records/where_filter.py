@@ -151,7 +151,7 @@ class WhereFilter:
 
 def _explain(error: Exception) -> str:
     if not isinstance(error, NotEvaluable):
-        return printable(str(error), _SHOWN_CHARS)
+        return f"{printable(str(error), _SHOWN_CHARS)}; a condition before && can exclude such records"
     if error.data.failure is not None:
         return f"its {error.field} cannot be decoded"
     advice = "; Avro and Protobuf need --decode or a schema file" if error.data.is_binary else ""

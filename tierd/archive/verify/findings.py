@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import pairwise
 
+from tierd.base.exit_codes import Exit
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.json_document import Id
 from tierd.remote.metadata.loss_map import LossMap, LossState
@@ -63,6 +64,13 @@ class RangeVerdict:
     stop: int
     reasons: tuple[str, ...] = ()
     kinds: tuple[FindingKind, ...] = field(default=(), compare=False)
+
+
+def choose_exit_code(verdict: Verdict, *, is_complete: bool) -> Exit:
+    """A run that has reached its budget does not show that the rest is intact."""
+    if verdict is Verdict.FAILURE:
+        return Exit.FAILED
+    return Exit.DONE if is_complete else Exit.PINNED
 
 
 def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:

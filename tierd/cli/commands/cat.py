@@ -11,6 +11,7 @@ import click
 
 from tierd.api import Archive
 from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.not_covered import has_failure
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
@@ -62,7 +63,8 @@ def cat(
     """Print the records of TOPIC from the bucket, by default one partition after another.
 
     Each line has the partition, offset, time, key, value and headers, separated by tabs. Offsets that cannot be read
-    are reported on stderr, and the exit code is then 1. Notes on stderr say what else the archive does not cover.
+    are reported on stderr, and the exit code is then 1. So it is if --where cannot be evaluated for a record, or if the
+    result of --latest-per-key may be wrong. Notes on stderr say what else the archive does not cover.
     """
     if last is not None and selection.limit is not None:
         raise UsageError("--last and --limit cannot be combined")
@@ -90,7 +92,10 @@ def cat(
                 _write(item)
             elif _has_reader_exited():
                 break
-    print_not_covered(reader.not_covered())
+    notes = reader.not_covered()
+    print_not_covered(notes, selection)
+    if has_failure(notes, selection):
+        code = Exit.FAILED
     print_unverified(reader.unverified())
     if is_damaged:
         print_damage_advice(archive.settings)

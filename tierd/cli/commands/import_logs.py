@@ -63,7 +63,7 @@ _HOLDER = "import_id"
     "--state", metavar="DIR", type=READABLE_PATH, required=True, help="Directory that stores the import's progress."
 )
 @topic_option
-@click.option("--active", is_flag=True, help="Include active segments, after Kafka's final clean shutdown.")
+@click.option("--active", is_flag=True, help="Refuse to start unless Kafka was shut down cleanly.")
 @config_option
 @set_option
 @dry_run_option
@@ -77,13 +77,14 @@ def import_logs(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Upload the closed segments and group offsets of Kafka log directories to a bucket.
+    """Upload the segments and group offsets of Kafka log directories to a bucket.
 
-    The directories are only read, so Kafka may be running. Segments that are not flushed and replicated, or not before
-    every open transaction, are left for a later import. Running the command again, with the same or another replica,
-    continues the import and adds records that the bucket lacks. The bucket must not have another owner.
+    The directories are only read, so Kafka may be running. Active segments are imported only after a clean shutdown.
+    Segments that are not flushed and replicated, or not before every open transaction, are left for a later import too.
+    Running the command again, with the same or another replica, continues the import and adds records that the bucket
+    lacks. The bucket must not have another owner.
 
-    Exits with 1 if records are missing or cannot be imported (everything else is imported), with 3 if closed segments
+    Exits with 1 if records are missing or cannot be imported (everything else is imported), with 3 if segments
     are left for a later import, and with 5 if the bucket is unavailable.
     """
     settings = load(replace(options, is_standalone=True))
@@ -99,7 +100,7 @@ def import_logs(
     )
     offsets = read_source_offsets(directories, partial(is_selected, topics))
     defaults, has_offsets = replace(settings.topic_defaults, tiering=True), any(count_offsets(offsets.partitions))
-    source_logs = find_sources(directories, topics, defaults, include_active=active, may_be_empty=has_offsets)
+    source_logs = find_sources(directories, topics, defaults, requires_shutdown=active, may_be_empty=has_offsets)
     if dry_run:
         return _dry_run(settings, source_logs, offsets, as_json=as_json)
     report = _import(settings, source_logs, offsets)
@@ -108,11 +109,15 @@ def import_logs(
         print_json(_document(settings, report, dry_run=False) | extra)
     else:
         _print_report(report, "imported", report.detail)
+    return _choose_exit_code(report)
+
+
+def _choose_exit_code(report: ImportReport) -> Exit:
     if report.outcome in (CommandOutcome.UNAVAILABLE, CommandOutcome.LOST):
         return Exit.BUCKET_SILENT
     if report.errors or report.outcome is CommandOutcome.FAILED:
         return Exit.FAILED
-    return Exit.PINNED if report.deferred else Exit.DONE
+    return Exit.PINNED if report.deferred or report.active_segments else Exit.DONE
 
 
 def _check_outside_sources(directories: Sequence[Path], settings: Settings) -> None:
@@ -177,7 +182,7 @@ def _dry_run(settings: Settings, sources: Sources, offsets: SourceOffsets, *, as
                 name, span = f"{row['topic']}-{row['partition']}", format_offsets(row["start"], row["stop"])
                 click.echo(f"{name}: {span}, {counted(row['segments'], 'segment')}, {size(row['bytes'])}")
         _print_report(report, "would be imported", counted(sum(requests.values()), "request"))
-    return Exit.FAILED if report.errors else Exit.DONE
+    return _choose_exit_code(report)
 
 
 def _plan_row(name: TopicPartition, uploads: Sequence[Upload]) -> dict[str, Any]:
@@ -227,7 +232,7 @@ def _print_report(report: ImportReport, outcome: str, detail: str) -> None:
         click.echo(f"warning: {printable(report.undeleted)}", err=True)
     if report.active_segments:
         contents = f"{counted(report.active_segments, 'active segment')}, {size(report.active_bytes)}"
-        click.echo(f"not imported: {contents}: use --active after Kafka's final shutdown", err=True)
+        click.echo(f"not imported: {contents}: shut Kafka down cleanly, and repeat the command", err=True)
     if report.groups:
         offsets = counted(report.group_offsets, "committed offset")
         click.echo(f"{outcome}: {offsets} of {counted(report.groups, 'consumer group')}")

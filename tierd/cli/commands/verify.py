@@ -20,14 +20,14 @@ from tierd.archive.verify.checkpoint import (
     save_checkpoint,
     starting_checkpoint,
 )
-from tierd.archive.verify.findings import FindingKind, RangeVerdict, Verdict
+from tierd.archive.verify.findings import FindingKind, RangeVerdict, Verdict, choose_exit_code
 from tierd.archive.verify.last_failure import record_verification
 from tierd.archive.verify.local_state import LocalState, read_local_state, read_log_start
 from tierd.archive.verify.request_budget import Budget
 from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
-from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.exit_codes import exit_code_for
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans
 from tierd.base.text import counted
@@ -119,10 +119,11 @@ def verify(
 
     With --source, the run instead compares the archive with the Kafka cluster, and says of each topic, partition and
     group whether it is equal, behind, not selected, removed on purpose or missing. --deep then compares the records.
+    A topic that --topic names without a pattern must be equal.
 
     With --as-of, the run neither uses nor changes what the state directory knows. Only --resume saves its progress.
 
-    Exits with 1 if any verdict is FAILURE.
+    Exits with 1 if any verdict is FAILURE, and otherwise with 3 if the run has reached its budget.
     """
     _check_source_options(
         properties_file, has_source=source is not None, is_stateful=bool(resume or heal or start_over)
@@ -171,7 +172,7 @@ def verify(
         except TierdError as error:  # Do not let main print a second JSON document after the report.
             click.echo(f"tierd: {error}", err=True)
             return error.exit if isinstance(error, RequestFailed) else exit_code_for(error)
-    return Exit.FAILED if report.verdict is Verdict.FAILURE else Exit.DONE
+    return choose_exit_code(report.verdict, is_complete=report.complete)
 
 
 def _require_url(settings: Settings, *, has_state: bool) -> str:

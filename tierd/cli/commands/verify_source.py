@@ -9,9 +9,8 @@ from typing import Any
 
 import click
 
-from tierd.archive.verify.findings import Verdict
+from tierd.archive.verify.findings import Verdict, choose_exit_code
 from tierd.base.clock import SystemClock, format_timestamp
-from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.output import format_offsets, print_json, progress_bars, size
@@ -70,7 +69,7 @@ def verify_source(
     if not report.is_complete:
         click.echo("incomplete: the budget ran out; raise it, or use --topic or --sample", err=True)
     print_thaw_hint(inventory.bucket)
-    return Exit.FAILED if report.verdict is Verdict.FAILURE else Exit.DONE
+    return choose_exit_code(report.verdict, is_complete=report.is_complete)
 
 
 def _to_document(report: SourceReport, request: CheckRequest) -> dict[str, Any]:

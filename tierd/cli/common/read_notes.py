@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
+from tierd.archive.records.selection import Selection
 from tierd.archive.records.unverified import summarize_unverified
 from tierd.base.text import printable
 from tierd.remote.status.unverified import UnverifiedRange
@@ -40,11 +41,17 @@ def join_not_covered(by_topic: Mapping[str, Sequence[NotCovered]]) -> list[NotCo
     return [note for note in notes if note.kind is not NotCoveredKind.EARLIER_TOPIC or note.topic not in by_topic]
 
 
-def print_not_covered(notes: Sequence[NotCovered]) -> None:
-    for line in summarize_not_covered([note for note in notes if not note.kind.is_warning]):
-        print_message("note", line)
-    for line in summarize_not_covered([note for note in notes if note.kind.is_warning]):
-        print_message("WARNING", line)
+def print_not_covered(notes: Sequence[NotCovered], selection: Selection | None = None) -> None:
+    """Print the notes, then the warnings, and then what makes a read of *selection* fail."""
+
+    def choose_label(kind: NotCoveredKind) -> str:
+        if selection is not None and kind.is_failure(selection):
+            return "tierd"
+        return "WARNING" if kind.is_warning else "note"
+
+    for label in ("note", "WARNING", "tierd"):
+        for line in summarize_not_covered([note for note in notes if choose_label(note.kind) == label]):
+            print_message(label, line)
 
 
 def print_unverified(ranges: Sequence[UnverifiedRange]) -> None:

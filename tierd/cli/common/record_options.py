@@ -21,7 +21,6 @@ from tierd.cli.common.control_client import NoStateDirectory
 from tierd.cli.common.damage_advice import advising_on_damage
 from tierd.cli.common.options import include_deleted_option, location_options, remote_option, set_option
 from tierd.cli.common.parameter_types import ChoiceType, DurationType, IntegerType, PartitionListType, TimeType
-from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.cli.common.thaw_options import print_thaw_hint, suggesting_thaw
 from tierd.config.default_location import selects_installation
@@ -75,7 +74,7 @@ _SELECTION_OPTIONS = (
     click.option(
         "--latest-per-key",
         is_flag=True,
-        help="Select the last record of each key in each partition, unless it is a tombstone.",
+        help="Select the last record of each key, unless it is a tombstone.",
     ),
     click.option("--limit", metavar="N", type=_OFFSET, help="Stop after N records in total."),
     click.option(
@@ -157,7 +156,7 @@ def _parse_key(texts: Sequence[str], encoded: Sequence[str]) -> bytes | None:
     if texts and encoded:
         raise UsageError("--key and --key-base64 cannot be combined")
     if len({*texts, *encoded}) > 1:
-        print_message("note", "only the last key is selected; run the command once for each key")
+        raise UsageError("only one key can be selected; run the command once for each key, or use --where")
     if encoded:
         return _parse_base64("--key", encoded[-1])
     return os.fsencode(texts[-1]) if texts else None

@@ -108,7 +108,9 @@ async def run_import(
     holds a different history of a partition."""
     tierer = OwnTierer(options, clock, bucket, catalog, ExternalLocalTier(), disk=disk, ownership=_ImportOwnership)
     importer = _Importer(
-        tierer, disk, ImportReport(errors=list(offsets.errors), warnings=[*sources.warnings, *offsets.warnings])
+        tierer,
+        disk,
+        ImportReport(errors=[*sources.errors, *offsets.errors], warnings=[*sources.warnings, *offsets.warnings]),
     )
     progress = asyncio.ensure_future(importer.report_progress(on_progress))
     try:

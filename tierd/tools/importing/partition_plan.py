@@ -213,7 +213,7 @@ def _report_tiered(
     start, stop = max(tiered_start, archived.erased_to), min(log.start, plan.log_start)
     if start < stop:
         plan.tiered = start, stop
-        plan.warnings.append(
+        plan.errors.append(
             f"offsets {start} to {stop - 1} are not imported: the directory lacks them, but Kafka may have them in its "
             "tiered storage; archive the topic with a mirror before you remove the cluster"
         )

@@ -57,12 +57,15 @@ class SourcePartition:
     safe_end: int | None
     """The offset up to which the checkpoints show it as flushed and replicated; None if they do not list it."""
     include_active: bool
+    """Whether Kafka was shut down cleanly, so that the active segment is complete and does not change."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sources:
     partitions: tuple[SourcePartition, ...]
     warnings: tuple[Notice, ...]
+    errors: tuple[Notice, ...] = ()
+    """The partitions whose directories are lost."""
 
 
 def is_selected(patterns: Sequence[str], topic: str) -> bool:
@@ -74,20 +77,22 @@ def find_sources(
     patterns: Sequence[str],
     defaults: TopicDefaults,
     *,
-    include_active: bool,
+    requires_shutdown: bool = False,
     may_be_empty: bool = False,
 ) -> Sources:
     """List the partitions of the topics that match one of *patterns*, or of all topics.
 
-    Raises StartRefused if active segments are requested without a clean shutdown, UsageError if a partition is in two
+    Raises StartRefused without a clean shutdown if it *requires_shutdown*, UsageError if a partition is in two
     directories or nothing matches, CorruptFile if a checkpoint that limits the import is damaged, OSError.
     """
     wanted = partial(is_selected, patterns)
     found: dict[TopicPartition, SourcePartition] = {}
     ignored: list[Notice] = []
+    lost: list[Notice] = []
     for log_dir in log_dirs:
         listing = list_log_directory(log_dir)
-        if include_active and not (log_dir / file_names.CLEAN_SHUTDOWN).exists():
+        include_active = (log_dir / file_names.CLEAN_SHUTDOWN).exists()
+        if requires_shutdown and not include_active:
             raise StartRefused(
                 f"{log_dir}: cannot import active segments: Kafka was not shut down cleanly "
                 f"({file_names.CLEAN_SHUTDOWN} is missing), so they may still change; stop Kafka or omit --active"
@@ -96,24 +101,30 @@ def find_sources(
         for partition in _describe(log_dir, directories, defaults, include_active):
             if (other := found.setdefault(partition.name, partition)) is not partition:
                 raise UsageError(f"{other.name} is in {other.directory.parent} and in {log_dir}: import one at a time")
-        ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
+        ignored += (notice for notice in _list_marked(listing) if wanted(notice.name.topic))
+        lost += (notice for notice in _list_lost(log_dir, listing) if wanted(notice.name.topic))
     if not found and not may_be_empty:
         raise UsageError(
             f"{', '.join(map(str, log_dirs))}: there is no partition to import; check the directories and --topic"
         )
     warnings = [notice for notice in ignored if notice.name not in found]
+    errors = tuple(notice for notice in lost if notice.name not in found)
     for name in [name for name, partition in found.items() if not partition.settings.remote_storage_enable]:
         warnings.append(Notice(name, "not imported because of remote.storage.enable=false"))
         del found[name]
-    return Sources(tuple(found.values()), tuple(warnings))
+    return Sources(tuple(found.values()), tuple(warnings), errors)
 
 
-def _without_directory(log_dir: Path, listing: LogDirectoryListing) -> Iterator[Notice]:
-    """The partitions that have traces in *log_dir*, with the warning that applies if they have no regular directory."""
+def _list_lost(log_dir: Path, listing: LogDirectoryListing) -> Iterator[Notice]:
+    """The partitions that had records in *log_dir*, with the error that applies if they have no regular directory."""
     marked = {TopicPartition(mark.topic, mark.partition) for mark in listing.marked.values()}
     for name, end in _optional_checkpoint(log_dir / file_names.RECOVERY_POINT_CHECKPOINT).items():
         if end and name not in marked:
             yield Notice(name, f"the partition is listed in the checkpoint of {log_dir}, but its directory is missing")
+
+
+def _list_marked(listing: LogDirectoryListing) -> Iterator[Notice]:
+    """The marked directories, with the warning that applies if their partition has no regular one."""
     for path, mark in listing.marked.items():
         if mark.mark is not file_names.DirectoryMark.DELETE:
             name = TopicPartition(mark.topic, mark.partition)
@@ -195,7 +206,7 @@ class SourceLog:
     start: int
     """The log start offset."""
     segments: tuple[SourceSegment, ...]
-    """The closed segments, and the active one if it was requested. They end before a segment of an unknown format."""
+    """The closed segments, and the active one after a clean shutdown. They end before one of an unknown format."""
     holes: tuple[Hole, ...]
     active_bytes: int = 0
     """The size of the active segment if it is excluded."""

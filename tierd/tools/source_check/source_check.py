@@ -32,7 +32,13 @@ from tierd.tools.source_check.record_comparison import ArchiveOnlyRecords
 from tierd.tools.source_check.results import PartitionResult, SourceFinding, SourceReport, State, TopicResult
 from tierd.tools.source_check.source_cluster import SourceCluster
 from tierd.tools.source_check.source_reader import SourceRange, SourceReader, SourceUnreadable
-from tierd.tools.source_check.topic_matching import PENDING, explain_absence, find_archived_id, find_exclusion
+from tierd.tools.source_check.topic_matching import (
+    PENDING,
+    explain_absence,
+    find_archived_id,
+    find_exclusion,
+    require_equal,
+)
 
 _REPLACED = SourceFinding(State.UNKNOWN, Verdict.WARNING, "the source has deleted the topic during the comparison")
 
@@ -113,11 +119,15 @@ def compare_with_source(
         access = list(compare_access(cluster.requests.describe_access(), stored.file))
     archived_ids = {topic.archived_id for topic in check.topics}
     normal = NormalLag.of_reports(archive.reports, started_ms)
+    topics = [
+        require_equal(topic) if topic.topic in request.topics else normal.judge_topic(topic)
+        for topic in (*failed, *check.collect_results())
+    ]
     return SourceReport(
         archive_id=None if identity is None else identity.archive_id,
         cluster_id=cluster_id,
         started_ms=started_ms,
-        topics=sorted([*failed, *map(normal.judge_topic, check.collect_results())], key=lambda result: result.topic),
+        topics=sorted(topics, key=lambda result: result.topic),
         groups=list(map(normal.judge_group, group_results)),
         access=access,
         problems=[*archive.problems, *(f"cannot list all groups: {error}" for error in group_errors)],

@@ -1,6 +1,7 @@
 """Finds the archived history of a topic of the source, and decides what its unarchived records mean. No I/O."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from tierd.archive.verify.findings import Verdict
 from tierd.base.clock import format_timestamp
@@ -8,10 +9,20 @@ from tierd.base.ids import Uuid
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.metadata.topic_histories import next_history_id
 from tierd.tools.source_check.inputs import ArchiveSummary, Origin, SourceTopic
-from tierd.tools.source_check.results import SourceFinding, State
+from tierd.tools.source_check.results import SourceFinding, State, TopicResult
 
 PENDING = SourceFinding(State.BEHIND, Verdict.WARNING)
 """The meaning of the unarchived records of a topic that is being archived."""
+
+
+def require_equal(topic: TopicResult) -> TopicResult:
+    """Make every difference a FAILURE. A topic is compared by name before it is deleted, which would lose the rest."""
+
+    def judge(findings: Sequence[SourceFinding]) -> list[SourceFinding]:
+        return [item if item.state is State.EQUAL else replace(item, verdict=Verdict.FAILURE) for item in findings]
+
+    partitions = [replace(item, findings=judge(item.findings)) for item in topic.partitions]
+    return replace(topic, findings=judge(topic.findings), partitions=partitions)
 
 
 def find_archived_id(topic: SourceTopic, archive: ArchiveSummary) -> Uuid | None:

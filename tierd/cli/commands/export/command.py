@@ -17,6 +17,7 @@ from tierd.api import Archive
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.records.earlier_skips import reassess_skipped
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
+from tierd.archive.records.not_covered import has_failure
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.topic_patterns import match_topics
@@ -106,7 +107,8 @@ def export(
     With several names, a pattern or --all, each topic is written to the folder TARGET/TOPIC.
 
     Repeat the command to resume after an interruption, or to add the records that were uploaded since. The exit code
-    is 1 as long as TARGET lacks offsets that could not be read, and if this run could not decode a record.
+    is 1 as long as TARGET lacks records that could not be read or that --where could not be evaluated for, if the
+    result of --latest-per-key may be wrong, and if this run could not decode a record.
     """
     # Usage errors come first, so that they do not create the target.
     options = _ExportOptions(**values)
@@ -221,13 +223,13 @@ def _export_topic(
         "source_bytes": 0 if reader.selection.limit == 0 else reader.total_bytes,
         **_count(added),
         "total": _count(total) | _list_omissions(total.counts),
-        "complete": not missing,
+        "complete": not (missing or total.counts[Omission.UNEVALUATED] or has_failure(not_covered, selection)),
         **_list_omissions(_count_omissions(reader, decoder)),
         "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
         "not_covered": list(map(asdict, not_covered)),
         "unverified": [item.row() for item in unverified],
     }
-    return TopicResult(summary, not_covered, missing, unverified)
+    return TopicResult(summary, not_covered, missing, unverified, selection)
 
 
 def _write_records(

@@ -7,6 +7,7 @@ import click
 
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.not_covered import NotCovered
+from tierd.archive.records.selection import Selection
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
 from tierd.cli.common.output import plain_table, print_document, size
@@ -31,6 +32,7 @@ class TopicResult(NamedTuple):
     missing: list[tuple[MissingRecords, bool]]
     """Each range, and whether it was skipped permanently."""
     unverified: list[UnverifiedRange]
+    selection: Selection
 
     @property
     def may_be_damaged(self) -> bool:
@@ -65,12 +67,14 @@ def report_topics(run: Mapping[str, Any], outcomes: Mapping[str, TopicResult | s
 
 
 def _report_omissions(results: Collection[TopicResult]) -> Exit:
-    print_not_covered(join_not_covered({result.summary["topic"]: result.not_covered for result in results}))
+    notes = join_not_covered({result.summary["topic"]: result.not_covered for result in results})
+    print_not_covered(notes, next((result.selection for result in results), None))
     print_unverified([item for result in results for item in result.unverified])
     _print_missing([item for result in results for item in result.missing])
     for result in results:
         _print_earlier_omissions(result.summary)
-    return Exit.FAILED if any(result.missing or result.summary["undecodable"] for result in results) else Exit.DONE
+    has_failed = any(not result.summary["complete"] or result.summary["undecodable"] for result in results)
+    return Exit.FAILED if has_failed else Exit.DONE
 
 
 def _print_earlier_omissions(summary: Mapping[str, Any]) -> None:
@@ -115,8 +119,10 @@ def _print_summary(summary: Mapping[str, Any]) -> None:
     if summary["resumed"]:
         place = "bucket" if summary["directory"].startswith(("s3://", "az://")) else "directory"
         click.echo(f"total in the {place}: {_format_counts(summary['total'])}")
-    if not summary["complete"]:
+    if summary["missing"]:
         click.echo(f"incomplete: {counted(len(summary['missing']), 'offset range is', 'offset ranges are')} missing")
+    elif not summary["complete"]:
+        click.echo("incomplete: records may be missing or outdated")
 
 
 def _format_counts(counts: Mapping[str, Any]) -> str:

@@ -147,7 +147,8 @@ class Archive:
         )
         self._check_open()
         self.reader.forget_scan()
-        return self._iter_records(topic, self.reader.read(topic, selection), on_missing, on_not_covered, on_unverified)
+        reader = self.reader.read(topic, selection, is_sequential=True)
+        return self._iter_records(topic, reader, on_missing, on_not_covered, on_unverified)
 
     def close(self) -> None:
         self._finalizer()

@@ -18,9 +18,9 @@ def install():
         _values[kernel.task.process].append(message)
         print_message(label, message)
 
-    def record_not_covered(notes):
+    def record_not_covered(notes, selection):
         _values[kernel.task.process].extend(notes)
-        print_not_covered(notes)
+        print_not_covered(notes, selection)
 
     cat.print_message, cat.print_not_covered = record_message, record_not_covered
 

@@ -3,6 +3,7 @@
 import gc
 import json
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -97,6 +98,7 @@ EVERYTHING = ["0v0", "0v1", "0v2", "1v0", "1v1", "1v2"]
     ("words", "expected"),
     [
         ((), EVERYTHING),
+        (("--limit", "2"), ["0v0", "0v1"]),
         (("--last", "2"), ["0v2", "1v2"]),
         (("--order", "time"), ["0v0", "1v0", "0v1", "1v1", "0v2", "1v2"]),
         (("--partition", "1", "--from-offset", "1"), ["1v1", "1v2"]),
@@ -191,9 +193,31 @@ def test_export_continues_when_wal_records_become_segments(mixed, wal, run, tmp_
     assert export() == export() == [f"{partition}v{n}" for partition in (0, 1) for n in range(5)]
 
 
-def test_read_of_older_offsets_downloads_none_of_the_wal(mixed, run, wal_reads):
-    assert cat(run, "--partition", "0", "--to-offset", "1") == ["0v0"]
+@pytest.mark.parametrize("words", [("--partition", "0", "--to-offset", "1"), ("--limit", "1")])
+def test_read_of_older_offsets_downloads_none_of_the_wal(mixed, run, wal_reads, words):
+    assert cat(run, *words) == ["0v0"]
     assert not wal_reads
+
+
+def test_read_of_an_older_time_needs_the_wal_only_for_late_records(wal, run, wal_reads):
+    log = wal.logs[0]
+    for count in (1, 2):
+        for _ in range(count):
+            wal.fill()
+        times = {"smallest_timestamp_ms": wal.now_ms - 5_000 * count}
+        with patch.object(wal, "upload", lambda item, t=times: WalArchive.upload(wal, with_entry(item, **t))):
+            wal.roll(log)
+    log.batches[log.end] = encode_batch([Record(log.end, T0_MS, None, b"late")], leader_epoch=0)
+    log.end += 1
+    wal.write_object()
+    words = "--partition", "0", "--until", str(T0_MS + 1)
+    wal_reads.clear()
+    assert (cat(run, *words, "--max-lateness", "1s"), wal_reads) == (["0v0"], [])
+    assert cat(run, *words) == ["0v0", "0late"]
+
+
+def with_entry(segment, **fields):
+    return replace(segment, entry=replace(segment.entry, **fields))
 
 
 def test_read_of_a_topic_without_logged_records_downloads_only_the_state(wal, run, wal_reads):

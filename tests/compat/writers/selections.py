@@ -58,7 +58,7 @@ def write_selections(name, checkout):
             Workload(daemon.address).create(topic, {})
         rounds = [_archive_round(installation, daemon.address, number) for number in range(2)]
         for command in (EXPORT_WHERE, REPLAY_WHERE, REPLAY_STATE, EXPORT_STATE, EXPORT_DECODED, REPLAY_DECODED):
-            installation.run_checked(command, daemon.address)
+            installation.run_checked(command, daemon.address, code=int(command in (EXPORT_WHERE, REPLAY_WHERE)))
         installation.run_checked(REPLAY_SHARED, daemon.address)
         transactions.write(transactions.producer(daemon.address, "other"), "shared", [b"other"], commit=True)
         rounds.append(_archive_round(installation, daemon.address, 2))

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from difflib import get_close_matches
+from itertools import takewhile
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -27,6 +28,7 @@ from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.unverified import select_unverified
 from tierd.archive.records.wal_source import OpenedWal, WalSource, may_need_wal
 from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.archive.wal.presence import has_wal
 from tierd.archive.wal.view.scope import ViewScope
 from tierd.base.errors import (
     Archived,
@@ -46,6 +48,8 @@ from tierd.remote.store_factory import advise_on_empty_location
 
 if TYPE_CHECKING:
     from tierd.archive.records.reader import RecordReader
+
+_MAX_PROBED_RECORDS = 10_000
 
 
 class ArchiveReader:
@@ -159,10 +163,12 @@ class ArchiveReader:
         decoder: FieldDecoder | None = None,
         bounds: StateBounds | None = None,
         skipped: Sequence[MissingRecords] = (),
+        is_sequential: bool = False,
     ) -> "RecordReader":
         """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`.
 
         A selection with `decoding` needs the *decoder*. *bounds* and *skipped* are as for a `LatestReader`.
+        If the read *is_sequential*, one partition after another, its limit may end it before it needs the WAL.
         """
         from tierd.archive.records.reader import RecordReader
 
@@ -172,7 +178,10 @@ class ArchiveReader:
         logs = _load_logs(contents, topic, selection)
         notices: list[str] = []
         reached = {**resume_at, **(bounds.end_offsets if bounds else {})}
-        if self.wal is not None and (needing := _list_needing_wal(topic, logs, selection, reached)):
+        needing = _list_needing_wal(topic, logs, selection, reached) if self.wal is not None else set()
+        if needing and is_sequential and self._reaches_limit(logs[0], selection):
+            needing.clear()
+        if self.wal is not None and needing:
             view = self._open_view(self.wal, topic, selection)
             if view.reader is not None:
                 topic, contents = view.reader.topic(name), view.reader.contents([name])
@@ -195,6 +204,17 @@ class ArchiveReader:
         from tierd.archive.records.latest_reader import LatestReader
 
         return LatestReader(*arguments, decoder=decoder, bounds=bounds, skipped=skipped)
+
+    def _reaches_limit(self, first: PartitionLog, selection: Selection) -> bool:
+        """Return whether the segments of the *first* partition reach a small limit, by reading them."""
+        from tierd.archive.records.reader import RecordReader
+
+        bucket, limit = self.inventory.bucket, selection.limit
+        if limit is None or limit > _MAX_PROBED_RECORDS or selection.filters_contents or not has_wal(bucket):
+            return False
+        with closing(RecordReader(bucket, [first], selection, {}).events()) as events:
+            blocks = takewhile(lambda event: isinstance(event, RecordBlock), events)
+            return sum(len(block.records) for block in blocks if isinstance(block, RecordBlock)) == limit
 
     def _open_view(self, wal: WalSource, topic: ArchivedTopic, selection: Selection) -> "_View":
         """Return a view with the selected partitions of *topic*. Later reads of them reuse it."""

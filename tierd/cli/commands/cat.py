@@ -74,7 +74,7 @@ def cat(
         return thaw.run(archive.reader.inventory.bucket, rehearse)
     decoder = decoding.open(archive, topic) if decoding else None
     printer = RecordPrinter(topic, parsed, as_json, encoding, decoder, sys.stdout.isatty())
-    reader = archive.reader.read(topic, selection, decoder=decoder)
+    reader = archive.reader.read(topic, selection, decoder=decoder, is_sequential=order == "partition")
     _search(reader, topic, last)
     for notice in reader.notices():
         print_message("note", notice)

@@ -69,7 +69,7 @@ class Archive:
     def __init__(self, root, cases, stack):
         self.root, self.url, self._stack = root, f"file:{root / 'bucket'}", stack
         write_logs(root, cases)
-        with running(root / "data", self.url) as daemon:
+        with running(root / "data", self.url, "--set=remote.wal.interval.ms=0") as daemon:  # it would repair the gaps
             upload_and_damage(daemon, root / "bucket", cases)
             self.fetched = {case: consume(daemon, case) for case in filter(is_skipped_by_consumers, cases)}
             self.gaps = json.loads(daemon.run_command("gaps", "list", "--json", expect=None).stdout)

@@ -31,6 +31,9 @@ from tierd.tools.source_check.source_reader import SourceRange, SourceReader
 
 pytestmark = pytest.mark.e2e
 
+WITHOUT_WAL = ["--set=remote.wal.interval.ms=0"]
+"""For tests that delete segments, whose records the write-ahead log would still have."""
+
 
 @pytest.fixture
 def stack():
@@ -111,6 +114,7 @@ def test_every_state_of_a_healthy_archive(tmp_path, source, mirror, check, capsy
 
 def test_deleted_start_of_a_new_topic_and_of_an_archive(tmp_path, source, mirror, check):
     daemon_ops.create(source, "t")
+    mirror.extra = WITHOUT_WAL
     mirror.start()
     for _ in range(2):
         produce(source.address, "t", 10)
@@ -136,6 +140,7 @@ def test_partition_that_no_daemon_has_archived_stays_behind_once_its_records_hav
     daemon_ops.create(source, "t")
     produce(source.address, "t", 10)
     delete_records(Target(source.address), "t", 10)
+    mirror.extra = WITHOUT_WAL
     daemon_ops.copy(mirror.start(), roll=True)
     mirror.stop()
     assert check().topics == {"t": "equal"}
@@ -151,6 +156,7 @@ def test_sample_budget_and_lost_objects(tmp_path, source, mirror, check):
     for name in ("t", "gone"):
         daemon_ops.create(source, name)
     produce(source.address, "gone", 5)
+    mirror.extra = WITHOUT_WAL
     mirror.start()
     for _ in range(3):
         produce(source.address, "t", 10)

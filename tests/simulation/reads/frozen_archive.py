@@ -18,7 +18,7 @@ from tierd.base.errors import RemoteUnavailable
 
 EXIT_FAILED, EXIT_USAGE, EXIT_REFUSED = 1, 2, 4
 _FAILURES = {"not_evaluated", "replaced"}
-_STATE_FAILURES = {"compacted_start", "compacted_state", "moved_keys", "unknown_partitions", "unknown_start"}
+_STATE_FAILURES = {"compacted_start", "compacted_state", "moved_keys", "unknown_start"}
 _WAITS = 4
 """A day may pass during a command, which ends one wait."""
 

@@ -66,7 +66,7 @@ class NotCoveredKind(StrEnum):
         """Return whether the result of a read is not what *selection* asks for, although no record is missing."""
         if self in (NotCoveredKind.NOT_EVALUATED, NotCoveredKind.REPLACED):
             return True
-        return selection.latest_per_key and (self.is_warning or self is NotCoveredKind.UNKNOWN_PARTITIONS)
+        return selection.latest_per_key and self.is_warning
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

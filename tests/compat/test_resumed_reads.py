@@ -56,7 +56,7 @@ def test_moved_keys_are_still_reported_and_no_schema_change_is_repeated(installa
     ledger = installation.ledger
     with installation.serve() as daemon:
         for command in (EXPORT_MOVED, REPLAY_MOVED):
-            notes = installation.run_checked(command, daemon.address)["not_covered"]
+            notes = installation.run_checked(command, daemon.address, code=1)["not_covered"]
             assert [note["partitions"] for note in notes if note["kind"] == "moved_keys"] == [ledger["sharing_keys"]]
         installation.run_checked(REPLAY_HISTORY, daemon.address)
         assert [value.decode() for value in transactions.values(daemon.address, "history-copy")] == ledger["changes"]

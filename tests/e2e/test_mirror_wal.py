@@ -44,9 +44,9 @@ def change_and_kill(capsys, source, mirror):
     daemon_ops.until("the first snapshot", lambda: mirror.status()["recovery_point"]["group_snapshot_ms"])
     daemon_ops.create(source, "new", max_message_bytes="12345")
     daemon_ops.until("its settings", lambda: any(mirror.data.parent.glob("bucket/tierd/kafka/topics/*1.zst")))
-    produce(source, "new", 0, 5)
     produce(source, "t", 10, 20)
     commit(source.address, "g", {"t": 17})
+    produce(source, "new", 0, 5)  # a cut that has these records has the commit too
     await_restorable(capsys, mirror, {"new": 5, "t": 20})
     await_logged_offset(mirror, 17)
     mirror.kill()

@@ -10,19 +10,24 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from kit.builders.wal import T0_MS
+from kit.fakes.clock import FakeClock
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
 from tierd.api import MissingRecordsError, open_archive
 from tierd.archive.wal.view import builder
 from tierd.base.clock import format_timestamp
+from tierd.remote.as_of.store import AsOfStore
 from tierd.remote.crc import crc32c
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
 from tierd.remote.metadata.node_reports import NODE, NodeReport
 from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_points
+from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.store_factory import Bucket
+from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -291,6 +296,25 @@ def test_encrypted_wal_is_listed_without_its_key_but_not_read(capsys, tmp_path):
     assert [row["stop"] for row in json.loads(run("ls", "--json").out)["topics"][0]["partitions"]] == [2, 2]
     assert cat(run, code=1) == ["0v0", "1v0"]
     assert cat(run, f"--set=remote.encryption.key.files={key}") == ["0v0", "0v1", "1v0", "1v1"]
+
+
+def test_as_of_reads_the_wal_of_that_time(capsys, monkeypatch):
+    def open_store(url, *_, as_of_ms, **__):
+        past = AsOfStore(bucket.store, bucket.keys, as_of_ms, url=url, transfers=bucket.transfers)
+        return replace(bucket, store=past, as_of_ms=as_of_ms)
+
+    def run(*words):
+        return tierd(capsys, *words, "--remote", bucket.url, "--as-of", str(as_of_ms))
+
+    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
+    bucket = Bucket(VersionedMemoryStore(clock := FakeClock()), Keys(""), "s3://versioned/")
+    wal = WalArchive(bucket)
+    first = wal.fill()
+    as_of_ms = clock.now_ms() + 10_000
+    clock.advance(600_000)
+    bucket.store.delete([first, wal.fill(), bucket.keys.wal_record])
+    assert cat(run) == ["0v0", "1v0"]
+    assert [row["stop"] for row in json.loads(run("ls", "--json").out)["topics"][0]["partitions"]] == [1, 1]
 
 
 def test_export_metadata_fails_while_records_are_in_no_segment(mixed, wal, run):

@@ -231,6 +231,11 @@ class Replay:
 
     def _has_problem(self, results):
         outcomes = {row["outcome"] for result in results.values() for row in result["groups"]}
+        for result in results.values():
+            notes = Report()
+            notes.add_notes(result["not_covered"])
+            if result["unevaluated"] or notes.choose_exit_code(self._selection):
+                return True
         return "failed" in outcomes or any(not row["is_accepted"] for one in results.values() for row in one["missing"])
 
     def _read_target(self):

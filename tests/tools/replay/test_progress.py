@@ -122,7 +122,7 @@ def test_summary_replaces_earlier_checkpoints_only_once_it_is_complete():
 
 def test_search_options_and_the_bounds_of_a_state_survive_a_summary():
     key = selecting(where="value.a", latest_per_key=True, decoding=("--decode",))
-    first = replace(STEP, unevaluated=2, bounds=StateBounds({0: 50}, [0], [1], [0, 2]))
+    first = replace(STEP, unevaluated=2, bounds=StateBounds({0: 50}, [0], [1], [0, 2], [0, 1, 2]))
     old = [encode_checkpoint(key, "id", 0, first), encode_checkpoint(key, "id", 1, replace(STEP, unevaluated=3))]
     assert b'"where":"value.a","latest_per_key":true,"decoding":["--decode"]}' in old[0][1]
     assert b'"unevaluated":2,"bounds":{"end_offsets":{"0":50},"compacted":[0],"undecodable":[1],' in old[0][1]

@@ -567,4 +567,5 @@ def _parse_bounds(fields: dict[str, Any]) -> StateBounds:
         compacted=list(map(int, fields["compacted"])),
         undecodable=list(map(int, fields["undecodable"])),
         sharing_keys=list(map(int, fields.get("sharing_keys", ()))),
+        compared=list(map(int, fields.get("compared", ()))),
     )

@@ -77,6 +77,8 @@ class ReplayResult:
     """The part of `missing` that was purged although a group needs it. It stops no partition."""
     groups: list[GroupResult] = field(default_factory=list)
     not_covered: Sequence[NotCovered] = ()
+    has_failed_read: bool = False
+    """Whether a note in `not_covered` says that the records are not the selected ones."""
     unverified: Sequence[UnverifiedRange] = ()
     final_marker: int | None = None
     """The offset of the transaction marker with which the target of a schema log ends."""
@@ -95,7 +97,8 @@ class ReplayResult:
         lacks_records = bool(self.unaccepted) and not skip_missing
         failures = (GroupOutcome.ACTIVE, GroupOutcome.INCOMPLETE, GroupOutcome.FAILED)
         lacks_offsets = any(group.outcome in failures for group in self.groups)
-        return not (self.error or lacks_records or lacks_offsets or self.undecodable)
+        is_wrong = self.has_failed_read or self.earlier_unevaluated or self.undecodable
+        return not (self.error or lacks_records or lacks_offsets or is_wrong)
 
     @contextmanager
     def catch(self) -> Iterator[None]:

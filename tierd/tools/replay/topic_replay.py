@@ -23,6 +23,7 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.earlier_skips import reassess_skipped
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
+from tierd.archive.records.not_covered import has_failure
 from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
@@ -407,6 +408,7 @@ class TopicReplay:
     def end_read(self) -> None:
         """Record that `send` has got every event."""
         self.result.not_covered = self.reader.not_covered()
+        self.result.has_failed_read = has_failure(self.result.not_covered, self.reader.selection)
         self.result.unverified = self.reader.unverified()
         self.result.undecodable = self._decoder.finish() if self._decoder else 0
         sends_after_unknown = self.history.has_unknown_records and self.result.records > 0

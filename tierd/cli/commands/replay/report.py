@@ -95,7 +95,7 @@ class Report:
     def print(self, *, as_json: bool) -> Exit:
         results, cut = self.results, self.cut
         not_covered = join_not_covered({result.topic: result.not_covered for result in results})
-        print_not_covered(cut.filter_notes(not_covered) if cut else not_covered)
+        print_not_covered(cut.filter_notes(not_covered) if cut else not_covered, self.request.selection)
         print_unverified([item for result in results for item in result.unverified])
         for accepted in (item for result in results for item in result.missing if item.is_accepted):
             print_message("note", accepted)

@@ -91,6 +91,8 @@ class WalFollower:
             view, partitions = built.bucket, conversion.partitions
             self.error = next(iter(built.report.failures), None) if built.report else None
             self._followed = dict(self._list_followed(conversion))
+        else:
+            self._followed = {}
         self._superseded += self._partitions.values()
         self._partitions, self._view = partitions, view.store
         self._store.plain = OverlayStore(view.store, (), unlisted=self._list_objects(self._superseded))

@@ -120,7 +120,8 @@ def test_mirror_restart_and_replay_with_transactions_and_groups(versions, source
     archive(mirror.start())
     run("verify", "--source", mirror.bootstrap, "--deep")
     with kfake.running() as target, kafka_proxy_to(target.address, versions) as imitated:
-        run("replay", "t", "--bootstrap", (imitated if versions else target).address, "--groups")
+        address = (imitated if versions else target).address
+        assert "app is not exact" in run("replay", "t", "--bootstrap", address, "--groups", expect=1)  # no history
         assert read_committed(target, "t") == read_committed(source, "t")
         replayed = read_to_end(target.address, "t")
         assert len(replayed) == 10
@@ -203,7 +204,7 @@ def test_source_gains_topic_ids(when, source, proxy, mirror, start, run, capsys,
     assert "deleted" not in run("ls", "kept")
     assert compare(capsys, mirror.remote, source.address, "--deep").partition("kept")["findings"] == []
     with kfake.running() as target:
-        run("replay", "kept", "--bootstrap", target.address, "--groups")
+        run("replay", "kept", "--bootstrap", target.address, "--groups", "--no-consistent")
         assert position(target.address, "app", "kept") == {"kept": 12}
     assert "itself" in run("replay", "kept", "--bootstrap", source.address, "--append", expect=4)
 

@@ -73,7 +73,7 @@ class EraseCommand:
         if not mode_of(self._broker.settings).writes_bucket:
             raise UsageError(
                 "archive mode only reads the bucket; run `tierd erase` against the daemon that writes it, or against "
-                "`tierd serve --recover` if there is none"
+                "`tierd serve --recover --take-over` if there is none"
             )
         target = await self._resolve(name)
         if self._local is not None and is_internal(target.topic):

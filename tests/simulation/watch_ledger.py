@@ -393,7 +393,7 @@ class WatchLedger(ClusterLedger):
         raw = self._bucket.store.get(key)
         entries = [self.entries[value] for _, value in read_values(raw) if value in self.entries]
         if entries:
-            *_, last_batch = decode_batches(raw)
+            *_, last_batch = decode_batches(decompress_log(raw))
             self._segments[entries[0].topic, entries[0].partition].append((last_batch, entries))
         return entries
 

@@ -12,7 +12,7 @@ import pytest
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor
-from kit.servers.daemon import running
+from kit.servers.daemon import UNCOMPRESSED, running
 from tierd import open_archive
 
 pytestmark = pytest.mark.e2e
@@ -106,7 +106,9 @@ def select(provider):
 @pytest.mark.parametrize("name", ["s3", pytest.param("azure", marks=pytest.mark.azure)])
 def test_documented_rule_freezes_only_segment_data(name, request, tmp_path, capsys):
     provider = request.getfixturevalue(name)
-    with running(tmp_path / "old", provider.url, TAGGING, "--set=remote.part.bytes=5MiB", env=provider.env) as daemon:
+    with running(
+        tmp_path / "old", provider.url, TAGGING, UNCOMPRESSED, "--set=remote.part.bytes=5MiB", env=provider.env
+    ) as daemon:
         old = []
         for mib in (6, 1):  # a multipart and a single upload
             old += daemon_ops.fill(daemon, "t", mib, start=len(old))

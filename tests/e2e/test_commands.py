@@ -11,7 +11,7 @@ import pytest
 from kit.clients import traffic
 from kit.golden import golden
 from kit.harnesses import cli, daemon_ops
-from kit.servers.daemon import Daemon, running
+from kit.servers.daemon import UNCOMPRESSED, Daemon, running
 from tierd.base.ids import Uuid
 
 pytestmark = pytest.mark.e2e
@@ -50,7 +50,7 @@ def partition_row(document: dict[str, Any], topic: str) -> dict[str, Any]:
 
 
 def test_status_has_the_same_schema_online_and_offline(tmp_path: Path, run_command: RunCommand) -> None:
-    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
+    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL, UNCOMPRESSED) as tierd:
         daemon_ops.create(tierd, "here", remote_storage_enable="false")
         daemon_ops.fill(tierd, "here", 2)
         daemon_ops.fill(tierd, "t", 3)
@@ -103,7 +103,7 @@ def test_copy_without_wait_only_queues(tmp_path: Path, run_command: RunCommand) 
 
 
 def test_dry_run_with_roll_predicts_the_copy(tmp_path: Path, run_command: RunCommand) -> None:
-    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
+    with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL, UNCOMPRESSED) as tierd:
         sent = daemon_ops.fill(tierd, "t", 1)
         daemon_ops.copy(tierd, roll=True)
         for _ in range(2):  # the second time, the active segment has grown without the tierer knowing

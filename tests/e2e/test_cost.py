@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 
 SETTINGS = {
     "remote.part.bytes": "5MiB",
+    "remote.compression": "none",  # `plan` cannot know how well the records compress
     "http.address": "127.0.0.1:0",
     "prices.write.requests": "2",
     "prices.read.requests": "1",

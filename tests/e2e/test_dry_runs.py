@@ -18,7 +18,12 @@ from tierd.config.state_files import USAGE
 
 pytestmark = pytest.mark.e2e
 
-IDLE = ("local.retention.ms=-1", "log.retention.check.interval.ms=1d", "remote.sweep.interval.ms=0")
+IDLE = (
+    "local.retention.ms=-1",
+    "log.retention.check.interval.ms=1d",
+    "remote.sweep.interval.ms=0",
+    "remote.wal.interval.ms=1h",
+)
 
 
 def arguments(root, address):

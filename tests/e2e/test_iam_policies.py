@@ -11,7 +11,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_s3
 from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor, documented_policy
-from kit.servers.daemon import running
+from kit.servers.daemon import UNCOMPRESSED, running
 from kit.servers.seaweedfs import options
 from tierd.remote.s3.client import make_client
 
@@ -34,7 +34,7 @@ def test_every_job_works_with_the_documented_policies(tmp_path, capsys, monkeypa
     bucket = in_s3(minio_server, "iam")
     writer = minio_server.add_user(documented_policy("Read and write", bucket.url))
     reader = minio_server.add_user(documented_policy("Read only", bucket.url))
-    sets = [*bucket.set_args, *(f"--set={setting}" for setting in SETTINGS)]
+    sets = [*bucket.set_args, UNCOMPRESSED, *(f"--set={setting}" for setting in SETTINGS)]
     remote = ("--remote", bucket.url, *bucket.set_args)
 
     def use(credentials):

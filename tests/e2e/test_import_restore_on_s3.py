@@ -89,7 +89,7 @@ def test_killed_import_resumes_and_restores_completely(place: ImportSetup, tmp_p
 def test_thaw_reports_a_server_without_restore_support(place: ImportSetup, tmp_path: Path) -> None:
     """SeaweedFS stores the storage class but serves the object at once and rejects RestoreObject."""
     assert tierd(place.capsys, *place.importing("--set", "remote.s3.storage.class.log=GLACIER")).code == 3
-    size_bytes = sum((place.source / PARTITION / f"{base}.log").stat().st_size for base in CLOSED)
+    size_bytes = sum(place.there.bucket.store.head(key).size for key in place.kept(".log"))
     thaw = ["restore", "--thaw", "--to", tmp_path / "to"]
     (row,) = json.loads(place.ask(*thaw, "--dry-run", "--json").out)["classes"]
     assert (row["storage_class"], row["objects"], row["bytes"]) == ("GLACIER", len(CLOSED), size_bytes)

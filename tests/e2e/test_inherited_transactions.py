@@ -7,7 +7,7 @@ import pytest
 from kit.clients import transactions
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
-from kit.servers.daemon import running
+from kit.servers.daemon import WITHOUT_WAL, running
 
 pytestmark = pytest.mark.e2e
 
@@ -16,7 +16,7 @@ def test_open_transaction_is_aborted_after_restore_and_recovery(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     bucket = f"file:{tmp_path / 'bucket'}"
-    with running(tmp_path / "lost", bucket) as lost:
+    with running(tmp_path / "lost", bucket, WITHOUT_WAL) as lost:
         daemon_ops.create(lost, "t", segment_bytes="1048576")
         producer = transactions.producer(lost.address, "one")
         transactions.write(producer, "t", [b"before"], commit=True)

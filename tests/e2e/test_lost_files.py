@@ -13,7 +13,7 @@ from kit.clients import transactions
 from kit.fault_injection import mounts
 from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
-from kit.servers.daemon import run_tierd
+from kit.servers.daemon import WITHOUT_WAL, run_tierd
 from tierd.config.topic_settings import MIB
 from tierd.wire.errors import ErrorCode
 
@@ -64,7 +64,7 @@ def state_of(daemon):
 def test_lost_segments_come_from_the_bucket_or_are_gaps(tmp_path, while_running):
     expected = {("first", 0, 10), ("middle", 10, 20), ("only-log", 20, 30), ("several", 10, 30), ("partly", 20, 30)}
     bucket = tmp_path / "bucket"
-    with tierd(tmp_path / "data", state=tmp_path / "state", remote=bucket, extra=HTTP) as daemon:
+    with tierd(tmp_path / "data", state=tmp_path / "state", remote=bucket, extra=[*HTTP, WITHOUT_WAL]) as daemon:
         create(daemon, "uploaded", *(topic for topic, _, _ in expected))
         write_segments(daemon, "uploaded", 5)
         write_segments(daemon, "partly", 3)
@@ -124,7 +124,7 @@ def unverified(daemon):
 def test_evicted_records_stay_aborted_after_the_loss_of_the_first_local_segment(tmp_path, while_running):
     """The abort marker, its index entry and the only local snapshot of the open transaction are lost together."""
     bucket = tmp_path / "bucket"
-    with tierd(tmp_path / "data", state=tmp_path / "state", remote=bucket) as daemon:
+    with tierd(tmp_path / "data", state=tmp_path / "state", remote=bucket, extra=[WITHOUT_WAL]) as daemon:
         create(daemon, "t")
         transactions.write(transactions.producer(daemon.address, "one"), "t", [bytes(700_000)] * 2, commit=False)
         until("the abort marker", lambda: daemon.partition("t")["last_stable"] == 3)
@@ -184,7 +184,7 @@ def test_topic_that_returns_after_a_rollback_of_its_deletion_is_unverified(tmp_p
         if knows_topic:
             (tmp_path / "old-state").rename(state)
         daemon.start()
-        assert unverified(daemon) == {("t", 0, 1, "lost directory")}
+        assert unverified(daemon) == {("t", 10, 11, "lost directory")}
 
 
 def test_lost_directory_without_a_bucket_is_a_note(tmp_path):
@@ -200,7 +200,7 @@ def test_lost_directory_without_a_bucket_is_a_note(tmp_path):
 
 
 def test_transaction_is_aborted_if_its_coordinator_is_lost_before_any_checkpoint(tmp_path):
-    extra = sets(transaction_state_log_num_partitions="1")
+    extra = [*sets(transaction_state_log_num_partitions="1"), WITHOUT_WAL]
     with tierd(tmp_path / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=extra) as daemon:
         create(daemon, "t")
         producer = transactions.producer(daemon.address, "open")

@@ -30,6 +30,7 @@ from tierd.tiering.metadata.group_and_acl_backups import read_access_backup, rea
 pytestmark = pytest.mark.e2e
 
 QUICK = (
+    "remote.wal.interval.ms=0",  # test_wal_recovery.py has the cases with one
     "remote.head.interval.ms=100",
     "remote.groups.interval.ms=100",
     "segment.bytes=1MiB",

@@ -12,7 +12,7 @@ from kit.clients import transactions
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.harnesses.replay import WAIT_S, Target
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import WITHOUT_WAL, Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.cli.common.control_client import send_request
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
@@ -106,7 +106,9 @@ def test_replay_passes_a_gap_once_it_is_accepted(tmp_path, start, source, mirror
 @pytest.mark.parametrize("mode", ["mirror", "own"])
 def test_deleted_objects_of_a_partition_or_topic_are_reported(tmp_path, start, source, mirror, run, mode):
     bucket = tmp_path / "bucket"
-    writer = start(mirror if mode == "mirror" else Daemon(tmp_path / "own", mirror.remote, extra=transactions.SMALL))
+    writer = mirror if mode == "mirror" else Daemon(tmp_path / "own", mirror.remote, extra=transactions.SMALL)
+    writer.extra = [*writer.extra, WITHOUT_WAL]
+    start(writer)
     cluster = source if mode == "mirror" else Target(writer.address)
     for topic, partitions in (("gone", 1), ("half", 3), ("empty", 1)):
         cluster.create(topic, partitions)

@@ -21,13 +21,14 @@ from confluent_kafka.admin import (
 from kit.clients import traffic
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import bucket, daemon_ops
-from kit.servers.daemon import Daemon, running
+from kit.servers.daemon import WITHOUT_WAL, Daemon, running
 from kit.servers.seaweedfs import SeaweedServer
 
 pytestmark = pytest.mark.e2e
 
 DATA, STATE = "data", "data.tierd"
 SETS = (
+    WITHOUT_WAL,
     *("--set", "offsets.topic.num.partitions=2"),
     *("--set", "authorizer.enable=true"),
     *("--set", "allow.everyone.if.no.acl.found=true"),

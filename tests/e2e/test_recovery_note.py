@@ -9,6 +9,7 @@ from e2e.disks import connect
 from e2e.test_wal_recovery import RECOVER, WAL, Site
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
+from kit.servers.daemon import WITHOUT_WAL
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.clock import format_utc
 
@@ -49,7 +50,7 @@ def test_note_has_the_time_of_the_last_wal_object_and_survives_a_restart(site, c
 
 
 def test_note_without_a_wal_names_the_last_upload(site, capsys):
-    old = site.start("old")
+    old = site.start("old", WITHOUT_WAL)
     daemon_ops.create(old, "t")
     with connect(old) as client:
         client.produce("t", batch(10))

@@ -9,7 +9,7 @@ from confluent_kafka import Producer
 
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
-from kit.servers.daemon import running
+from kit.servers.daemon import WITHOUT_WAL, running
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.base.clock import format_utc
 
@@ -35,7 +35,7 @@ def test_every_view_shows_the_time_that_a_restore_chooses(tmp_path, capsys):
     with running(tmp_path / "source", None) as source:
         daemon_ops.fill(source, "orders", 1)
         mirror = MirrorDaemon(
-            tmp_path / "data", url, extra=["--set=http.address=127.0.0.1:0"], bootstrap=source.address
+            tmp_path / "data", url, extra=["--set=http.address=127.0.0.1:0", WITHOUT_WAL], bootstrap=source.address
         )
         try:
             daemon_ops.copy(mirror.start(), roll=True)

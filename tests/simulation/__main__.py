@@ -22,9 +22,9 @@ from simulation.schedule import Schedule, find_suite
 from simulation.seed_pool import run_forked
 
 _MODULES = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
-_WITH_WAL = ("own", "own_clients", "own_mishaps", "own_versions", "mirror_apps", "mirror_mishaps", "mirror_versions")
-SCENARIOS = [*_MODULES, *(f"{name}+wal" for name in _WITH_WAL)]
-"""A name that ends with "wal" runs with the write-ahead log."""
+_WITHOUT_WAL = ("own", "own_clients", "own_mishaps", "own_versions", "mirror", "mirror_apps", "mirror_mishaps")
+SCENARIOS = [*_MODULES, *(f"{name}-wal" for name in _WITHOUT_WAL)]
+"""A name that ends with "-wal" runs with the write-ahead log turned off."""
 _SEED_LIMIT_S = 280
 """Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
@@ -50,7 +50,7 @@ def parse_arguments():
 
 
 def import_scenario(name):
-    return importlib.import_module(f"simulation.{name.removesuffix('+wal')}_scenario")
+    return importlib.import_module(f"simulation.{name.removesuffix('-wal')}_scenario")
 
 
 def list_cases():
@@ -100,7 +100,7 @@ def simulate(scenario, seed, arguments, root):
     run = list_cases()[seed] if scenario == "case" else import_scenario(scenario).run
     if scenario != "case":
         thresholds.lower(random.Random(f"thresholds {seed}"))
-    if scenario.endswith("wal"):
+    if scenario != "case" and not scenario.startswith("watch") and not scenario.endswith("-wal"):
         enable_wal(random.Random(f"wal {seed}"))
     kernel.run(lambda: run(random.Random(seed), root))
     requests = [(at_us, actor, text) for at_us, actor, text, kind in kernel.trace if kind == "request"]

@@ -122,11 +122,11 @@ class MishapEvents(ABC):
     def _is_local(self, node, stem):
         folder, partition, name = stem.split("/")
         paths = (directory / f"{folder[:-23]}-{partition}" / f"{name[:20]}.log" for directory in node.data_dirs)
-        return any(path.exists() and path.read_bytes() == self.bucket.store.get(f"{stem}.log") for path in paths)
+        return any(path.exists() and path.read_bytes() == self.bucket.read_log(f"{stem}.log") for path in paths)
 
     def _is_quarantined(self, node, stem):
         copies = (node.state / "set-aside").glob("*/*.log.*")
-        return any(path.read_bytes() == self.bucket.store.get(f"{stem}.log") for path in copies)
+        return any(path.read_bytes() == self.bucket.read_log(f"{stem}.log") for path in copies)
 
     def _require_repair(self, node, stem, entries):
         """Evict until the segment has an intact manifest. Its local copy must stay until then."""

@@ -178,7 +178,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
     def note_damaged_segment(self, key):
         topic, partition = key.split("/")[0][:-23], int(key.split("/")[1])
         self._damaged.add(f"{topic}-{partition}")
-        return self._find_entries(self.bucket.store.get(key))
+        return self._find_entries(self.bucket.read_log(key))
 
     def _find_entries(self, raw):
         values = (record.value for batch in readers.decode_batches(raw) for record in batch.records)

@@ -445,7 +445,7 @@ class Scenario(Hosts):
         if keys := self.bucket.keys(".log"):
             key, store = self.rng.choice(keys), self.bucket.store
             raw, info = store.get(key), store.head(key)
-            for batch in readers.decode_batches(raw):
+            for batch in readers.decode_batches(self.bucket.read_log(key)):
                 for record in () if batch.is_control else batch.records:
                     self.ledger.entries[record.value].removed_by = "the loss of its object"
             kernel.record("", f"{key} is damaged")

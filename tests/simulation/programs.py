@@ -44,7 +44,7 @@ _NOT_PRELOADED = ("__main__", ".s3", "testing", "doctor", "parquet", "demo", "oa
 allows_fatal_exits = False
 """Whether a child process may exit after an unexpected error, as it may when its files are damaged while it runs."""
 common_settings = {"remote.wal.interval.ms": 0}
-"""Those of every `Node`."""
+"""Those of every `Node`. Scenarios choose an interval for the WAL, and so do the scripted cases that are about it."""
 _hosts = {}
 """The `Node` of each daemon's process."""
 

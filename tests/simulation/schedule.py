@@ -11,7 +11,7 @@ _SHARES = {
     "own_clients": 4,
     "own_wal": 6,
     "own_mishaps": 8,
-    "own_mishaps+wal": 4,
+    "own_mishaps-wal": 4,
     "mirror_mishaps": 4,
     "mirror_wal": 2,
     "watch_outages": 4,

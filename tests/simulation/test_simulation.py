@@ -198,15 +198,15 @@ def test_random_seeds_find_a_fault_with_old_versions(rule, guarantee):
 
 @pytest.mark.slow
 def test_fixed_seeds_with_a_wal_pass():
-    results = simulate("own_wal:4", "own_wal:9", "mirror_versions+wal:1", "mirror_apps+wal:5")
+    results = simulate("own_wal:4", "own_wal:9", "mirror_versions:1", "mirror_apps:5")
     assert_passed(results)
     assert {"wal: checked restore", "wal: checked Fetch"} <= {name for result in results for name in result["counts"]}
 
 
 @pytest.mark.full
 @pytest.mark.timeout(1800)
-def test_more_seeds_with_a_wal_pass():
-    others = (f"{name}:1-2" for name in SCENARIOS if name.endswith("+wal"))
+def test_more_seeds_with_and_without_a_wal_pass():
+    others = (f"{name}:1-2" for name in SCENARIOS if name.endswith("-wal"))
     assert_passed(simulate("own_wal:10-25", "mirror_wal:1-4", *others))
 
 

@@ -390,7 +390,7 @@ class WatchLedger(ClusterLedger):
 
     def read_segment(self, key):
         self.follow_cluster()
-        raw = self._bucket.store.get(key)
+        raw = self._bucket.read_log(key)
         entries = [self.entries[value] for _, value in read_values(raw) if value in self.entries]
         if entries:
             *_, last_batch = decode_batches(decompress_log(raw))

@@ -42,6 +42,7 @@ class OutageScenario(Scenario):
 
     def choose_settings(self):
         return super().choose_settings() | {
+            "remote.compression": "none",  # `_alter_magic_byte` needs plain batches
             "watch.rescan.interval.ms": _INTERVAL_MS,
             "watch.deleted.topics.retention": self.rng.choice(["true"] * 7 + ["false"]),
             "log.retention.check.interval.ms": _INTERVAL_MS,

@@ -1,4 +1,4 @@
-"""Turns the WAL on for all daemons of a seed."""
+"""Chooses the WAL's interval for all daemons of a seed."""
 
 from simulation import programs, thresholds
 

@@ -30,7 +30,11 @@ def archive_old_records(daemon):
 
 
 def wait_for_state(daemon, state):
-    daemon_ops.until(state, lambda: [row["state"] for row in daemon.status()["deleted_records"] or ()] == [state])
+    def has_state():
+        rows = daemon.status()["deleted_records"] or ()
+        return [(row["state"], row["ranges"]) for row in rows] == [(state, [[0, 0, 40]])]
+
+    daemon_ops.until(state, has_state)
     daemon_ops.copy(daemon)
 
 
@@ -64,12 +68,12 @@ def test_wrong_limit_is_announced_and_its_deletes_are_shown(tmp_path, capsys):
         assert daemon.status()["health"]["status"] == "ok"
         assert daemon.stop() == 0
     for where in (("--data", data), ("--remote", url)):
-        assert "t: offsets 0 to 29 of partition 0 have expired and will be removed after 2" in status(*where)
+        assert "t: offsets 0 to 39 of partition 0 have expired and will be removed after 2" in status(*where)
 
     with running(data, url, *QUICK, *RIGHT) as daemon:
         wait_for_state(daemon, "kept")
         for where in (("--data", data, "--topic", "t"), ("--remote", url)):
-            assert "t: offsets 0 to 29 of partition 0 have expired, but are kept" in status(*where)
+            assert "t: offsets 0 to 39 of partition 0 have expired, but are kept" in status(*where)
         daemon_ops.until("a preview of the kept records", lambda: "archived (100.0%)" in check(*WRONG).err)
 
 
@@ -78,6 +82,7 @@ def test_recovery_logs_what_its_limit_expires(tmp_path):
     url = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "lost", url, *QUICK) as daemon:
         archive_old_records(daemon)
+        assert daemon.stop() == 0
     with running(tmp_path / "new", url, "--recover", "--take-over", *QUICK, *WRONG) as daemon:
         wait_for_state(daemon, "expired")
-    assert "12 minutes, and this host has no record of the previous limit; this expires 30" in daemon.log.read_text()
+    assert "12 minutes, and this host has no record of the previous limit; this expires 40" in daemon.log.read_text()

@@ -16,7 +16,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import BucketFixture, find_orphans, in_s3
 from kit.harnesses.cli import tierd
 from kit.servers import ceph
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import UNCOMPRESSED, Daemon
 from tierd.base.ids import Uuid
 from tierd.remote.object_keys import ObjectKind, SegmentName
 
@@ -54,7 +54,9 @@ class Backdated(Provider):
 def daemon_on(data: Path, remote_bucket: BucketFixture, *flags: str) -> Iterator[Daemon]:
     """Not started yet; killed at the end."""
     sets = [word for setting in SETTINGS for word in ("--set", setting)]
-    daemon = Daemon(data, remote_bucket.url, None, (*sets, *remote_bucket.set_args, *flags), remote_bucket.env)
+    daemon = Daemon(
+        data, remote_bucket.url, None, (*sets, UNCOMPRESSED, *remote_bucket.set_args, *flags), remote_bucket.env
+    )
     try:
         yield daemon
     finally:

@@ -58,7 +58,7 @@ def test_own_and_archive_mode_have_the_same_keys_when_stopped(tmp_path, capsys):
         lines = tierd(capsys, "status", *daemon.location_args).out.splitlines()
         assert lines[0].startswith("OK: ")
         assert lines[1] == "Recovery point: now (nothing is waiting for upload)"
-        assert [(line.split()[0], line.split()[-1]) for line in lines[4:7]] == [
+        assert [(line.split()[0], line.split()[-1]) for line in lines[5:8]] == [
             ("keyed", "ok"),
             ("orders", "ok"),
             ("old", "deleting"),

@@ -7,14 +7,14 @@ import pytest
 from kit.clients import chromium
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
-from kit.servers.daemon import running
+from kit.servers.daemon import WITHOUT_WAL, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(not chromium.is_installed(), reason="needs Chromium")]
 
 
 def test_page_shows_a_gap_and_the_verdict_of_health_without_policy_violations(tmp_path, capsys):
     bucket = tmp_path / "bucket"
-    with running(tmp_path / "data", f"file:{bucket}", "--set=http.address=127.0.0.1:0") as daemon:
+    with running(tmp_path / "data", f"file:{bucket}", "--set=http.address=127.0.0.1:0", WITHOUT_WAL) as daemon:
         for number in range(3):
             daemon_ops.fill(daemon, "orders", 1, start=number * daemon_ops.PER_MIB)
             daemon_ops.copy(daemon, roll=True)

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses import cli, daemon_ops
-from kit.servers.daemon import running
+from kit.servers.daemon import WITHOUT_WAL, running
 
 pytestmark = pytest.mark.e2e
 
-SMALL = ("--set", "segment.bytes=1MiB", "--set", "remote.head.interval.ms=200ms")
+SMALL = ("--set", "segment.bytes=1MiB", "--set", "remote.head.interval.ms=200ms", WITHOUT_WAL)
 
 
 def test_segment_that_the_bucket_has_lost_is_reported_until_it_is_accepted(tmp_path, capsys):

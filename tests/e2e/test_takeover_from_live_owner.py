@@ -12,7 +12,7 @@ from kit.clients import traffic
 from kit.fault_injection.s3_fault_plan import FaultPlan
 from kit.fault_injection.s3_proxy import S3FaultProxy
 from kit.harnesses import daemon_ops
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import WITHOUT_WAL, Daemon
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 
@@ -94,7 +94,9 @@ def test_records_evicted_during_a_takeover_stay_in_the_archive(tmp_path, host, r
 @pytest.mark.parametrize("release", [None, pytest.param("d57b784e", marks=pytest.mark.full)])
 def test_taking_a_bucket_back_after_late_manifests_leaves_no_gap(tmp_path, host, release):
     counts, gate = {"t0": 3, "t1": 0, "t2": 30}, Gate(".rsm-manifest")
-    old = host("old", gate, env=release and check_out(release, tmp_path / "release")).start()
+    old = host(
+        "old", gate, *([] if release else [WITHOUT_WAL]), env=release and check_out(release, tmp_path / "release")
+    ).start()
     records = {topic: produce(old, topic, 0, 10, "old") for topic in counts}
     daemon_ops.copy(old, roll=True)
     late = {topic: produce(old, topic, 10, 20, "old") for topic in counts}

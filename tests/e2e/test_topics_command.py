@@ -146,7 +146,7 @@ def test_retention_deletes_what_the_preview_showed(
 
     (by_time,) = topics.json(f"alter {name} --retention 30d --yes")["deleted"]
     assert (by_time["start"], by_time["stop"]) == (by_size["stop"], 3 * PER_MIB)
-    assert by_time["local_only_bytes"] > 0, "the active segment expires too"
+    assert (by_time["local_only_bytes"] > 0) != tiered, "the active segment expires too, but after its upload"
     until("time retention", lambda: daemon.partition(name)["log_start"] == 3 * PER_MIB)
 
 
@@ -169,7 +169,7 @@ def test_local_retention_needs_no_confirmation_and_delete_does(daemon: Daemon, t
 
     preview = topics("delete kept", 2).err
     assert f"kept-0: offsets 0 to {2 * PER_MIB - 1}, " in preview
-    assert "exist only on local disk" in preview
+    assert "exist only on local disk" not in preview
     assert "removed from the bucket after 1d" in preview
     assert topics("delete kept --yes").out.endswith("topic kept deleted\n")
     assert "kept" not in daemon_ops.topics(daemon)

@@ -65,13 +65,12 @@ class CursorTable:
 
     @property
     def has_changes(self) -> bool:
-        """Whether the WAL may lack records. A roll or an eviction also marks a partition as changed, but adds none.
-
-        A partition that was created since the last cut does not report its changes yet.
-        """
-        has_other_partitions = self._generation != self._partitions.generation
-        has_appends = any(item.internal or item.log.log_end != item.logged_end for item in self._changed)
-        return has_appends or bool(self._unconfirmed) or has_other_partitions
+        """Whether the WAL may lack records. A roll, an eviction or a deletion is a change that adds none."""
+        changed: Iterable[Partition] = self._changed
+        if self._generation != self._partitions.generation:  # A new partition does not report its changes yet.
+            changed = (*changed, *(item for item in self._partitions if item.changes is None and item.log.log_end))
+        is_logged = (item.deleted or (item.tiered and item.log.log_end == item.logged_end) for item in changed)
+        return bool(self._unconfirmed) or not all(is_logged)
 
     def find_logged_end(self, part: PartitionId) -> int:
         cursor = self._cursors.get(part)

@@ -64,7 +64,7 @@ be given as `--set KEY=VALUE`.
 ## The settings that most users need
 
 Most installations set only some of these, and `tierd init` writes the ones that its mode requires. It also turns on
-`http.address`, the write-ahead log and compression, which are off by default. The last three are
+`http.address`. The last three are
 [topic settings](#topic-settings), which go under `[defaults]` or `[topics."NAME"]`.
 
 | Name | Modes | Default | Description |

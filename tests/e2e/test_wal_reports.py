@@ -66,9 +66,9 @@ def test_every_report_knows_the_wal(daemon, bucket, address, capsys):
     check_logged(daemon.partition("orders"))
     assert "write-ahead log: every 200ms, last object" in get(address, "/")
     assert "\ntierd_wal_at_risk_seconds " in get(address, "/metrics")
-    assert "billed indefinitely" in doctor(capsys, *daemon.location_args).text("wal")
+    assert "until the sweep deletes old versions" in doctor(capsys, *daemon.location_args).text("wal")
     assert "write-ahead log every 200ms" in run("plan", "--per-day", "1GiB")
-    assert "billed indefinitely" in run("cost")
+    assert "until the sweep deletes old versions" in run("cost")
     cost = json.loads(run("cost", "--json"))
     assert cost["total"]["stored_bytes"] == cost["wal"]["stored_bytes"] > 1_000_000
 

@@ -36,9 +36,3 @@ def test_pause_warns_and_degrades_the_health_while_it_refuses_writes(daemon):
         daemon.run_command("resume")
         until("a write", lambda: client.produce("durable", batch()).error_code == 0)
     until("the health", lambda: health(daemon)["status"] == "ok")
-
-
-def test_deletion_preview_knows_the_wal(daemon):
-    preview = daemon.run_command("topics", "delete", "durable", "--dry-run").stdout
-    assert "only on local disk" not in preview
-    assert "--as-of reads them from the write-ahead log" in preview

@@ -439,8 +439,9 @@ def test_copy_is_complete_while_the_daemon_uploads(site, mode):
 
     site.archive()
     site.rclone.run("copy", "--ignore-times", *(f"{site.variables[side]}/tierd" for side in ("FROM", "TO")))
-    restored = json.loads(site.tierd("restore", "--remote", url, "--to", site.root / "to", "--json"))
-    assert restored["consistent"]["fallback_from_ms"]
+    result = tierd(site.capsys, "restore", "--remote", url, "--to", site.root / "to", "--json")
+    restored = json.loads(result.out)
+    assert (result.code, bool(restored["consistent"]["fallback_from_ms"])) == (1, True)
     assert all(10 <= row["log_end"] < len(site.sent["orders"]) for row in restored["partitions"])
 
 

@@ -125,13 +125,15 @@ def test_deleted_objects_of_a_partition_or_topic_are_reported(tmp_path, start, s
     verified = run("verify", "--deep", "--json")
     failed = [row for row in json.loads(verified.out)["partitions"] if row["verdict"] == "FAILURE"]
     assert (verified.code, [(row["topic"], row["partition"]) for row in failed]) == (1, [("gone", 0), ("half", 1)])
-    restored = run("restore", "--to", tmp_path / "restored")
+    assert run("restore", "--to", tmp_path / "plain").code == 1
+    restored = run("restore", "--no-consistent", "--to", tmp_path / "restored")
     assert (restored.code, "were not archived" in restored.out) == (1, False)
     assert [line.partition(": no")[0] for line in restored.out.splitlines() if ": LOST: offsets" in line] == [
         "gone-0: LOST: offsets 0 to 9",
         "half-1: LOST: offsets 0 to 9",
     ]
-    replayed = run("replay", "--all", "--topic-prefix=copy.", "--bootstrap", source.address, "--dry-run", "--json")
+    destination = "--topic-prefix=copy.", "--bootstrap", source.address
+    replayed = run("replay", "--all", "--no-consistent", *destination, "--dry-run", "--json")
     missing = [(row["topic"], row["start"]) for item in json.loads(replayed.out)["topics"] for row in item["missing"]]
     assert (replayed.code, missing) == (1, [("gone", 0), ("half", 0)])
     assert [run("cat", topic).code for topic in ("gone", "half", "empty")] == [1, 1, 0]

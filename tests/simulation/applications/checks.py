@@ -43,7 +43,10 @@ class RecoveryCheck:
     def _check_outcome(self):
         """Kafka removes only what the application has purged, which is no loss."""
         process = self._recovery.process
-        if process.exit_code != (1 if self._cut and self._cut["inexact_groups"] else 0):
+        has_failed = self._cut and (
+            self._cut["inexact_groups"] or any(row["is_avoided"] for row in self._cut["absent"])
+        )
+        if process.exit_code != (1 if has_failed else 0):
             self._fail(f"exits with {process.exit_code}: {process.err}")
         if self._cut["with_gaps"]:
             self._fail("reports a gap")

@@ -218,7 +218,8 @@ class Replay:
                 raise Violation(f"8: {self._reader} exited with 0 after an error: {results}")
             return False
         is_inexact = "--groups" in self._flags and self._is_consistent and document["consistent"]["inexact_groups"]
-        if process.exit_code != (EXIT_FAILED if is_inexact or self._has_problem(results) else 0):
+        fell_back = self._is_consistent and any(row["is_avoided"] for row in document["consistent"]["absent"])
+        if process.exit_code != (EXIT_FAILED if is_inexact or fell_back or self._has_problem(results) else 0):
             raise Violation(f"3: {self._reader} exited with {process.exit_code}: {process.err}")
         if self._is_consistent:
             records = {topic: _without_positions(written[topic]) for topic in self._topics}

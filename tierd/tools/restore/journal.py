@@ -199,6 +199,11 @@ class ConsistentTime:
     def has_loss_outside_logs(self) -> bool:
         return any(item.is_outside_log and not item.is_avoided for item in self.absent)
 
+    @property
+    def has_avoided_loss(self) -> bool:
+        """Whether the cut fell back before records that the bucket should have, and so leaves out later ones too."""
+        return any(item.is_avoided for item in self.absent)
+
     def list_inexact(self) -> list[str]:
         return sorted({item.group for item in self.inexact_groups})
 

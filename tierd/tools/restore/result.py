@@ -42,6 +42,8 @@ class RestoreResult:
         """That of a dry run is the one that the restore would have."""
         if self.predicted_error is not None:
             return exit_code_for(self.predicted_error)
+        if self.job.consistent is not None and self.job.consistent.has_avoided_loss:
+            return Exit.FAILED
         return Exit.FAILED if self.is_incomplete or self.inexact_groups or self.predicted_failures else Exit.DONE
 
     @property

@@ -78,7 +78,7 @@ def test_cut_precedes_a_missing_object(copy, base, suffix):
     copy.drop(segment(base), suffix)
     text = f"to the latest complete point, because the bucket lacks offsets {base} to {base} of orders-0"
     assert text in copy.restore("--dry-run").out
-    cut = copy.check(0, [base, base])
+    cut = copy.check(1, [base, base])
     assert (cut["fallback_from_ms"], cut["groups_ms"]) == (copy.point_ms, START_MS + base * MINUTE_MS)
     assert cut["guaranteed"]
 
@@ -87,7 +87,7 @@ def test_cut_precedes_a_missing_object(copy, base, suffix):
 def test_report_is_ahead_of_the_head(capsys, tmp_path, reports_ends):
     copy = Copy(capsys, tmp_path, reports_ends=reports_ends)
     copy.drop_unlisted_end()
-    copy.check(0, [3, 3])
+    copy.check(1, [3, 3])
 
 
 @pytest.mark.parametrize("segments", ["/0/", segment(0)])
@@ -100,11 +100,13 @@ def test_partition_without_its_head_and_start_stays_empty_when_resumed(copy, seg
     with monkeypatch.context() as patch:
         patch.setattr(writer, "register_topics", fail)
         assert copy.restore().code == 5
-    assert copy.check(0, [0, 0])["fallback_from_ms"]
+    assert copy.check(1, [0, 0])["fallback_from_ms"]
 
 
-@pytest.mark.parametrize(("base", "epoch", "code"), [(3, EPOCH + 1, 0), (1, EPOCH, 0), (1, EPOCH + 1, 1)])
-def test_missing_page_is_rebuilt_if_totals_or_epochs_match(copy, monkeypatch, base, epoch, code):
+@pytest.mark.parametrize(
+    ("base", "epoch", "is_rebuilt"), [(3, EPOCH + 1, True), (1, EPOCH, True), (1, EPOCH + 1, False)]
+)
+def test_missing_page_is_rebuilt_if_totals_or_epochs_match(copy, monkeypatch, base, epoch, is_rebuilt):
     monkeypatch.setattr(head_pages, "MAX_HEAD_ENTRIES", 1)
     monkeypatch.setattr(head_pages, "MAX_PAGE_ENTRIES", 2)
     name = {"topic": "orders", "topic_id": copy.orders.topic_id, "partition": 0}
@@ -113,7 +115,8 @@ def test_missing_page_is_rebuilt_if_totals_or_epochs_match(copy, monkeypatch, ba
     )
     copy.drop(segment(0), ".zst")
     copy.drop(segment(base), ".rsm-manifest")
-    copy.check(code, [base, base])
+    assert bool(json.loads(copy.restore("--json", "--dry-run").out)["predicted_failures"]) is not is_rebuilt
+    copy.check(1, [base, base])
 
 
 def test_old_hole_is_a_loss_and_names_the_complete_point(capsys, tmp_path):
@@ -157,7 +160,7 @@ def test_end_from_before_a_truncation_is_ignored(copy):
 def test_replay_falls_back_or_fails_like_a_restore(capsys, tmp_path):
     with running(tmp_path / "target", None, *transactions.SMALL) as target:
         for name, step_ms, options, code, text in (
-            ("recent", MINUTE_MS, (), 0, "start over with --skip-missing"),
+            ("recent", MINUTE_MS, (), 1, "start over with --skip-missing"),
             ("old", MONTH_MS, (), 1, "add --until"),
             ("skipped", MINUTE_MS, ("--skip-missing",), 1, "the recovery point of orders-0"),
         ):

@@ -88,6 +88,8 @@ class Report:
     def _is_complete(self) -> bool:
         if self.cut is not None and self.cut.cut.has_loss_outside_logs:
             return False
+        if self.cut is not None and self.cut.cut.has_avoided_loss:
+            return False
         if self._has_inexact_group or (self.wal is not None and self.wal.failures):
             return False
         return all(result.is_complete for result in self.results) and not (self.access and self.access.errors)

@@ -94,7 +94,7 @@ def test_watch_mode(tmp_path, capsys):
         with watching(kafka, tmp_path, "watch.topics.exclude=sw") as watcher:
             watcher.run_command("copy", "--wait", "--roll")
 
-        replay = "--bootstrap", kafka.address, "--json"
+        replay = "--no-consistent", "--bootstrap", kafka.address, "--json"
         replayed = {
             topic: run("replay", topic, "--to-topic", f"{topic}2", "--groups", *replay) for topic in ("stale", "cut")
         }
@@ -112,7 +112,7 @@ def test_watch_mode(tmp_path, capsys):
     assert [note["kind"] for note in json.loads(earlier.out)["not_covered"]] == ["earlier_topic", "archive_end"]
     assert "note: an earlier topic named ord is in the archive" in earlier.err
 
-    restored = json.loads(run("restore", "--to", tmp_path / "all", "--json").out)
+    restored = json.loads(run("restore", "--no-consistent", "--to", tmp_path / "all", "--json").out)
     assert [(row["group"], row["offset"], row["reason"]) for row in restored["groups"]["lowered"]] == [
         ("cut", 10, "truncated")
     ]
@@ -121,7 +121,8 @@ def test_watch_mode(tmp_path, capsys):
     shutil.copytree(tmp_path / "bucket", tmp_path / "emptied", ignore=shutil.ignore_patterns("stale-*"))
     verified = tierd(capsys, "verify", "--topic", "stale", "--remote", f"file:{tmp_path / 'emptied'}")
     assert (verified.code, "stale-0: FAILURE: offsets 0 to 29" in verified.out) == (1, True)
-    cut = json.loads(run("restore", "--topic", "fut", "--until", until_ms, "--to", tmp_path / "fut", "--json").out)
+    selection = "--topic", "fut", "--until", until_ms, "--no-consistent"
+    cut = json.loads(run("restore", *selection, "--to", tmp_path / "fut", "--json").out)
     assert (cut["partitions"][0]["log_end"], cut["not_covered"]) == (9, [])
     assert [json.loads(line)["offset"] for line in run("cat", "pre", "--json").out.splitlines()] == [5]
     assert run("cat", "stale", "--until", covered_ms).err == ""

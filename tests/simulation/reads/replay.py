@@ -80,8 +80,8 @@ class Replay:
         self._flags.append("--live-only")
 
     def _list_flags(self):
-        """Return `_flags` for the command line, on which the cut, the live topics and the groups are the default."""
-        words = [flag for flag in self._flags if flag not in ("--consistent", "--live-only")]
+        """Return `_flags` for the command line, on which the live topics and the groups are the default."""
+        words = [flag for flag in self._flags if flag != "--live-only"]
         if not self._is_consistent:
             words.append("--no-consistent")
         elif "--live-only" not in self._flags:

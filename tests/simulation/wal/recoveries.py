@@ -56,7 +56,7 @@ def restore_mirror(bucket, ledger):
 
 def _restore(bucket, read_records, topic_of, identify):
     root = bucket.root / f"restored-{next(kernel.ids):08d}"
-    process, document = _run(bucket, "restore", "--to", root / "data", "--zookeeper-broker", 1)
+    process, document = _run(bucket, "restore", "--no-consistent", "--to", root / "data", "--zookeeper-broker", 1)
     if "partitions" not in document:
         return Recovery("restore", error=f"exit {process.exit_code}: {process.err}")
     recovery = Recovery("restore")
@@ -77,7 +77,9 @@ def _restore(bucket, read_records, topic_of, identify):
 
 def replay(bucket):
     target = TargetCluster(bucket.rng)
-    process, document = _run(bucket, "replay", "--all", "--skip-missing", "--bootstrap", target.address)
+    process, document = _run(
+        bucket, "replay", "--all", "--no-consistent", "--skip-missing", "--bootstrap", target.address
+    )
     if "topics" not in document or any(result.get("error") for result in document["topics"]):
         return Recovery("replay", error=f"exit {process.exit_code}: {process.err}")
     recovery = Recovery("replay")

@@ -12,13 +12,13 @@ from tierd.remote.s3.store import S3Store
 MARKER = b"card-4111-1111-1111-1111"
 
 
-def contains(raw: bytes, marker: bytes) -> bool:
-    """Also search each zstd frame in *raw*, because segments and WAL objects are compressed in chunks."""
+def expand(raw: bytes) -> bytes:
+    """Return *raw* and the content of its zstd frames, because segments and WAL objects are compressed in chunks."""
+    parts = [raw]
     for frame in re.finditer(re.escape(zstandard.FRAME_HEADER), raw):
         with suppress(zstandard.ZstdError):
-            if marker in zstandard.ZstdDecompressor().decompressobj().decompress(memoryview(raw)[frame.start() :]):
-                return True
-    return marker in raw
+            parts.append(zstandard.ZstdDecompressor().decompressobj().decompress(memoryview(raw)[frame.start() :]))
+    return b"".join(parts)
 
 
 def search_files(*roots: Path, marker: bytes = MARKER) -> list[Path]:
@@ -26,7 +26,7 @@ def search_files(*roots: Path, marker: bytes = MARKER) -> list[Path]:
     found = []
     for path in (path for root in roots for path in sorted(root.rglob("*"))):
         with suppress(FileNotFoundError):  # a running daemon has removed it
-            found += [path] if path.is_file() and contains(path.read_bytes(), marker) else []
+            found += [path] if path.is_file() and marker in expand(path.read_bytes()) else []
     return found
 
 
@@ -43,5 +43,5 @@ def search_bucket(remote_bucket: BucketFixture, marker: bytes = MARKER) -> list[
                 response = store.client.get_object(
                     Bucket=store.bucket, Key=version["Key"], VersionId=version["VersionId"]
                 )
-                found += [version["Key"]] if contains(response["Body"].read(), marker) else []
+                found += [version["Key"]] if marker in expand(response["Body"].read()) else []
     return found

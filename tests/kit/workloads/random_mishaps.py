@@ -28,6 +28,7 @@ from kit.checkers.client_histories import (
     find_anomalies,
     has_progressed,
 )
+from kit.checkers.marker_search import expand
 from kit.clients import recording_clients, transactions
 from kit.clients.history_file import HistoryFile, now_ms
 from kit.fault_injection.s3_fault_plan import Fault, FaultPlan, RequestInfo, always
@@ -178,7 +179,7 @@ class MishapRun:
         is_due = threading.Event()
 
         def is_held(request: RequestInfo) -> bool:
-            has_marker = "/wal/" in request.path and marker.search(request.body) is not None
+            has_marker = "/wal/" in request.path and marker.search(expand(request.body)) is not None
             if has_marker:
                 is_due.set()
             return has_marker

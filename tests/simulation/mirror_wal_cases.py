@@ -81,7 +81,7 @@ def mirror_wal_is_copied_with_a_head_from_before_a_gap(rng, root):
         copy.store._objects[info.key] = earlier.store._objects[info.key]
     code, report = readers.run_restore(copy, "--topic", "t")
     absent = [(item["start"], item["stop"]) for item in report["consistent"]["absent"]]
-    assert (code, absent, report["partitions"][0]["log_end"]) == (0, [(2, 4)], 2), report["consistent"]
+    assert (code, absent, report["partitions"][0]["log_end"]) == (1, [(2, 4)], 2), report["consistent"]
 
 
 CASES = {name: function for name, function in list(globals().items()) if name.startswith("mirror_wal_")}

@@ -90,9 +90,16 @@ class Application:
         return [[item["offsets"] for item in document["problems"] if item["topic"] == _TOPIC] for document in documents]
 
     def restore(self, *flags):
-        """Return the exit code, and the partition's row."""
+        """Return the exit code that the records alone would give, and the partition's row.
+
+        The group has no commit history, so it is inexact at every cut.
+        """
         code, document = readers.run_restore(self.case.bucket, "--topic", _TOPIC, *flags)
-        return code, document["partitions"][0]
+        row, cut = document["partitions"][0], document.get("consistent")
+        if cut and cut["inexact_groups"]:
+            assert code == 1, document
+            code = int(bool(cut["absent"] or any(not lost["accepted"] for lost in row["lost"])))
+        return code, row
 
     def find_cut_ms(self, *flags):
         return readers.find_cut_ms(self.case.bucket, "--topic", _TOPIC, *flags)

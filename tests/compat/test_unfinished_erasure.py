@@ -5,6 +5,7 @@ import json
 import pytest
 
 from compat.installation import read_archive, read_records
+from kit.checkers.marker_search import expand
 from kit.harnesses.daemon_ops import bases, head, until
 
 pytestmark = pytest.mark.e2e
@@ -14,7 +15,7 @@ def find_files_with(installation, records):
     """Return the files that contain the value of any of *records*. These fixtures have no transformed segments."""
     values = [value.encode() for _, value in records]
     files = (path for path in installation.root.glob("*/**/*") if path.is_file())
-    return [path for path in files if any(value in path.read_bytes() for value in values)]
+    return [path for path in files if any(value in expand(path.read_bytes()) for value in values)]
 
 
 @pytest.mark.parametrize(("mode", "is_in_head"), [("erasure-journaled", False), ("erasure-halfway", True)])

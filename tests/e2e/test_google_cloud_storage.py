@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from kit.checkers.marker_search import MARKER, search_files
+from kit.checkers.marker_search import MARKER, expand, search_files
 from kit.clients import traffic
 from kit.fault_injection.s3_providers import GoogleCloudStorage
 from kit.fault_injection.s3_proxy import s3_fault_proxy
@@ -55,7 +55,7 @@ def test_erase_deletes_current_objects_and_reports_the_versions(bucket, daemon, 
     code, result = run(capsys, daemon, "erase", "cards", "--yes")
     assert (code, result["complete"], search_files(tmp_path)) == (1, False, [])
     assert with_records.isdisjoint(bucket.objects())
-    assert not any(MARKER in bucket.bucket.store.get(key) for key in bucket.glob("tierd/wal/*"))
+    assert not any(MARKER in expand(bucket.bucket.store.get(key)) for key in bucket.glob("tierd/wal/*"))
     (failure,) = (row for row in result["remaining"] if row["failed"])
     assert (failure["kind"], failure["final"], "s3:" in failure["detail"]) == ("not_checked", True, False)
     assert "complete=False" in daemon.log.read_text()

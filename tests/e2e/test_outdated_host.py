@@ -18,6 +18,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from kit.checkers.marker_search import expand
 from kit.clients import traffic
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import bucket, daemon_ops
@@ -292,7 +293,7 @@ def test_erasure_is_repeated_after_a_rollback(tierd: Daemon, tmp_path: Path, end
     assert (list_losses(tierd), "repeated the erasure" in notes(tierd)) == ([], True)
     assert tierd.stop() == 0
     files = [path for name in (DATA, STATE, "bucket") for path in (tmp_path / name).rglob("*") if path.is_file()]
-    assert [path for path in files if any(message.value in path.read_bytes() for message in erased)] == []
+    assert [path for path in files if any(message.value in expand(path.read_bytes()) for message in erased)] == []
 
 
 @pytest.mark.s3

@@ -373,7 +373,7 @@ def test_archive_that_ends_before_the_progress_is_reported(replay, source):
     replay("--key", "k0")
     for key in {info.key for info in source.store.list("")} - before:
         (source.folder / key).unlink()
-    assert replay("--key", "k0")["records"] == 0
+    assert replay("--key", "k0", code=1)["records"] == 0
     assert "an earlier run reached offset 6" in replay.err
 
 

@@ -3,6 +3,7 @@
 import struct
 from contextlib import suppress
 
+from kit.checkers.marker_search import expand
 from simulation import readers
 from simulation.hosts import SKIPPED_S
 from simulation.kafka.formats import decode_batches
@@ -70,7 +71,7 @@ def require_absent(bucket, is_forbidden, reason):
 def require_absent_from_parts(bucket, values):
     """An incomplete upload cannot be decoded. In a batch, a value is between its length and its header count."""
     for upload in bucket.store.uploads.values():
-        raw = b"".join(part for _, part in sorted(upload.parts.items()))
+        raw = expand(b"".join(part for _, part in sorted(upload.parts.items())))
         if found := [value for value in values if bytes([2 * len(value)]) + value + b"\0" in raw]:
             raise Violation(f"22: the multipart upload of {upload.key} has the erased values {found}")
 

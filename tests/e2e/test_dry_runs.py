@@ -22,7 +22,7 @@ IDLE = (
     "local.retention.ms=-1",
     "log.retention.check.interval.ms=1d",
     "remote.sweep.interval.ms=0",
-    "remote.wal.interval.ms=1h",
+    "remote.wal.interval.ms=0",  # the daemon would repair the damage in the background
 )
 
 

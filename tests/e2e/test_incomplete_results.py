@@ -54,7 +54,7 @@ def restart_with_first_batch_only(kafka, topic):
 def test_watch_mode(tmp_path, capsys):
     def run(*words):
         result = tierd(capsys, *words, "--remote", f"file:{tmp_path / 'bucket'}")
-        assert result.code == 0, result
+        assert result.code == 0, result.out + result.err
         return result
 
     with running(tmp_path / "kafka") as kafka:

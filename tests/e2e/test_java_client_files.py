@@ -138,7 +138,7 @@ def test_daemons_follow_a_renewal_and_every_command_takes_their_file(tmp_path, c
             ("verify", "--remote", url, "--source", source.tls, *login),
             ("init", *unused, *cluster, "--dir", tmp_path / "etc"),
             ("plan", "--config", tmp_path / "etc" / "tierd.toml"),
-            ("doctor", *unused, *cluster, "--listen", "127.0.0.1:0"),
+            ("doctor", *unused, *cluster),
             (*replay, "--to-topic", "batches", "--groups"),
             (*replay, "--to-topic", "librdkafka", "-X", "compression.type=none"),
         ):

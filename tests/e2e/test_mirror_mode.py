@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from kit.checkers.marker_search import search_files
 from kit.clients import traffic, transactions
 from kit.harnesses import bucket, daemon_ops
 from kit.harnesses.cli import tierd
@@ -130,6 +131,9 @@ def test_promotion_continues_without_the_source(tmp_path, start, source, mirror,
     assert "in own mode" in refusal(replace(mirror, data=tmp_path / "new", extra=("--recover", "--take-over")))
     assert traffic.committed_confluent(start(promoted).address, "t", "app") == 2
     assert tierd(capsys, "verify", "--remote", mirror.remote).code == 0
+    assert search_files(tmp_path / "bucket", marker=b"undecided")
+    assert tierd(capsys, "erase", "t", "--yes", *promoted.location_args).code == 0
+    assert search_files(tmp_path / "bucket", promoted.data, promoted.control.parent, marker=b"undecided") == []
 
 
 def crashing_in(daemon, module, function):

@@ -20,7 +20,7 @@ def plan_import(
 ) -> ImportReport:
     """Read every segment that is not archived yet, so that the result predicts the import. The bucket is read only for
     topics that the *catalog* of an earlier import knows under an assigned id. Raises RemoteUnavailable."""
-    report = ImportReport(errors=list(sources.errors), warnings=list(sources.warnings))
+    report = ImportReport(warnings=list(sources.warnings))
     known: dict[str, set[Uuid]] = {}
     for row in catalog.partitions() if catalog is not None else ():
         known.setdefault(row.topic, set()).add(row.part.topic_id)

@@ -110,7 +110,7 @@ async def run_import(
     importer = _Importer(
         tierer,
         disk,
-        ImportReport(errors=[*sources.errors, *offsets.errors], warnings=[*sources.warnings, *offsets.warnings]),
+        ImportReport(errors=list(offsets.errors), warnings=[*sources.warnings, *offsets.warnings]),
     )
     progress = asyncio.ensure_future(importer.report_progress(on_progress))
     try:

@@ -64,8 +64,6 @@ class SourcePartition:
 class Sources:
     partitions: tuple[SourcePartition, ...]
     warnings: tuple[Notice, ...]
-    errors: tuple[Notice, ...] = ()
-    """The partitions whose directories are lost."""
 
 
 def is_selected(patterns: Sequence[str], topic: str) -> bool:
@@ -88,7 +86,6 @@ def find_sources(
     wanted = partial(is_selected, patterns)
     found: dict[TopicPartition, SourcePartition] = {}
     ignored: list[Notice] = []
-    lost: list[Notice] = []
     for log_dir in log_dirs:
         listing = list_log_directory(log_dir)
         include_active = (log_dir / file_names.CLEAN_SHUTDOWN).exists()
@@ -101,30 +98,27 @@ def find_sources(
         for partition in _describe(log_dir, directories, defaults, include_active):
             if (other := found.setdefault(partition.name, partition)) is not partition:
                 raise UsageError(f"{other.name} is in {other.directory.parent} and in {log_dir}: import one at a time")
-        ignored += (notice for notice in _list_marked(listing) if wanted(notice.name.topic))
-        lost += (notice for notice in _list_lost(log_dir, listing) if wanted(notice.name.topic))
+        ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
     if not found and not may_be_empty:
         raise UsageError(
             f"{', '.join(map(str, log_dirs))}: there is no partition to import; check the directories and --topic"
         )
     warnings = [notice for notice in ignored if notice.name not in found]
-    errors = tuple(notice for notice in lost if notice.name not in found)
     for name in [name for name, partition in found.items() if not partition.settings.remote_storage_enable]:
         warnings.append(Notice(name, "not imported because of remote.storage.enable=false"))
         del found[name]
-    return Sources(tuple(found.values()), tuple(warnings), errors)
+    return Sources(tuple(found.values()), tuple(warnings))
 
 
-def _list_lost(log_dir: Path, listing: LogDirectoryListing) -> Iterator[Notice]:
-    """The partitions that had records in *log_dir*, with the error that applies if they have no regular directory."""
+def _without_directory(log_dir: Path, listing: LogDirectoryListing) -> Iterator[Notice]:
+    """The partitions that have traces in *log_dir*, with the warning that applies if they have no regular directory.
+
+    A checkpoint entry proves no loss, because Kafka 2.8 keeps those of deleted topics.
+    """
     marked = {TopicPartition(mark.topic, mark.partition) for mark in listing.marked.values()}
     for name, end in _optional_checkpoint(log_dir / file_names.RECOVERY_POINT_CHECKPOINT).items():
         if end and name not in marked:
             yield Notice(name, f"the partition is listed in the checkpoint of {log_dir}, but its directory is missing")
-
-
-def _list_marked(listing: LogDirectoryListing) -> Iterator[Notice]:
-    """The marked directories, with the warning that applies if their partition has no regular one."""
     for path, mark in listing.marked.items():
         if mark.mark is not file_names.DirectoryMark.DELETE:
             name = TopicPartition(mark.topic, mark.partition)

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from compat.installation import read_archive, read_records
-from kit.checkers.marker_search import expand
+from kit.checkers.compressed_objects import expand
 from kit.harnesses.daemon_ops import bases, head, until
 
 pytestmark = pytest.mark.e2e

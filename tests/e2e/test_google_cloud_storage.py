@@ -6,7 +6,8 @@ from itertools import count
 
 import pytest
 
-from kit.checkers.marker_search import MARKER, expand, search_files
+from kit.checkers.compressed_objects import expand
+from kit.checkers.marker_search import MARKER, search_files
 from kit.clients import traffic
 from kit.fault_injection.s3_providers import GoogleCloudStorage
 from kit.fault_injection.s3_proxy import s3_fault_proxy

@@ -18,7 +18,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from kit.checkers.marker_search import expand
+from kit.checkers.compressed_objects import expand
 from kit.clients import traffic
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import bucket, daemon_ops

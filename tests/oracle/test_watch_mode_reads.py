@@ -12,6 +12,7 @@ from statistics import median
 import confluent_kafka
 import pytest
 
+from kit.checkers.compressed_objects import decompress_log
 from kit.checkers.kafka_responses import LATEST, KafkaConnection
 from kit.clients.topic_writer import TopicWriter, read_to_end, running_watcher
 from kit.clients.transactions import producer, write
@@ -161,7 +162,7 @@ def kafka_log(kafka: Kafka, topic: str) -> bytes:
 
 
 def archived_log(home: Path, topic: str) -> bytes:
-    return b"".join(path.read_bytes() for path in sorted(home.glob(f"bucket/{topic}-*/0/*.log")))
+    return b"".join(decompress_log(path.read_bytes()) for path in sorted(home.glob(f"bucket/{topic}-*/0/*.log")))
 
 
 def wait_until_archived(home: Path, topic: str, end: int) -> None:

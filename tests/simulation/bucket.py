@@ -4,8 +4,7 @@ from collections import Counter
 from dataclasses import dataclass
 from itertools import islice
 
-import zstandard
-
+from kit.checkers.compressed_objects import decompress_log
 from simulation.kernel import kernel
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -51,13 +50,6 @@ class Faults:
 
     def weight(self, operation, key):
         return 10 if any(operation == name and part in key for name, part in self.targets) else 1
-
-
-def decompress_log(raw):
-    """Return the batches in a `.log` object, which may consist of compressed chunks."""
-    if not raw.startswith(zstandard.FRAME_HEADER):
-        return raw
-    return zstandard.ZstdDecompressor().stream_reader(raw, read_across_frames=True).read()
 
 
 class Bucket:

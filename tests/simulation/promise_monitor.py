@@ -11,7 +11,7 @@ from functools import cache
 
 import zstandard
 
-from simulation.bucket import decompress_log
+from kit.checkers.compressed_objects import decompress_log
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from simulation.wal import objects

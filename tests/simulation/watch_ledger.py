@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from functools import cache
 
-from simulation.bucket import decompress_log
+from kit.checkers.compressed_objects import decompress_log
 from simulation.head_pages import list_entries
 from simulation.kafka.cluster import Removal
 from simulation.kafka.formats import decode_batches

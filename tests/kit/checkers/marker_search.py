@@ -1,24 +1,13 @@
 """Searches files and objects for a value that only the erased records contain."""
 
-import re
 from contextlib import suppress
 from pathlib import Path
 
-import zstandard
-
+from kit.checkers.compressed_objects import expand
 from kit.harnesses.bucket import BucketFixture
 from tierd.remote.s3.store import S3Store
 
 MARKER = b"card-4111-1111-1111-1111"
-
-
-def expand(raw: bytes) -> bytes:
-    """Return *raw* and the content of its zstd frames, because segments and WAL objects are compressed in chunks."""
-    parts = [raw]
-    for frame in re.finditer(re.escape(zstandard.FRAME_HEADER), raw):
-        with suppress(zstandard.ZstdError):
-            parts.append(zstandard.ZstdDecompressor().decompressobj().decompress(memoryview(raw)[frame.start() :]))
-    return b"".join(parts)
 
 
 def search_files(*roots: Path, marker: bytes = MARKER) -> list[Path]:

@@ -28,7 +28,7 @@ from kit.checkers.client_histories import (
     find_anomalies,
     has_progressed,
 )
-from kit.checkers.marker_search import expand
+from kit.checkers.compressed_objects import expand
 from kit.clients import recording_clients, transactions
 from kit.clients.history_file import HistoryFile, now_ms
 from kit.fault_injection.s3_fault_plan import Fault, FaultPlan, RequestInfo, always

@@ -3,7 +3,7 @@
 import json
 import re
 
-from simulation.bucket import decompress_log
+from kit.checkers.compressed_objects import decompress_log
 from simulation.kernel import Violation, kernel
 from simulation.watch_ledger import read_values
 

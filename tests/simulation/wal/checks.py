@@ -3,7 +3,7 @@
 import struct
 from contextlib import suppress
 
-from kit.checkers.marker_search import expand
+from kit.checkers.compressed_objects import expand
 from simulation import readers
 from simulation.hosts import SKIPPED_S
 from simulation.kafka.formats import decode_batches

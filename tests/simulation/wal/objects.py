@@ -7,7 +7,7 @@ from functools import cache
 from io import BytesIO
 from typing import NamedTuple
 
-from simulation.bucket import decompress_log
+from kit.checkers.compressed_objects import decompress_log
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 

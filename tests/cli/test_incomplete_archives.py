@@ -73,11 +73,12 @@ def test_offset_index_alone_proves_that_a_v0_segment_existed(importing):
     assert (code, "offsets 10 to 19 are missing" in document["left"][0]["reason"]) == (1, True)
 
 
-def test_import_fails_for_a_checkpointed_partition_without_a_directory(importing):
+def test_import_warns_of_a_checkpointed_partition_without_a_directory(importing):
+    """Kafka 2.8 keeps the entries of deleted topics, so this is no error."""
     write_partition(importing.source, "t-0", BOUNDS)
     checkpoint(importing, "recovery-point-offset", "t 0 30", "t 1 30", "t 2 0")
     code, document = importing.run()
-    assert (code, [(row["topic"], row["partition"]) for row in document["left"]]) == (1, [("t", 1)])
+    assert (code, [(row["topic"], row["partition"]) for row in document["warnings"]]) == (0, [("t", 1)])
 
 
 def test_import_merges_a_replica_that_has_fewer_but_other_records(importing):

@@ -124,7 +124,7 @@ def test_settings_for_another_host_can_be_validated_with_show(capsys, line):
 def test_check_has_every_option_of_serve_that_sets_a_setting():
     serve_command, check = group.get_command(None, "serve"), group.get_command(None, "config").commands["check"]
     missing = {option.name for option in serve_command.params} - {option.name for option in check.params}
-    assert missing == {"lost", "take_over", "recover", "promote", "apply_retention"}
+    assert missing == {"lost", "take_over", "recover", "promote", "apply_retention", "no_consistent"}
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ HEAD_READERS = {
     "tiering/metadata/publisher.py",
     "tiering/repair/gap_manager.py",
     "tiering/startup/head_check.py",
+    "tools/restore/in_place/truncation.py",
     "watch/model/head_coverage.py",
     "watch/repair/cluster_gaps.py",
 }

@@ -88,7 +88,7 @@ class Fleet:
             clock_guard=ClockGuard(self.clocks[node]),
             blocking=asyncio.to_thread,
             failures=self.failures,
-            options=SimpleNamespace(node_id=node, mirror=None, watch=None),
+            options=SimpleNamespace(node_id=node, mirror=None, watch=None, client_properties={}),
         )
         ids = SimpleNamespace(log_dirs=SimpleNamespace(cluster_id="cluster"), broker=BrokerState(node), inventory=self)
         reader = MetadataReader(self.kafka, self.clocks[node], lambda topic: topic != "excluded")

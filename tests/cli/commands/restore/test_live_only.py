@@ -81,7 +81,7 @@ def test_topic_that_was_deleted_after_a_cut_that_moved_back_is_restored(restore,
     archive.upload()
     archive.put_head(orders)
     archive.store.delete([info.key for info in archive.store.list("") if f"/{3:020}-" in info.key])
-    result = restore("--dry-run")
+    result = restore("--dry-run", code=1)
     assert result["consistent"]["time_ms"] < CUT_MS - 30_000
     assert "temporary" in list_ends(result)
 

@@ -38,7 +38,7 @@ def test_every_listed_python_name_exists_and_the_list_has_all_exported_names():
 
 
 def is_removed(json_key):
-    return json_key.endswith(tuple(REMOVED))
+    return any(name in json_key for name in REMOVED)
 
 
 def is_compatible(old, new):

@@ -66,9 +66,11 @@ class BlockingValidator:
 
 @pytest.fixture(scope="module")
 def many() -> dict[int, bytes]:
-    """A batch of MANY tiny records for each timestamp; the last is 1 ms later. It compresses to well below 1 MiB."""
+    """A batch of MANY tiny records for each timestamp. Only the last is after T0, so a check reads them all."""
     return {
-        t0: bytes(encode_batch([Record(n, t0 + (n == MANY - 1), b"k", b"") for n in range(MANY)], codec=Codec.ZSTD))
+        t0: bytes(
+            encode_batch([Record(n, t0 + 1 if n == MANY - 1 else T0, b"k", b"") for n in range(MANY)], codec=Codec.ZSTD)
+        )
         for t0 in (T0, FUTURE)
     }
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kit.checkers.marker_search import MARKER, search_bucket, search_files
+from kit.checkers.marker_search import MARKER, count_outside_wal, search_files
 from kit.clients import traffic
 from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_s3
@@ -49,7 +49,7 @@ def test_erased_records_stay_hidden_after_the_bucket_is_damaged(tmp_path, capsys
             assert "locked until" in tierd(capsys, "erase", *words, "--yes", *daemon.location_args).out
     for number, key in enumerate(bucket.objects()):
         bucket.damage(key, b"garbage" if number % 2 else None)
-    assert len(search_bucket(bucket)) == 2
+    assert count_outside_wal(bucket) == 2
     for name, value in bucket.env.items():
         monkeypatch.setenv(name, value)
 

@@ -15,7 +15,7 @@ from kit.harnesses import cli, daemon_ops
 from kit.harnesses.doctor import doctor
 from kit.servers import azurite, kafka
 from kit.servers.archive_daemon import serving
-from kit.servers.daemon import UNCOMPRESSED, Daemon, StartupFailed
+from kit.servers.daemon import UNCOMPRESSED, WITHOUT_WAL, Daemon, StartupFailed
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.base.ids import Uuid
@@ -134,7 +134,9 @@ def test_sas_token_on_an_account_with_soft_delete(
     monkeypatch.delenv("AZURE_STORAGE_CONNECTION_STRING")
     monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", token)
     with azurite.proxy_to(azurite_server, edit) as account_url:
-        daemon = start(Daemon(tmp_path / "data", url, extra=[f"--set=remote.azure.account.url={account_url}"]))
+        daemon = start(
+            Daemon(tmp_path / "data", url, extra=[f"--set=remote.azure.account.url={account_url}", WITHOUT_WAL])
+        )
         daemon_ops.fill(daemon, "t", 1)
         daemon_ops.copy(daemon, roll=True)
         keys = [info.key for info in store.list("logs/t-")]

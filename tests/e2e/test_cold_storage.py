@@ -12,7 +12,7 @@ import pytest
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor
-from kit.servers.daemon import UNCOMPRESSED, running
+from kit.servers.daemon import UNCOMPRESSED, WITHOUT_WAL, running
 from tierd import open_archive
 
 pytestmark = pytest.mark.e2e
@@ -107,7 +107,13 @@ def select(provider):
 def test_documented_rule_freezes_only_segment_data(name, request, tmp_path, capsys):
     provider = request.getfixturevalue(name)
     with running(
-        tmp_path / "old", provider.url, TAGGING, UNCOMPRESSED, "--set=remote.part.bytes=5MiB", env=provider.env
+        tmp_path / "old",
+        provider.url,
+        TAGGING,
+        UNCOMPRESSED,
+        WITHOUT_WAL,
+        "--set=remote.part.bytes=5MiB",
+        env=provider.env,
     ) as daemon:
         old = []
         for mib in (6, 1):  # a multipart and a single upload

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from kit.checkers.marker_search import MARKER, search_bucket, search_files
+from kit.checkers.marker_search import MARKER, count_outside_wal, search_bucket, search_files
 from kit.clients import traffic
 from kit.fault_injection.s3_providers import ErrorResponse, Provider, is_batch_delete, method
 from kit.fault_injection.s3_proxy import s3_fault_proxy
@@ -76,11 +76,11 @@ def test_erase_leaves_the_marker_nowhere(tmp_path, capsys):
             found = search_files(host)
             for place in ("-delete/", ".log.deleted", "data.tierd/cache/", "archive-state/cache/", f"{15:020}.log"):
                 assert any(place in str(path) for path in found), place
-            assert len(search_bucket(bucket)) == 8
+            assert count_outside_wal(bucket) == 8
             refused = tierd(capsys, "erase", "cards", "--yes", *archive.location_args)
             assert (refused.code, "only reads the bucket" in refused.err) == (2, True)
             planned = erase(capsys, daemon, "--dry-run")
-            assert (set(search_files(host)).issuperset(found), len(search_bucket(bucket))) == (True, 8)
+            assert (set(search_files(host)).issuperset(found), count_outside_wal(bucket)) == (True, 8)
 
             result = erase(capsys, daemon, "--yes")
             assert (search_files(daemon.data, state), search_bucket(bucket)) == ([], [])
@@ -179,7 +179,7 @@ def test_versions_are_purged_and_object_lock_is_reported(tmp_path, capsys, minio
         until = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
         version = {"Bucket": store.bucket, "Key": locked, "VersionId": store.head_object(locked)["VersionId"]}
         store.client.put_object_retention(**version, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": until})
-        assert len(search_bucket(bucket)) == 5
+        assert count_outside_wal(bucket) == 5
 
         ended = tierd(capsys, "erase", "cards", "--yes", *daemon.location_args)
         assert (ended.code, search_bucket(bucket), search_files(tmp_path)) == (1, [locked], [])

@@ -37,7 +37,7 @@ EXIT_CODES = {
     "replay": (1, 1, 0, 0, 0),
     "replay --dry-run": (1, 1, 0, 0, 0),
     "restore": (1, 1, 0, 0, 0),
-    "restore --dry-run": (0, 0, 0, 0, 0),
+    "restore --dry-run": (1, 1, 0, 0, 0),
     "verify": (1, 1, 0, 0, 0),
     "verify --deep": (1, 1, 0, 0, 0),
 }

@@ -34,3 +34,8 @@ def search_bucket(remote_bucket: BucketFixture, marker: bytes = MARKER) -> list[
                 )
                 found += [version["Key"]] if marker in expand(response["Body"].read()) else []
     return found
+
+
+def count_outside_wal(remote_bucket: BucketFixture) -> int:
+    """The number of WAL objects with the marker depends on when the cuts were taken."""
+    return sum(not key.endswith(".wal") for key in search_bucket(remote_bucket))

@@ -20,7 +20,7 @@ async def write_and_delete(wal):
 
 
 async def sweep(wal, after_ms, *, dry=False):
-    """Return the notes of the status. A sweep that nobody asked to purge never fails."""
+    """Return the notes of the status. A refusal of the default purge never fails the sweep."""
     wal.clock.advance(after_ms)
     result = await wal.tierer.sweeper.run(dry=dry)
     assert (result.outcome, wal.list_failures()) == (CommandOutcome.DONE, [])

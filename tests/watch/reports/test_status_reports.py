@@ -234,7 +234,7 @@ def test_excluded_topics_are_listed_and_logged_once(tmp_path: Path, caplog: pyte
             }
             assert len(caplog.messages) == 4
             caplog.clear()
-            broker.set_topics(broker.topics | dict.fromkeys(("_schemas", "_state"), replace(compacted, deletes=False)))
+            broker.set_topics(broker.topics | dict.fromkeys(("_schemas", "_state"), compacted))
             watched.tierer.exclusions.refresh()
             watched.tierer.exclusions.refresh()
             assert caplog.messages == []

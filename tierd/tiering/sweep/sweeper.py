@@ -192,7 +192,7 @@ class Sweeper:
     async def _purge_wal_versions(
         self, store: VersionedStore, wal: WalPurge, tally: SweepTally, *, dry: bool
     ) -> WalPurge:
-        """Return *wal* with the outcome. Nobody has asked for this purge, so a refusal is a note and not a failure."""
+        """Return *wal* with the outcome. This purge runs by default, so a refusal is a note and not a failure."""
         bucket = self._context.bucket
         reader = as_version_reader(bucket.store)
         assert reader is not None

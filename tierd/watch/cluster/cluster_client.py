@@ -96,7 +96,6 @@ class ClusterClient:
             name: ClusterTopic(
                 id=cached.id,
                 compacted=cached.cleanup_policy.is_compacted,
-                deletes=cached.cleanup_policy.may_have_retention,
                 is_policy_known=cached.cleanup_policy is not CleanupPolicy.UNKNOWN,
                 partitions=self._placements[name],
                 delete_retention_ms=cached.delete_retention_ms,

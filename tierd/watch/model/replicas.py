@@ -172,8 +172,6 @@ class ClusterTopic:
     """False without the DescribeConfigs permission. The topic is then archived like one that is not compacted, but
     missing offsets are not taken for losses."""
     partitions: Mapping[int, Placement]
-    deletes: bool = True
-    """Whether its cleanup policy includes `delete`."""
     delete_retention_ms: int | None = None
     """How long the cleaner keeps a transaction marker at least. None if it is unknown."""
     is_tiered: bool = False

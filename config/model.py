@@ -92,8 +92,8 @@ class RemoteSettings(Section):
         Setting(
             "remote.timestamp.scan.enable",
             Boolean(),
-            "Record the smallest timestamp of each uploaded segment, so that reads with `--until` skip later segments. "
-            "It costs CPU, mostly for compressed batches.",
+            "Record the smallest timestamp of each uploaded segment and of the write-ahead log, so that reads with "
+            "`--until` skip later records. It costs CPU, mostly for compressed batches.",
         ),
     ] = True
     read_threads: Annotated[

@@ -15,6 +15,7 @@ from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
 from tierd.remote.segment.manifest import ManifestEncryption
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.remote.wal.tables import RANGES, STATE, PartitionState, WalRange, parse_ranges, parse_state
+from tierd.remote.wal.time_bounds import TIMES, TimeBounds, parse_time_bounds
 
 _MAGIC = b"TWAL"
 _PREFIX = struct.Struct("<4sII")
@@ -57,6 +58,9 @@ class Preamble:
 
     def parse_state(self) -> dict[PartitionId, PartitionState]:
         return parse_state(self.sections.get(STATE, b""), self.key)
+
+    def parse_time_bounds(self) -> TimeBounds:
+        return parse_time_bounds(self.sections[TIMES], self.key) if TIMES in self.sections else {}
 
     def parse_ranges(self) -> list[WalRange]:
         ranges = parse_ranges(self.sections.get(RANGES, b""), self.key)

@@ -69,7 +69,9 @@ def parse_state(raw: bytes, where: str) -> dict[PartitionId, PartitionState]:
     rows_at = _NAMES_SIZE.size + int.from_bytes(plain[: _NAMES_SIZE.size], "little")
     topics = _parse_topics(plain[_NAMES_SIZE.size : rows_at], where)
     found = {}
-    for topic_id, number, log_start, logged_end, log_end, epoch, *since in _unpack(_STATE_ROW, plain[rows_at:], where):
+    for topic_id, number, log_start, logged_end, log_end, epoch, *since in unpack_rows(
+        _STATE_ROW, plain[rows_at:], where
+    ):
         part = _to_partition(topic_id, number)
         if part.topic_id not in topics or min(log_start, logged_end, log_end) < 0:
             raise CorruptFile(where, 0, f"the state of {part} is invalid")
@@ -92,7 +94,7 @@ def encode_ranges(ranges: Iterable[WalRange]) -> bytes:
 def parse_ranges(raw: bytes, where: str) -> list[WalRange]:
     """Raise CorruptFile."""
     ranges = []
-    for topic_id, number, start, stop, size_bytes, append_ms in _unpack(
+    for topic_id, number, start, stop, size_bytes, append_ms in unpack_rows(
         _RANGE_ROW, decompress_section(raw, where), where
     ):
         if not 0 <= start < stop or size_bytes < 0:
@@ -103,7 +105,7 @@ def parse_ranges(raw: bytes, where: str) -> list[WalRange]:
 
 def iterate_range_rows(raw: bytes, where: str) -> Iterator[RangeRow]:
     """A fast `parse_ranges` that does not check the numbers. An hour can have millions of rows. Raise CorruptFile."""
-    return _unpack(_KEYED_RANGE_ROW, decompress_section(raw, where), where)
+    return unpack_rows(_KEYED_RANGE_ROW, decompress_section(raw, where), where)
 
 
 def to_row_key(part: PartitionId) -> bytes:
@@ -136,7 +138,7 @@ def _parse_topics(raw: bytes, where: str) -> dict[Uuid, str]:
     return {topic_id: topic for topic, topic_id in filter(None, map(Keys("").parse_topic_folder, folders))}
 
 
-def _unpack(row: struct.Struct, raw: bytes, where: str) -> Iterator[tuple[Any, ...]]:
+def unpack_rows(row: struct.Struct, raw: bytes, where: str) -> Iterator[tuple[Any, ...]]:
     if len(raw) % row.size:
         raise CorruptFile(where, 0, "a table ends within a row")
     return row.iter_unpack(raw)

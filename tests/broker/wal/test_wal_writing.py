@@ -23,6 +23,9 @@ from tierd.remote.status.failures import Operation
 from tierd.remote.wal.chunks import CHUNK_HEADER_BYTES
 from tierd.remote.wal.cut import LoggedEnd, WalSection
 from tierd.remote.wal.preamble import parse_preamble
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record
 from tierd.tierer import messages as m
 
 pytestmark = pytest.mark.e2e
@@ -174,6 +177,26 @@ def test_ranges_follow_rolls_and_deletions(host):
     host.boot.run(host.broker.partitions.log_starts.move({partition: 7}))
     host.cut()
     assert host.find_row(partition).log_start == 7
+
+
+def test_time_bound_covers_the_last_segment_across_a_restart(host):
+    (partition,) = host.create()
+    now_ms = host.machine.clock.now_ms()
+
+    def append(*times_ms):
+        current = host.broker.partitions.by_id(partition.id)
+        raw = encode_batch([Record(n, ms, None, b"x" * 100) for n, ms in enumerate(times_ms)], codec=Codec.ZSTD)
+        host.boot.call(lambda: current.log.append(memoryview(bytearray(raw)), now_ms=now_ms))
+        host.boot.call(lambda: host.broker.housekeeping.appended(current))
+        host.cut()
+        return host.tail.time_bounds[partition.id]
+
+    assert append(now_ms, now_ms - 5_000) == (0, 2, now_ms - 5_000)
+    host.boot.call(lambda: partition.log.roll())
+    assert append(now_ms, now_ms - 1_000) == (2, 4, now_ms - 1_000)
+    host.boot.end()
+    host.start()
+    assert append(now_ms) == (2, 5, now_ms - 1_000)
 
 
 def test_topic_is_logged_from_its_start_once_it_is_archived(host):

@@ -2,6 +2,7 @@
 
 import gc
 import json
+import random
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -29,6 +30,7 @@ from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
 from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
+from tierd.remote.wal.time_bounds import TIMES, TimeBound, encode_time_bounds
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 
@@ -219,6 +221,60 @@ def test_read_of_an_older_time_needs_the_wal_only_for_late_records(wal, run, wal
     wal_reads.clear()
     assert (cat(run, *words, "--max-lateness", "1s"), wal_reads) == (["0v0"], [])
     assert cat(run, *words) == ["0v0", "0late"]
+
+
+def write_bounded_object(wal, bounds):
+    """*bounds* has the first offset and the smallest timestamp of each log."""
+    rows = {log.part: TimeBound(start, log.end, ms) for log, (start, ms) in zip(wal.logs, bounds, strict=True)}
+    return wal.write_object(**{TIMES: encode_time_bounds(rows)})
+
+
+def test_read_of_an_older_time_downloads_only_the_newest_preamble(mixed, wal, run, wal_reads):
+    wal.roll()
+    until_ms = wal.now_ms
+    wal.fill(), wal.fill()
+    last = write_bounded_object(wal, [(3, until_ms)] * 2)
+    wal_reads.clear()
+    done = run("cat", "t", "-f", "%p%s ", "--until", str(until_ms))
+    assert (done.code, done.out.split(), wal_reads) == (0, EVERYTHING, [last])
+    assert "ends at" not in done.err
+    assert cat(run, "--until", str(until_ms + 1), "--from-offset", "3") == ["0v3", "1v3"]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_time_bounds_do_not_change_any_result(wal, run, seed):
+    rng, producers = random.Random(seed), [set(), set()]
+    bounds = [(0, 2**62)] * 2
+    for _ in range(rng.randrange(3, 12)):
+        for number, log in enumerate(wal.logs):
+            lateness_ms, producer = rng.choice([0, 0, 0, 12_000]), rng.choice([None, 1, 2])
+            with patch.object(wal, "now_ms", wal.now_ms - lateness_ms):
+                log.append(b"v%d" % log.end, producer=producer)
+            bounds[number] = bounds[number][0], min(bounds[number][1], wal.now_ms - lateness_ms)
+            producers[number] |= {producer} - {None}
+            if producers[number] and rng.random() < 0.6:
+                log.end_transaction(producers[number].pop(), commits=rng.random() < 0.7)
+        wal.write_object()
+        if rng.random() < 0.4:
+            number = rng.randrange(2)
+            smallest = {"smallest_timestamp_ms": bounds[number][1]}
+            with patch.object(wal, "upload", lambda item, t=smallest: WalArchive.upload(wal, with_entry(item, **t))):
+                wal.roll(wal.logs[number])
+            bounds[number] = wal.logs[number].end, 2**62
+    times = [str(T0_MS + rng.randrange(wal.now_ms - T0_MS)) for _ in range(4)]
+
+    def read():
+        return [
+            (done.code, done.out, "no end marker" in done.err)
+            for done in (run("cat", "t", "--json", "--until", time) for time in times)
+        ]
+
+    wal.write_object()
+    expected = read()
+    write_bounded_object(wal, bounds)
+    for (code, out, has_note), full in zip(read(), expected, strict=True):
+        assert (code, out) == full[:2]
+        assert has_note <= full[2]
 
 
 def with_entry(segment, **fields):

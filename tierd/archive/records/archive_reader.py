@@ -26,7 +26,7 @@ from tierd.archive.records.partition_log import PartitionCut, PartitionLog, load
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.unverified import select_unverified
-from tierd.archive.records.wal_source import OpenedWal, WalSource, may_need_wal
+from tierd.archive.records.wal_source import OpenedWal, WalSource, may_need_markers, may_need_wal
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.presence import has_wal
 from tierd.archive.wal.view.scope import ViewScope
@@ -182,7 +182,8 @@ class ArchiveReader:
         if needing and is_sequential and self._reaches_limit(logs[0], selection):
             needing.clear()
         if self.wal is not None and needing:
-            view = self._open_view(self.wal, topic, selection)
+            until_ms = None if any(may_need_markers(log, selection) for log in logs) else selection.until_ms
+            view = self._open_view(self.wal, topic, selection.partitions, until_ms)
             if view.reader is not None:
                 topic, contents = view.reader.topic(name), view.reader.contents([name])
                 logs = _load_logs(contents, topic, selection)
@@ -216,17 +217,20 @@ class ArchiveReader:
             blocks = takewhile(lambda event: isinstance(event, RecordBlock), events)
             return sum(len(block.records) for block in blocks if isinstance(block, RecordBlock)) == limit
 
-    def _open_view(self, wal: WalSource, topic: ArchivedTopic, selection: Selection) -> "_View":
-        """Return a view with the selected partitions of *topic*. Later reads of them reuse it."""
+    def _open_view(
+        self, wal: WalSource, topic: ArchivedTopic, partitions: tuple[int, ...] | None, until_ms: int | None
+    ) -> "_View":
+        """Return a view with these partitions of *topic*. Later reads of them reuse it."""
         view = self._view
-        if view is None or topic.topic_id not in view.topic_ids or view.partitions not in (None, selection.partitions):
+        if view is None or not view.includes(topic, partitions, until_ms):
             self._view = None
             ids = self._expected_ids if topic.topic_id in self._expected_ids else frozenset([topic.topic_id])
-            opened = wal.open(ViewScope(wants=lambda _, topic_id: topic_id in ids, partitions=selection.partitions))
+            scope = ViewScope(wants=lambda _, topic_id: topic_id in ids, partitions=partitions, until_ms=until_ms)
+            opened = wal.open(scope)
             reader = None if opened.inventory is None else self._read_from(opened.inventory)
             if reader is not None and len(ids) > 1:
                 reader.contents(self._names)
-            view = self._view = _View(ids, selection.partitions, opened, reader)
+            view = self._view = _View(scope, opened, reader)
         return view
 
     def _read_from(self, inventory: BucketInventory) -> "ArchiveReader":
@@ -298,10 +302,14 @@ class ArchiveReader:
 
 
 class _View(NamedTuple):
-    topic_ids: frozenset[Uuid]
-    partitions: tuple[int, ...] | None
+    scope: ViewScope
     opened: OpenedWal
     reader: ArchiveReader | None
+
+    def includes(self, topic: ArchivedTopic, partitions: tuple[int, ...] | None, until_ms: int | None) -> bool:
+        scope = self.scope
+        has_range = scope.partitions in (None, partitions) and scope.until_ms in (None, until_ms)
+        return has_range and scope.wants(topic.name, topic.topic_id)
 
 
 def _load_logs(contents: ArchiveContents, topic: ArchivedTopic, selection: Selection) -> list[PartitionLog]:

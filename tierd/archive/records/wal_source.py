@@ -17,7 +17,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.records.events import MissingCause, explain
 from tierd.archive.records.partition_log import PartitionLog, UnknownEnd
-from tierd.archive.records.plan import passes_horizon
+from tierd.archive.records.plan import may_match, passes_horizon
 from tierd.archive.records.selection import Selection
 from tierd.archive.versions.wal_end import describe_erased_wal_end
 from tierd.archive.wal.view.opening import UNREADABLE_WAL, open_scoped_view
@@ -83,7 +83,7 @@ def may_need_wal(log: PartitionLog, lost: Sequence[Span], selection: Selection, 
     """Return whether the WAL can change a read of *log*, which has only the segments.
 
     It may have some of the *lost* offsets, and the markers of open transactions. An earlier run has *reached* that
-    offset. An end time alone rules nothing out, because any later batch may have old timestamps.
+    offset. The view decides about an end time, because any later batch may have old timestamps.
     """
     start = max(log.log_start, selection.from_offset or 0)
     stop = log.last_stable if selection.read_committed else log.log_end
@@ -99,3 +99,9 @@ def may_need_wal(log: PartitionLog, lost: Sequence[Span], selection: Selection, 
         return reached > log.log_end
     # Even a gap after the selection can hide the outcome of its transactions.
     return reached > log.log_end or bool(intersect(lost, start, log.log_end))
+
+
+def may_need_markers(log: PartitionLog, selection: Selection) -> bool:
+    """Return whether a transaction that is open at the end of the segments may hide selected records."""
+    rows = log.segments.rows(log.last_stable, log.log_end)
+    return selection.read_committed and any(may_match(row.remote, selection) for row in rows)

@@ -1,6 +1,6 @@
 """Describes the segments that a conversion of the write-ahead log would make, from the preambles alone. Blocking.
 
-A listing needs no more, so it downloads no batches and needs no encryption key. The segments have no files. Their
+A listing needs no more, so it downloads no batches and needs no encryption key. The segments have no batches. Their
 offsets and sizes are known, but their largest timestamp is estimated by the time of the last append.
 """
 
@@ -9,19 +9,45 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+from tierd.archive.segments.producer_state import build_seed
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
 from tierd.archive.wal.damage import find_missing_last, find_object_damage
 from tierd.archive.wal.downloads import read_preambles
 from tierd.archive.wal.plan import PartitionPlan, WalPlan, confirm_losses
 from tierd.archive.wal.range_filter import RangeFilter
-from tierd.base.ids import ID_BYTES, Uuid
-from tierd.base.offset_ranges import intersect, subtract
+from tierd.base.disk import Disk
+from tierd.base.ids import ID_BYTES, PartitionId, Uuid
+from tierd.base.offset_ranges import Span, intersect, subtract
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format.file_names import log_file
 
-_, _EMPTY_LAYOUT = join_indexes(IndexFiles(offset=b"", timestamp=b"", producer_snapshot=b"", leader_epoch=b""))
+_SEED = build_seed((), ())
+_INDEXES, _LAYOUT = join_indexes(
+    IndexFiles(offset=b"", timestamp=b"", producer_snapshot=_SEED.snapshot, leader_epoch=_SEED.leader_epochs)
+)
+
+
+def outline_later_records(
+    plan: WalPlan, until_ms: int, directory: Path, disk: Disk
+) -> dict[PartitionId, ConvertedPartition]:
+    """Outline the partitions whose time bound shows that the WAL adds no record from before *until_ms*.
+
+    A read up to that time skips such a segment, so its size does not matter. It does load the producer state, which
+    has no open transaction. Raise DiskFull or OSError.
+    """
+    found = {}
+    for part, item in plan.partitions.items():
+        bound = plan.tail.time_bounds.get(part)
+        if bound is None or bound.smallest_ms < max(until_ms, 1) or item.holes or not item.added:
+            continue
+        if not subtract(item.added, [(bound.start, bound.stop)]):
+            time_ms = max(bound.smallest_ms, plan.cut_ms or 0)
+            segments = [_describe_segment(item, directory, span, 1, time_ms, bound.smallest_ms) for span in item.added]
+            found[part] = ConvertedPartition(plan=item, segments=segments)
+    if found:
+        disk.write_new(directory / "outline.indexes", _INDEXES)
+    return found
 
 
 def outline_wal(bucket: Bucket, plan: WalPlan, directory: Path) -> WalConversion:
@@ -70,20 +96,26 @@ class _PartitionOutline:
     def finish(self) -> ConvertedPartition:
         incomplete = [hole for hole in self.plan.holes if intersect(self._missing, *hole)]
         segments = [
-            self._describe(base, stop, size_bytes, append_ms)
+            _describe_segment(self.plan, self._directory, (base, stop), size_bytes, append_ms)
             for stop, (base, size_bytes, append_ms) in sorted(self._runs.items())
             if not intersect(incomplete, base, stop)
         ]
         return ConvertedPartition(plan=self.plan, segments=segments, lost=subtract(self._missing, self.plan.holes))
 
-    def _describe(self, base: int, stop: int, size_bytes: int, append_ms: int) -> ConvertedSegment:
-        part = self.plan.part
-        segment_id = Uuid(hashlib.sha256(f"outline {part} {base} {stop}".encode()).digest()[:ID_BYTES])
-        entry = HeadEntry(
-            base=base, next_base=stop, segment_id=segment_id, size_bytes=size_bytes, index_sizes=(), append_ms=append_ms
+
+def _describe_segment(
+    plan: PartitionPlan, directory: Path, span: Span, size_bytes: int, append_ms: int, smallest_ms: int | None = None
+) -> ConvertedSegment:
+    base, stop = span
+    segment_id = Uuid(hashlib.sha256(f"outline {plan.part} {base} {stop}".encode()).digest()[:ID_BYTES])
+    entry = HeadEntry(
+        base=base, next_base=stop, segment_id=segment_id, size_bytes=size_bytes, index_sizes=(), append_ms=append_ms
+    )
+    if size_bytes:
+        index_sizes = tuple(item.length for item in _LAYOUT.parts())
+        entry = replace(
+            entry, index_sizes=index_sizes, largest_timestamp_ms=append_ms, smallest_timestamp_ms=smallest_ms
         )
-        if size_bytes:
-            index_sizes = tuple(item.length for item in _EMPTY_LAYOUT.parts())
-            entry = replace(entry, index_sizes=index_sizes, largest_timestamp_ms=append_ms)
-        path = self._directory / log_file(base)
-        return ConvertedSegment(part=part, topic=self.plan.topic, entry=entry, layout=_EMPTY_LAYOUT, log_path=path)
+    return ConvertedSegment(
+        part=plan.part, topic=plan.topic, entry=entry, layout=_LAYOUT, log_path=directory / "outline.log"
+    )

@@ -30,6 +30,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.preamble import Preamble, read_preamble
 from tierd.remote.wal.record import WAL_RECORD, WalRecord
 from tierd.remote.wal.tables import PartitionState
+from tierd.remote.wal.time_bounds import TimeBounds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +44,8 @@ class WalTail:
     state: Mapping[PartitionId, PartitionState] = field(default_factory=dict)
     """The newest readable state. It does not reflect later claims, deletions or erasures."""
     state_position: WalPosition = WAL_START
+    time_bounds: TimeBounds = field(default_factory=dict)
+    """Those of the object that has `state`."""
     cut_ms: int | None = None
     """The time of `state`, on the writer's clock."""
     stored_ms: int | None = None
@@ -100,7 +103,7 @@ def _read_newest_state(bucket: Bucket, tail: WalTail) -> WalTail:
             break
         try:
             preamble = read_preamble(bucket.store, info, position)
-            state = preamble.parse_state()
+            state, time_bounds = preamble.parse_state(), preamble.parse_time_bounds()
         except NotFound:
             continue
         except NewerFormat:
@@ -111,6 +114,7 @@ def _read_newest_state(bucket: Bucket, tail: WalTail) -> WalTail:
             return replace(
                 tail,
                 state=state,
+                time_bounds=time_bounds,
                 state_position=position,
                 cut_ms=preamble.header.cut_ms,
                 stored_ms=find_stored_ms(bucket.store, info),

@@ -12,12 +12,14 @@ from tierd.remote.wal.chunks import CHUNK_BYTES, ChunkCodec
 from tierd.remote.wal.cut import PartitionUpdate
 from tierd.remote.wal.preamble import WalHeader, encode_preamble
 from tierd.remote.wal.tables import RANGES, STATE, WalRange, encode_ranges, encode_state
+from tierd.remote.wal.time_bounds import TIMES, TimeBounds, encode_time_bounds, extend_bound
+from tierd.storage.format.batch_header import NO_TIMESTAMP
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.encoded_parts import PartBuffer, max_stored_bytes
 from tierd.tiering.upload.log_object import MIN_SAVING
 from tierd.tiering.upload.multipart import ObjectUpload, is_single_put
 from tierd.tiering.upload.upload_window import UploadWindow
-from tierd.tiering.wal.range_reader import read_chunks
+from tierd.tiering.wal.range_reader import read_chunks, scan_range
 from tierd.tiering.wal.state_table import State
 
 _MAX_PARTS_IN_FLIGHT = 6
@@ -52,6 +54,8 @@ class WalObjectUploader:
         self._window = UploadWindow(context.bucket.transfers, lambda: context.options.remote)
         self._secret: tuple[SegmentCipher, ManifestEncryption] | None = None
         self._objects = 0
+        self.time_bounds: TimeBounds = {}
+        """Those of the last object that was uploaded."""
 
     def upload(self, content: ObjectContent) -> int:
         """Return the object's size. Raise TierdError; after UnreadableRange, there is no object."""
@@ -59,7 +63,8 @@ class WalObjectUploader:
         cipher, encryption = self._choose_secret() or (None, None)
         ranges = [item for partition in content.partitions for item in partition.ranges]
         data_bytes = sum(item.size_bytes for item in ranges)
-        preamble = _build_preamble(content, data_bytes, encryption)
+        time_bounds = self._extend_time_bounds(content) if context.options.remote.scan_timestamps else {}
+        preamble = _build_preamble(content, data_bytes, encryption, time_bounds)
         plain = read_chunks(ranges, min(data_bytes, CHUNK_BYTES))
         compresses = context.options.remote.compression == "zstd"
         chunks = _encode_chunks(plain, ChunkCodec(content.position, cipher), compresses=compresses)
@@ -77,10 +82,21 @@ class WalObjectUploader:
             )
             try:
                 self._send(upload, chain([preamble], chunks), len(preamble) + max_stored_bytes(data_bytes, CHUNK_BYTES))
-                return upload.finish().size
+                size_bytes = upload.finish().size
             except BaseException:
                 upload.abort()
                 raise
+        self.time_bounds = time_bounds
+        return size_bytes
+
+    def _extend_time_bounds(self, content: ObjectContent) -> TimeBounds:
+        """The bounds precede the batches in the object, so this reads the ranges an additional time."""
+        bounds = {part: bound for part, bound in self.time_bounds.items() if part in content.state}
+        for partition in content.partitions:
+            for item in partition.ranges:
+                smallest_ms = scan_range(item, scan_timestamps=True) or NO_TIMESTAMP
+                bounds[partition.part] = extend_bound(bounds.get(partition.part), item, smallest_ms)
+        return bounds
 
     def _choose_secret(self) -> tuple[SegmentCipher, ManifestEncryption] | None:
         if self._objects % _OBJECTS_PER_DATA_KEY == 0:
@@ -105,7 +121,9 @@ class WalObjectUploader:
             upload.add_part(buffer.to_part(), last=not rest)
 
 
-def _build_preamble(content: ObjectContent, data_bytes: int, encryption: ManifestEncryption | None) -> bytes:
+def _build_preamble(
+    content: ObjectContent, data_bytes: int, encryption: ManifestEncryption | None, time_bounds: TimeBounds
+) -> bytes:
     header = WalHeader(
         position=content.position,
         previous=content.previous,
@@ -118,7 +136,11 @@ def _build_preamble(content: ObjectContent, data_bytes: int, encryption: Manifes
         for partition in content.partitions
         for item in partition.ranges
     )
-    tables = {STATE: encode_state(content.state.values()), RANGES: encode_ranges(ranges)}
+    tables = {
+        STATE: encode_state(content.state.values()),
+        RANGES: encode_ranges(ranges),
+        TIMES: encode_time_bounds(time_bounds),
+    }
     return encode_preamble(header, {**tables, **content.sections})
 
 

@@ -35,11 +35,19 @@ def read_chunks(ranges: Iterable[LocalRange], chunk_bytes: int = CHUNK_BYTES) ->
         yield buffer[:filled]
 
 
+def scan_range(item: LocalRange, *, scan_timestamps: bool) -> int | None:
+    """Check the batches of *item*, and return `BatchValidator.smallest_ms`. Raise UnreadableRange."""
+    validator = BatchValidator(item.start, item.stop, item.path, scan_timestamps=scan_timestamps)
+    buffer, end = memoryview(bytearray(min(item.size_bytes, CHUNK_BYTES))), item.position + item.size_bytes
+    for position in range(item.position, end, CHUNK_BYTES):
+        _read_piece(item, position, buffer[: end - position], validator)
+    return validator.smallest_ms
+
+
 def find_read_error(ranges: Iterable[LocalRange]) -> str | None:
     try:
         for item in ranges:
-            for _ in read_chunks([item], min(item.size_bytes, CHUNK_BYTES)):
-                pass
+            scan_range(item, scan_timestamps=False)
     except UnreadableRange as error:
         return str(error)
     return None

@@ -156,6 +156,7 @@ class WalWriter:
         if self._source is None:  # The broker may have abandoned this call and repeated it.
             self._source = source
             self._table = StateTable(rows=tail.state, unlogged=frozenset(tail.state))
+            self._uploader.time_bounds = tail.time_bounds
             self._opened.set()
             self.log_again(self._repeat_after_open)
         return ends

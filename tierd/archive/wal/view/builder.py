@@ -9,7 +9,7 @@ from pathlib import Path
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
-from tierd.archive.wal.outline import outline_wal
+from tierd.archive.wal.outline import outline_later_records, outline_wal
 from tierd.archive.wal.plan import WalPlan, retry_if_changed
 from tierd.archive.wal.view.documents import WalDocuments, build_documents, find_logged_ms
 from tierd.archive.wal.view.partition_objects import build_head_object, list_segment_objects
@@ -47,8 +47,11 @@ def open_converted_view(
             directory = scratch.enter_context(open_scratch_directory(parent or choose_scratch_parent()))
             if not scope.has_records:
                 return outline_wal(bucket, plan, directory)
+            later = {} if scope.until_ms is None else outline_later_records(plan, scope.until_ms, directory, disk)
+            rest = replace(plan, partitions={p: item for p, item in plan.partitions.items() if p not in later})
             with nullcontext(lambda _: None) if parent is None else _sync_in_background(bucket, disk) as sync:
-                return convert_wal(bucket, plan, directory, disk, on_segment=sync, on_progress=on_progress)
+                converted = convert_wal(bucket, rest, directory, disk, on_segment=sync, on_progress=on_progress)
+            return replace(converted, plan=plan, partitions={**converted.partitions, **later})
 
         view, _ = retry_if_changed(lambda: build_view(bucket, scope, convert))
         yield view

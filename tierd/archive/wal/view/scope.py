@@ -20,6 +20,8 @@ class ViewScope:
     has_records: bool = True
     """If False, the added segments can be listed, but not read (`outline.py`)."""
     has_groups: bool = False
+    until_ms: int | None = None
+    """If set, the added segments of a partition whose records are all this late or later cannot be read either."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,7 +57,7 @@ def test_records_are_uploaded_before_they_expire(tmp_path, url, capsys, lag):
 
 @pytest.mark.parametrize("transaction", [None, "committed", "open"])
 def test_records_are_uploaded_before_their_topic_is_deleted(tmp_path, url, capsys, transaction):
-    with running(tmp_path / "data", url) as daemon:
+    with running(tmp_path / "data", url, "--set=remote.head.interval.ms=1h") as daemon:
         traffic.produce_confluent(daemon.address, "t", SENT)
         if transaction is not None:
             producer = Producer({"bootstrap.servers": daemon.address, "transactional.id": "app"})
@@ -69,7 +69,8 @@ def test_records_are_uploaded_before_their_topic_is_deleted(tmp_path, url, capsy
                 producer.commit_transaction(60)
         daemon_ops.delete(daemon, "t")
         assert "t" not in daemon_ops.topics(daemon)
-        daemon_ops.copy(daemon)
+        daemon_ops.until("the bucket shows the deletion", lambda: tierd(capsys, "cat", "t", "--remote", url).code == 2)
+        daemon_ops.until("the head is written", lambda: any(tmp_path.glob("bucket/tierd/partitions/t-*/0.json")))
         assert count_recoverable(capsys, url) == len(SENT) + (transaction == "committed")
         assert daemon.status()["problems"] == []
 

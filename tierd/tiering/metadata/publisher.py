@@ -300,6 +300,9 @@ class MetadataPublisher:
                 return False
         context.failures.succeeded(Operation.TOPIC_FILE, topic_id)
         if topic.deleted_ms is not None:
+            # Readers find a deleted topic's segments only through its heads.
+            heads = [part for part in context.catalog.dirty_heads() if part.topic_id == topic_id]
+            await self.write_each(heads, only_dirty=True)
             self._on_tombstone(topic_id)
         return True
 

@@ -62,16 +62,27 @@ def _check_listener(settings: Settings, name: str, listener: Endpoint, protectio
     if listener.authenticates:
         is_unenforced = is_undecided and protection.source_has_acls
         return _require_authorizer("the source of the records has ACLs") if is_unenforced else None
-    if listener.allow_anonymous or not (protection.source_needs_login or protection.source_has_acls):
+    cause = _find_need_for_login(settings, protection)
+    if listener.allow_anonymous or cause is None:
         return None
     table = settings.find_listener_table(name)
-    cause = "needs a login" if protection.source_needs_login else "has ACLs"
     remove = "remove the listener, " if mode_of(settings).has_source else ""
     why = (
-        f"the source of the records {cause}, but every user who can connect here could read them: {remove}"
+        f"{cause}, but every user who can connect here could read them: {remove}"
         f"set {table}.security.protocol, or set {table}.allow.anonymous=true to allow this"
     )
     return Refusal(SettingProblem(f"{table}.address", quote_value(listener.address), why), "this listener is closed")
+
+
+def _find_need_for_login(settings: Settings, protection: Protection) -> str | None:
+    """Own mode's clients give it their records in plain text, so its keys say nothing about who may connect."""
+    if protection.source_needs_login:
+        return "the source of the records needs a login"
+    if protection.source_has_acls:
+        return "the source of the records has ACLs"
+    if settings.remote.encryption.key_files and not mode_of(settings).accepts_writes:
+        return "the archived records are encrypted"
+    return None
 
 
 def _require_authorizer(cause: str) -> Refusal:

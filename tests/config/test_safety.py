@@ -64,6 +64,13 @@ def test_refusal(sets, protection, path):
     assert [refusal.problem.path for refusal in refused.values()] == ([path] if path else [])
 
 
+@pytest.mark.parametrize("mode", ["own", "archive", "mirror", "watch"])
+def test_decrypted_records_are_not_served_anonymously(mode):
+    keys = "listener.address=127.0.0.1:9092 remote.encryption.key.files=/k1.pem"
+    assert list(find_refused_listeners(load_with(keys, mode), Protection())) == ([] if mode == "own" else ["PLAINTEXT"])
+    assert not load_with(f"{keys} {OPEN}", mode).refusals
+
+
 def test_http_has_its_own_permission():
     refused = load_with(f"http.address=0.0.0.0:1 {OPEN}")
     assert (refused.http.address, [refusal.effect for refusal in refused.refusals]) == (None, ["HTTP is off"])

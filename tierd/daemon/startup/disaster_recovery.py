@@ -138,13 +138,13 @@ def require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> No
             raise WrongStartOptions(
                 f"{directory.path} holds partitions: --recover needs an empty data directory and is for the loss of "
                 "all data directories (if one disk of several is lost, add --lost DIR). To start without it",
-                remove=["--recover"],
+                remove=["--recover", "--take-over"],
             )
     if topics := registry.topics():
         raise WrongStartOptions(
             f"the state directory (--state) has topics, such as {topics[0].name}: --recover needs an empty one. To "
             "keep that state and continue its partitions from the bucket",
-            remove=["--recover"],
+            remove=["--recover", "--take-over"],
         )
 
 

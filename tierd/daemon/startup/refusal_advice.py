@@ -5,6 +5,7 @@ command here, and add their options and their reasons. The bucket is only read. 
 local checks alone. Blocking.
 """
 
+import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -47,7 +48,8 @@ class _Advice:
         add = [word for word in further.add if word not in first.add]
         remove = [name for name in further.remove if name not in first.remove]
         if add or remove:
-            reason = f"{first.reason}, also note that {further.reason}"
+            change = f"add {shlex.join(first.add)}" if first.add else "change the command"
+            reason = f"{first.reason}, {change}. Then {further.reason}"
             self.refusal = WrongStartOptions(reason, [*first.add, *add], [*first.remove, *remove])
 
     def _has_flag(self, name: str, *, was_given: bool) -> bool:

@@ -57,8 +57,11 @@ def choose_time(
         raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the selected topics")
     found = find_time(plan, reports, settings, request, search_snapshots)
     if found is None:
-        cause = f"{plan.url} has no recovery point for the selected topics; only mirror and watch mode publish them"
-        raise NoCut([(cause, "")])
+        cause = f"{plan.url} has no recovery point for the selected topics"
+        if reports:
+            remedy = "If the cluster is still running, run `tierd copy --wait --roll` on each node"
+            raise NoCut([(f"{cause}: none of them has been uploaded completely", remedy)])
+        raise NoCut([(f"{cause}; only mirror and watch mode publish them", "")])
     if refusals := list(_list_refusals(found, plan, reports, request)):
         raise NoCut(refusals)
     is_set_by_partition = found.has_live_topics and found.time_ms == found.oldest.time_ms

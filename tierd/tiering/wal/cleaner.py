@@ -24,12 +24,13 @@ elsewhere, after which the objects are released as usual. It never deletes an ob
 import logging
 from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from tierd.archive.catalog.refused_deletes import REFUSED_RETRY_MS, BatchRefusal
 from tierd.base.clock import format_utc
-from tierd.base.errors import TierdError
+from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.text import counted
 from tierd.remote.object_keys import WAL_START, WalPosition
@@ -80,7 +81,7 @@ class WalCleaner:
         """The monotonic time since which each tick has found old objects held."""
         self._context.failures.add_source(self._iter_failures)
         if releaser.writer is not None:
-            releaser.writer.on_written = self._objects.record_write
+            releaser.writer.on_written = self._record_write
             releaser.writer.keeps_row = lambda row: needs_row(row, releaser.coverage.find(row.part))
 
     async def tick(self) -> None:
@@ -95,8 +96,12 @@ class WalCleaner:
         self._advance_grace_periods(now_ms)
         await self.delete(self._list_deletable(now_ms))
         await self._move_overdue_records()
-        if self.releaser.writer is not None:
-            begin_wal_purge(context.catalog, context.bucket.url, context.claim.epoch, context.now_ms())
+
+    def _record_write(self, position: WalPosition, size_bytes: int) -> None:
+        context = self._context
+        self._objects.record_write(position, size_bytes)
+        with suppress(DiskFull):  # the next object repeats it
+            begin_wal_purge(context.catalog, context.bucket.url, position.epoch, context.now_ms())
 
     def on_sweep(self) -> WalPosition:
         """Return the position before which a sweep may delete objects too, and list them again. Thread-safe."""

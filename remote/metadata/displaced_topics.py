@@ -57,5 +57,14 @@ def is_displaced_from(origin: str, topic: str, topic_id: Uuid) -> bool:
     return _MARKER in topic and topic == displaced_name(origin, topic_id)
 
 
+def find_origin(topic: str, topic_id: Uuid) -> str | None:
+    """Return the name under which a displaced topic's records were written, or those of an earlier topic, `NAME.ID`.
+
+    The name of a displaced topic has only the start of a very long one.
+    """
+    suffixes = (_suffix(topic_id), f".{topic_id}")
+    return next((topic.removesuffix(suffix) for suffix in suffixes if topic.endswith(suffix)), None)
+
+
 def _suffix(topic_id: Uuid) -> str:
     return _MARKER + topic_id.raw.hex()[:_HEX_CHARS]

@@ -52,6 +52,7 @@ from tierd.broker.wal.cutter import WalCutter
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, writes_wal
 from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
+from tierd.remote.metadata.displaced_topics import find_origin
 
 
 class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):
@@ -205,7 +206,12 @@ class BrokerComponents:
             super_users=access.super_users,
             allow_without_acl=access.allow_without_acl,
             on_denied=self._on_denied,
+            find_origin=self._find_origin,
         )
+
+    def _find_origin(self, name: str) -> str | None:
+        topic = self.partitions.topic(name)
+        return None if topic is None else find_origin(name, topic.id)
 
     def _on_denied(self, denied: Denial) -> None:
         self.counters.denied += 1

@@ -5,6 +5,8 @@ from typing import Any
 
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
+from tierd.base.ids import Uuid
+from tierd.base.session import Principal, Session
 from tierd.broker.common.acl_operations import Operation
 from tierd.broker.security.acl_binding import (
     CLUSTER_NAME,
@@ -15,6 +17,7 @@ from tierd.broker.security.acl_binding import (
     ResourceType,
 )
 from tierd.config.authorization import AccessSettings
+from tierd.remote.metadata.displaced_topics import displaced_name
 from tierd.wire.errors import ErrorCode
 
 DENIED = AclBinding(
@@ -68,6 +71,22 @@ def test_fake_replica_id_cannot_evict_fetch_sessions(tmp_path: Path) -> None:
         taken = fetched(two, replica=7)
         assert (code(taken), taken.session_id) == (0, 0)
         assert code(fetched(one, session, 1)) == 0
+
+
+def test_moved_records_keep_the_acls_of_their_topic(tmp_path: Path) -> None:
+    first, second = Uuid(b"1" * 16), Uuid(b"2" * 16)
+    moved = {displaced_name("t", first): first, f"t.{second}": second}
+    with with_authorizer(tmp_path) as broker:
+        authorizer = broker.broker.components.authorizer
+        broker.run(authorizer.add([DENIED]))
+        rights = authorizer.permissions(Session(Principal("User", "ANONYMOUS")))
+        for name, topic_id in moved.items():
+            assert rights.may_read(name)
+            broker.run(broker.broker.topics.create(name, 1, {}, topic_id))
+            assert not rights.may_read(name)
+        lookalike = f"t.{first}"
+        broker.run(broker.broker.topics.create(lookalike, 1, {}))
+        assert rights.may_read(lookalike)
 
 
 def test_fetch_fast_path_rechecks_permissions_and_topic(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.security.acl_binding import AclBinding, AclFilter
 from tierd.broker.security.acl_index import AclIndex
-from tierd.broker.security.permissions import ClientPermissions, RequestAuth
+from tierd.broker.security.permissions import ClientPermissions, OriginLookup, RequestAuth
 from tierd.wire.header import RequestHeader
 
 MAX_ACLS: Final = 100_000
@@ -36,12 +36,14 @@ class Authorizer:
         super_users: Collection[Principal],
         allow_without_acl: bool,
         on_denied: Callable[[Denial], None] = lambda denied: None,
+        find_origin: OriginLookup = lambda topic: None,
     ) -> None:
         """*allow_without_acl* is allow.everyone.if.no.acl.found. *on_denied* is called for every reported denial."""
         self._registry = registry
         self._super_users = frozenset(super_users)
         self._allow_without_acl = allow_without_acl
         self._on_denied = on_denied
+        self._find_origin = find_origin
         self._changing = asyncio.Lock()
         self._tasks = BackgroundTasks()
         self.acls: frozenset[AclBinding] = frozenset(map(AclBinding.from_row, registry.acls()))
@@ -61,7 +63,8 @@ class Authorizer:
             self._clear_cache()
         permissions = self._by_session.get(session)
         if permissions is None:
-            permissions = ClientPermissions(self._index, session, is_super_user=session.principal in self._super_users)
+            is_super_user = session.principal in self._super_users
+            permissions = ClientPermissions(self._index, session, self._find_origin, is_super_user=is_super_user)
             self._by_session[session] = permissions
         self._by_session_id[id(session)] = session, permissions
         return permissions

@@ -1,6 +1,8 @@
 """Authorization decisions for one client (cached) and for one request (with reporting of denials)."""
 
+import re
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Final
 
 from tierd.base.session import Session
@@ -15,6 +17,8 @@ _MAX_DECISIONS: Final = 10_000
 """Maximum number of decisions cached per client."""
 _MAX_NAME_LENGTH: Final = 249
 """Longer resource names are not cached. No topic has one, but a client can still send it."""
+_MAY_HAVE_ORIGIN: Final = re.compile(r"\.(displaced-\w{8}|[\w-]{22})\Z")
+"""Nor are these, because a topic that appears under such a name can change the decision."""
 _SUPER_USER: Final = Decision(True, None)
 
 CLUSTER_DENIED: Final = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
@@ -23,11 +27,21 @@ GROUP_DENIED: Final = ErrorCode.GROUP_AUTHORIZATION_FAILED
 TXN_DENIED: Final = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
 
 
+OriginLookup = Callable[[str], str | None]
+"""Returns the name under which a topic's records were written, if tierd has given them another one."""
+
+
 class ClientPermissions:
     """A cache of one client's authorization decisions. Do not keep it beyond a request: it is replaced when ACLs
-    change."""
+    change.
 
-    def __init__(self, acls: AclIndex, session: Session, *, is_super_user: bool) -> None:
+    Records that tierd has moved to another name must not escape their ACLs, so those need a permission for both names.
+    """
+
+    def __init__(
+        self, acls: AclIndex, session: Session, find_origin: OriginLookup = lambda topic: None, *, is_super_user: bool
+    ) -> None:
+        self._find_origin = find_origin
         self._acls = acls
         self._principal = str(session.principal)
         self._host = session.host
@@ -45,8 +59,11 @@ class ClientPermissions:
         if decision is None:
             if len(self._decisions) >= _MAX_DECISIONS:
                 self._decisions.clear()
-            decision = self._acls.decide(AccessRequest(self._principal, self._host, operation, kind, name))
-            if len(name) <= _MAX_NAME_LENGTH:
+            request = AccessRequest(self._principal, self._host, operation, kind, name)
+            decision = self._acls.decide(request)
+            if decision.allowed and kind is ResourceType.TOPIC and (origin := self._find_origin(name)) is not None:
+                decision = self._acls.decide(replace(request, name=origin))
+            if _is_cacheable(name):
                 self._decisions[key] = decision
         return decision
 
@@ -73,9 +90,13 @@ class ClientPermissions:
         if len(cache) >= _MAX_DECISIONS:
             cache.clear()
         allowed = self.may(operation, ResourceType.TOPIC, topic)
-        if len(topic) <= _MAX_NAME_LENGTH:
+        if _is_cacheable(topic):
             cache[topic] = allowed
         return allowed
+
+
+def _is_cacheable(name: str) -> bool:
+    return len(name) <= _MAX_NAME_LENGTH and _MAY_HAVE_ORIGIN.search(name) is None
 
 
 class RequestAuth:

@@ -1,17 +1,30 @@
-"""`serve --recover` without a cut lets no group skip input whose output is missing or aborted."""
+"""`serve --recover` without a cut lets no group skip input whose output is missing or aborted, and keeps the ACLs."""
 
 import time
 
 import pytest
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import (
+    AclBindingFilter,
+    AclOperation,
+    AclPermissionType,
+    AdminClient,
+    NewTopic,
+    ResourcePatternType,
+    ResourceType,
+)
 
 from e2e.test_restore import position
-from kit.builders.kafka_access import put_access
+from kit.builders.kafka_access import ACLS, put_access
 from kit.builders.watch_archive import GROUP, WatchArchive
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
+
+OPEN = "--set=listener.allow.anonymous=true", "--set=authorizer.enable=true", "--set=super.users=User:ANONYMOUS"
+ANY_ACL = AclBindingFilter(
+    ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY
+)
 
 
 def test_group_repeats_the_input_of_an_aborted_transaction(tmp_path, capsys):
@@ -26,9 +39,12 @@ def test_group_repeats_the_input_of_an_aborted_transaction(tmp_path, capsys):
     put_access(archive)
     for done in (1, 2, 3):
         archive.commit(now_ms + done, ends={"payments": 3, "sums": done}, payments=done)
-    with running(tmp_path / "data", archive.url, "--recover", "--take-over") as daemon:
+    with running(tmp_path / "data", archive.url, "--recover", "--take-over", *OPEN) as daemon:
         assert position(daemon.address, GROUP, "payments") == {"payments": 1}
         admin = AdminClient({"bootstrap.servers": daemon.address})
         admin.create_topics([NewTopic("replicated", 1, 3)])["replicated"].result(60)
+        assert {(acl.name, acl.principal) for acl in admin.describe_acls(ANY_ACL).result(60)} == {
+            (name, principal) for _, _, name, principal, *_ in ACLS
+        }
         status = tierd(capsys, "status", "--data", tmp_path / "data", "--json").out
-    assert all(text in status for text in ("aborted in sums-0", "results are not exact", "not applied: 3 ACLs"))
+    assert all(text in status for text in ("aborted in sums-0", "results are not exact", "imported 3 ACLs"))

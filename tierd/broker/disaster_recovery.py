@@ -41,15 +41,15 @@ async def restore_topics(partitions: PartitionManager, rows: Iterable[TopicRow])
         if topic is None:
             topic = await _restore_topic(partitions, _with_valid_config(partitions, row))
         if topic.id == row.id:
-            _mark_restored(topic)
+            mark_restored(topic.partitions.values())
         else:
             fields = {"topic": row.name, "topic_id": str(row.id), "taken": str(topic.id)}
             log.warning("not restoring a topic that a newer one has replaced; it stays in the bucket", extra=fields)
 
 
-def _mark_restored(topic: Topic) -> None:
-    """Mark the topic's empty partitions as restored, including those that an interrupted startup created."""
-    for partition in topic.partitions.values():
+def mark_restored(partitions: Iterable[Partition]) -> None:
+    """Mark the empty ones of *partitions* as restored, including those that an interrupted startup created."""
+    for partition in partitions:
         partition.restored = not partition.log.log_end
 
 

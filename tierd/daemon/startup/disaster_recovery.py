@@ -4,6 +4,7 @@ A marker in the registry lasts until the topics and the groups are restored. A s
 as if it had the flag, and needs the bucket.
 """
 
+import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -15,10 +16,11 @@ from tierd.broker.disaster_recovery import restore_partitions, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.topics.replication import accept_cluster_factors
+from tierd.config.authorization import AccessSettings
 from tierd.daemon import registry_state
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.archived_groups import restore_archived_groups
-from tierd.daemon.startup.kafka_access import read_kafka_access
+from tierd.daemon.startup.kafka_access import import_access, read_kafka_access
 from tierd.daemon.startup.kafka_settings import apply_kafka_settings
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.remote.status.views import ClaimState
@@ -26,7 +28,7 @@ from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.tierer.client import TiererClient
 from tierd.tiering.model.options import OpenReport
 from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tools.restore.access_policy import summarize_access
+from tierd.tools.restore.access_policy import ArchivedAccess
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +60,17 @@ class DisasterRecovery:
         ]
         await restore_topics(partitions, rows)
 
+    async def configure_access(
+        self, partitions: PartitionManager, tierer: TiererClient, access: AccessSettings
+    ) -> None:
+        """Import Kafka's ACLs and quotas from a bucket of watch mode. Raise TierdError or OSError."""
+        backups = MetadataBackupClient(tierer)
+        if self.is_mirror or await backups.newest_groups() is not None:
+            return
+        if (archived := await read_kafka_access(backups)) != ArchivedAccess():
+            notes = await asyncio.to_thread(import_access, partitions.registry, archived, access)
+            report_notes(partitions.repair_log, notes, partitions.clock.now_ms())
+
     async def restore_groups(self, broker: Broker, tierer: TiererClient) -> None:
         """Restore the consumer group offsets. Raise TierdError or OSError."""
         if self.is_mirror:
@@ -65,22 +78,14 @@ class DisasterRecovery:
         backups = MetadataBackupClient(tierer)
         own = await backups.newest_groups()
         await restore_archived_groups(broker, tierer, own)
-        if own is None:
-            await _take_over_from_kafka(broker, backups)
+        if own is None:  # without a backup, another recovery would mistake tierd's records for Kafka's missing ones
+            for export in broker.components.exports:
+                await export.step()  # a failure is retried while tierd serves
 
     def complete(self, partitions: PartitionManager) -> None:
         """Call this before any marker is appended, after which the groups must not be restored again."""
         self.registry.put(_MARKER, _DONE)
         log.info("recovered from the bucket", extra={"partitions": len(partitions)})
-
-
-async def _take_over_from_kafka(broker: Broker, backups: MetadataBackupClient) -> None:
-    """Back up the groups at once, because another recovery would mistake tierd's records for Kafka's missing ones."""
-    partitions = broker.partitions
-    notes = summarize_access(await read_kafka_access(backups), "create them with kafka-acls.sh and kafka-configs.sh")
-    report_notes(partitions.repair_log, notes, partitions.clock.now_ms())
-    for export in broker.components.exports:
-        await export.step()  # a failure is retried while tierd serves
 
 
 async def create_missing_topics(partitions: PartitionManager, repairs: Iterable[Repair], tierer: TiererClient) -> None:

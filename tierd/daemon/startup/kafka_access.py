@@ -1,4 +1,4 @@
-"""Imports the ACLs and quotas that were archived from Kafka into the registry of a promoted mirror."""
+"""Imports the ACLs and quotas that were archived from Kafka into the registry of the daemon that replaces it."""
 
 from collections.abc import Iterator
 

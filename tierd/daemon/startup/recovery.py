@@ -42,6 +42,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
+from tierd.broker.disaster_recovery import mark_restored
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.transactions.producer_ids import fence_earlier_ids
 from tierd.config.model import Settings
@@ -274,11 +275,14 @@ class Recovery:
             return
         if self.lost_host is not None:
             await self.lost_host.create_topics(self.partitions, self._report, self.tierer)
+            await self.lost_host.configure_access(self.partitions, self.tierer, self.settings.access)
         await create_missing_topics(self.partitions, repairs, self.tierer)
         self._lost_directories.add_missing(self.journal.missing)
         if self.promotion is not None:
             await self.promotion.configure_topics(self.partitions, self.tierer)
             await self.promotion.configure_access(self.partitions, self.tierer, self.settings.access)
+        if self.is_cut:  # it has removed the local logs
+            mark_restored(self.partitions)
         await check_store(self.partitions, self.tierer)
 
     # --- logs ---------------------------------------------------------------------------------------------------------

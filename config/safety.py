@@ -54,18 +54,18 @@ def find_refused_listeners(settings: Settings, protection: Protection) -> dict[s
 
 
 def _check_listener(settings: Settings, name: str, listener: Endpoint, protection: Protection) -> Refusal | None:
-    is_undecided = settings.access.authorizer is None
-    if is_undecided and settings.access.super_users:
-        return _require_authorizer("super.users is set")
-    if is_undecided and protection.has_stored_acls:
-        return _require_authorizer("the state directory has ACLs")
-    if listener.authenticates:
-        is_unenforced = is_undecided and protection.source_has_acls
-        return _require_authorizer("the source of the records has ACLs") if is_unenforced else None
-    cause = _find_need_for_login(settings, protection)
-    if listener.allow_anonymous or cause is None:
-        return None
+    cause = None if listener.authenticates or listener.allow_anonymous else _find_need_for_login(settings, protection)
     table = settings.find_listener_table(name)
+    if settings.access.authorizer is None:
+        also = "" if cause is None else f", and set {table}.security.protocol or {table}.allow.anonymous"
+        if settings.access.super_users:
+            return _require_authorizer("super.users is set", also)
+        if protection.has_stored_acls:
+            return _require_authorizer("the state directory has ACLs", also)
+        if protection.source_has_acls and listener.authenticates:
+            return _require_authorizer("the source of the records has ACLs", also)
+    if cause is None:
+        return None
     remove = "remove the listener, " if mode_of(settings).has_source else ""
     why = (
         f"{cause}, but every user who can connect here could read them: {remove}"
@@ -85,9 +85,9 @@ def _find_need_for_login(settings: Settings, protection: Protection) -> str | No
     return None
 
 
-def _require_authorizer(cause: str) -> Refusal:
+def _require_authorizer(cause: str, also: str) -> Refusal:
     why = f"required because {cause}: set it to true to enforce ACLs, or to false to let every client do everything"
-    return Refusal(SettingProblem("authorizer.enable", None, why), "the listeners that need it are closed")
+    return Refusal(SettingProblem("authorizer.enable", None, why + also), "the listeners that need it are closed")
 
 
 def _check_keys(settings: Settings) -> Iterator[Refusal]:

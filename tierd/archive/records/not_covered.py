@@ -181,7 +181,9 @@ def _describe_namesake(
     if contents.is_refetched(other):
         message = _describe_refetch(topic, other, numbers)
     elif is_displaced(other.original_name, other.topic_id):
-        message = f"Kafka has truncated archived records of topic {topic.name}; read them as {other.name}"
+        message = (
+            f"a truncation in Kafka or a promotion displaced records of topic {topic.name}; read them as {other.name}"
+        )
     return NotCovered(kind=NotCoveredKind.EARLIER_TOPIC, topic=other.name, partitions=tuple(numbers), message=message)
 
 

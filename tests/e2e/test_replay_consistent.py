@@ -2,6 +2,7 @@
 
 import json
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -9,6 +10,7 @@ from kit.builders.watch_archive import GROUP, START_MS, WatchArchive
 from kit.harnesses.cli import tierd
 from kit.harnesses.replay import Target
 from kit.servers import daemon
+from tierd.remote.metadata.node_reports import put_node, read_node
 
 pytestmark = pytest.mark.e2e
 
@@ -91,7 +93,8 @@ def test_target_that_is_past_the_cut_is_not_consistent(capsys, tmp_path, target)
     cluster.advance()
     cluster.advance()
     assert cluster.replay("--no-consistent").code == 0
-    result = cluster.replay("--consistent", "--until", str(START_MS + 15_000))
+    result = cluster.replay("--consistent", "--no-groups", "--until", str(START_MS + 15_000))
+    assert result.code == 1
     assert "an earlier run has replayed records after the cut in past-audit-0, past-out-0" in result.out
     assert "or in none" not in result.out
     assert (cluster.limits(), cluster.times(0)) == ([], [10_001, 10_002, 20_002])
@@ -129,6 +132,16 @@ def test_target_that_has_lost_its_last_checkpoint_is_not_consistent(capsys, tmp_
     for words in (["--dry-run"], [], []):  # the last run finds only what the checkpoints say
         assert cluster.limits(*words) == ["a run has continued lost-audit after records without a checkpoint"]
     assert cluster.times(1) == [10_001, 20_001, 20_001]
+    assert cluster.replay("--no-groups").code == 1
+
+
+def test_cut_without_the_guarantee_fails_the_replay(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "doubt")
+    cluster.advance()
+    store, keys = cluster.archive.store, cluster.archive.keys
+    put_node(store, keys, replace(read_node(store, keys, 1), written_ms=START_MS + 20_000, new_topics=("credits",)))
+    result = cluster.replay("--no-groups")
+    assert (result.code, "nothing is archived of credits" in result.out, cluster.times(0)) == (1, True, [10_002])
 
 
 def test_records_that_follow_a_complete_replay_are_no_limit(capsys, tmp_path, target):

@@ -259,11 +259,12 @@ class ReplayCut:
 
         *incomplete* names the topics that failed or lack records, and *with_gaps* partitions with accepted gaps.
         """
+        repeated = self.with_unknown_records - self._resumed
         reasons = (
             ("the replay of {} is incomplete", incomplete),
             ("an earlier run has replayed records after the cut in {}", self._past),
             ("an interrupted run with --at-least-once may have sent other records of {}", self._resumed),
-            ("a run has continued {} after records without a checkpoint", self.with_unknown_records - self._resumed),
+            ("a run has continued {} after records without a checkpoint", repeated),
             ("the target also has what a replay with filters has selected of {}", self.appended),
             ("--standby stopped early in {}; make the last run without it", self._held_back),
         )
@@ -273,6 +274,7 @@ class ReplayCut:
             self._request,
             with_losses=with_gaps,
             other_limits=limits,
+            has_other_records=bool(self._past or repeated),
             participle="replayed",
             has_groups=has_groups,
             can_skip_missing=True,

@@ -51,6 +51,8 @@ def predict_losses(result: RestoreResult) -> Iterator[str]:
         yield f"offsets are missing in {list_names(names)}"
     if result.is_incomplete:
         yield "objects of the archive are missing or unreadable"
+    if result.is_cut_in_doubt:
+        yield "the cut is not guaranteed"
     if result.inexact_groups:
         yield f"these groups are not exact: {list_names(list(map(printable, result.inexact_groups)))}"
 

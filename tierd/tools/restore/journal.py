@@ -204,6 +204,16 @@ class ConsistentTime:
         """Whether the cut fell back before records that the bucket should have, and so leaves out later ones too."""
         return any(item.is_avoided for item in self.absent)
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether a transaction may be split, or an effect kept without its cause, although no offsets are missing.
+
+        Record timestamps are no doubt if the operator has chosen the time, because `--until` is defined by them.
+        """
+        unreliable = self.unreliable if self.partition or self.moved_for else ()
+        doubts = (self.unarchived_topics, self.skewed_clocks, self.long_transactions, unreliable)
+        return any(doubts) or self.is_estimate or not self.is_ordered
+
     def list_inexact(self) -> list[str]:
         return sorted({item.group for item in self.inexact_groups})
 

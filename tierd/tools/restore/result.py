@@ -42,9 +42,13 @@ class RestoreResult:
         """That of a dry run is the one that the restore would have."""
         if self.predicted_error is not None:
             return exit_code_for(self.predicted_error)
-        if self.job.consistent is not None and self.job.consistent.has_avoided_loss:
+        if self.is_cut_in_doubt or (self.job.consistent is not None and self.job.consistent.has_avoided_loss):
             return Exit.FAILED
         return Exit.FAILED if self.is_incomplete or self.inexact_groups or self.predicted_failures else Exit.DONE
+
+    @property
+    def is_cut_in_doubt(self) -> bool:
+        return self.job.consistent is not None and self.job.consistent.is_in_doubt
 
     @property
     def inexact_groups(self) -> list[str]:

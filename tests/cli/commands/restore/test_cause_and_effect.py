@@ -50,7 +50,8 @@ class Shop:
         words = ["--remote", self.archive.url, "--to", self.to, *(["--until", str(time_ms)] if is_requested else [])]
         result = tierd(capsys, "restore", "--dry-run", "--json", *words)
         document = json.loads(result.out)
-        assert (result.code, len(document["consistent"]["inexact_groups"])) == (1, 1), "there is no commit history"
+        cut = document["consistent"]
+        assert result.code == (1 if cut["inexact_groups"] or not (cut["guaranteed"] or is_requested) else 0)
         return document
 
     def check(self, document):

@@ -48,9 +48,16 @@ class Restore:
     def json(self, *arguments: str) -> dict[str, Any]:
         result = self("--json", *arguments)
         document = json.loads(result.out)
-        is_inexact = bool(document.get("consistent") and document["consistent"]["inexact_groups"])
+        cut = document.get("consistent")
+        is_inexact = cut and (
+            cut["inexact_groups"] or cut["unarchived_topics"] or (cut["unreliable"] and cut["partition"])
+        )
         assert result.code == (1 if is_inexact else 0), result
         return document
+
+    def add_end_offsets(self) -> None:
+        """Without them, only record timestamps place the cut, which fails the restore."""
+        self.archive.commit(START_MS - DAY_MS, ends=dict.fromkeys(self.archive.logs, 0))
 
     def interrupt(self, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> None:
         """Run a restore that fails at its last step."""
@@ -157,8 +164,11 @@ def test_selected_topic_that_no_node_has_archived_voids_the_guarantee(restore, p
     archive.put_settings(credits)
     selection = ReportedSelection(include=("*",), exclude=(), compacted=False)
     put_node(archive.store, archive.keys, replace(read_node(archive.store, archive.keys, 1), selection=selection))
-    limits = restore.json("--dry-run", *words)["consistent"]["limits"]
-    assert ("nothing is archived of credits, which is selected for archiving" not in limits) == is_guaranteed
+    restore.add_end_offsets()
+    for flags in (["--dry-run"], []):
+        result = restore("--json", *flags, *words)
+        limits = [] if is_guaranteed else ["nothing is archived of credits, which is selected for archiving"]
+        assert (result.code, json.loads(result.out)["consistent"]["limits"]) == (0 if is_guaranteed else 1, limits)
 
 
 @pytest.mark.parametrize(("written_ms", "expected"), [(START_MS + 11, ["credits"]), (START_MS - MINUTE_MS, [])])
@@ -168,7 +178,16 @@ def test_new_topic_that_only_a_report_names_voids_the_guarantee(restore, written
     assert restore.json("--dry-run")["consistent"]["unarchived_topics"] == expected
 
 
+def test_end_that_only_record_timestamps_place_fails_unless_it_was_requested(restore: Restore) -> None:
+    result = restore("--dry-run")
+    assert (result.code, "would not succeed: the cut is not guaranteed" in result.out) == (1, True)
+    assert restore.json("--dry-run", "--until", str(START_MS + 5))["consistent"]["unreliable"]
+    result = restore()
+    assert (result.code, "the exit code is 1 because the cut is not guaranteed" in result.out) == (1, True)
+
+
 def test_partition_without_a_recovery_point_is_refused(restore: Restore) -> None:
+    restore.add_end_offsets()
     restore.archive.put(restore.archive.keys.node(1), b"{")
     result = restore()
     assert (result.code, restore.to.exists()) == (4, False)
@@ -325,6 +344,7 @@ def test_topic_that_was_deleted_after_the_cut_is_within_the_guarantee(restore: R
 
 
 def test_topic_whose_name_was_reused_counts_as_deleted(restore: Restore) -> None:
+    restore.add_end_offsets()
     archive = restore.archive
     old_name = f"payments.{archive.logs['payments'].topic_id}"
     archive.add_topic("payments").data(START_MS + MINUTE_MS)
@@ -345,6 +365,7 @@ def test_topic_that_was_created_after_the_cut_needs_no_recovery_point(
     restore: Restore, created_ms: int, has_kafka_id: bool, has_history: bool, code: int
 ) -> None:
     """Without Kafka's topic id, or with history, the creation time may be only when tierd first saw the topic."""
+    restore.add_end_offsets()
     log = restore.archive.add_topic("new", created_ms=START_MS + created_ms)
     if has_history:
         log.data(START_MS)
@@ -377,6 +398,7 @@ def test_compacted_topic_keeps_its_policy_and_history(
 
 
 def test_deleted_topic_is_marked_and_can_be_excluded(restore: Restore) -> None:
+    restore.add_end_offsets()
     archive = restore.archive
     archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=1), archive.settings_of("idle", {}))
     assert "topic payments: DELETED in Kafka" in restore("--dry-run", "--no-live-only").out

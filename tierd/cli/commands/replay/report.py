@@ -86,10 +86,10 @@ class Report:
 
     @property
     def _is_complete(self) -> bool:
-        if self.cut is not None and self.cut.cut.has_loss_outside_logs:
-            return False
-        if self.cut is not None and self.cut.cut.has_avoided_loss:
-            return False
+        if self.cut is not None:
+            cut = self.cut.cut
+            if cut.has_loss_outside_logs or cut.has_avoided_loss or cut.is_in_doubt or self.cut.has_other_records:
+                return False
         if self._has_inexact_group or (self.wal is not None and self.wal.failures):
             return False
         return all(result.is_complete for result in self.results) and not (self.access and self.access.errors)

@@ -128,6 +128,12 @@ def test_archive_without_history_names_the_group_and_the_age(app):
     assert f"WARNING: group {GROUP} is not exact" in app.text
 
 
+def test_group_that_has_read_everything_needs_no_history(app):
+    app.poll()
+    app.report(follows=False)
+    assert (app.recover(), app.ends["source"], app.inexact) == ({GROUP: 2}, 2, {})
+
+
 @pytest.mark.parametrize(("lag_ms", "offset", "restored"), [(MINUTE_MS, 2, 2), (10 * MINUTE_MS, 1, 3)])
 def test_cut_moves_back_only_a_little_for_a_stalled_history(app, lag_ms, offset, restored):
     app.topic.time_ms += MINUTE_MS

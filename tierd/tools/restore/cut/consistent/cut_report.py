@@ -3,6 +3,9 @@
 The cut is `guaranteed` only if there is no *limit*: no reason why a transaction may be split, and none why an effect
 may be kept without its cause. Inexact groups, deleted topics and a fallback to an earlier time are reported too, but
 are not limits. `cut_planner.py` explains the rule.
+
+Every limit fails the command, unless the operator has accepted it: with `tierd gaps accept`, or with an option such as
+`--assume-archived`, `--standby` or `--until`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -19,6 +22,10 @@ from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS
 from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactGroup, InexactReason, RestoreRequest
 
 _MAX_OMITTED = 50
+_DOUBT_ADVICE = (
+    "the exit code is 1 because the cut is not guaranteed, which a repetition does not change; check the results of "
+    "the applications that use these topics"
+)
 _SNAPSHOT_REASONS = {
     InexactReason.NO_HISTORY: "its commits up to the cut are not archived",
     InexactReason.HANGING_TRANSACTION: "a hanging transaction has some of its offsets",
@@ -43,6 +50,8 @@ class CutReport:
     """The partitions in which offsets turned out to be missing after the cut was chosen."""
     other_limits: Sequence[str] = ()
     """The command's own reasons why transactions may be incomplete."""
+    has_other_records: bool = False
+    """Whether one of them is that the target has records beyond the cut or twice, which no option has allowed."""
     participle: str = "restored"
     has_groups: bool = True
     """Whether the command sets group offsets."""
@@ -63,6 +72,8 @@ class CutReport:
         if not limits:
             yield f"each transaction is committed in all of its {self.participle} partitions or in none"
         yield from (f"WARNING: {limit}" for limit in self._order_limits())
+        if cut.is_in_doubt:
+            yield _DOUBT_ADVICE
         if self.has_groups:
             yield from self._describe_groups()
         if cut.deleted_topics:

@@ -9,9 +9,10 @@ so is reported. For each group and partition, the newest commit in the history t
   timestamps placed that end or the cut is not ordered, it must instead precede the snapshot's poll, unless it
   deletes the offset. If an election may since have replaced the records below it, the snapshot's older offset is used.
 
-Where the history cannot decide, the snapshot's offset stays, and the group is named as inexact. `cut_finder.py` has
-chosen that snapshot so that it skips no input. If the bucket has only a later offset, it keeps its commit time, from
-which `clamp_offset` resets the group to the log start offset.
+Where the history cannot decide, the snapshot's offset stays. `cut_finder.py` has chosen that snapshot so that it skips
+no input. The group is named as inexact, unless that offset leaves it no record to repeat. An equal offset in a later
+snapshot proves nothing, because a failed request keeps the previous one. If the bucket has only a later offset, it
+keeps its commit time, from which `clamp_offset` resets the group to the log start offset.
 
 A group is also inexact if its offset may be above a truncation that tierd cannot prove (`offset_clamping.py`).
 """
@@ -161,8 +162,9 @@ class _OffsetChoice:
 
         *complete_ms* is the time through which all partitions of `__consumer_offsets` have a history, if they do.
         """
-        undecided = _Result(self.polled, InexactReason.NO_HISTORY)
         polled = self._polled_before_cut
+        has_read_everything = polled is not None and polled.offset >= self.plan.log_end
+        undecided = _Result(self.polled, None if has_read_everything else InexactReason.NO_HISTORY)
         if versions:
             complete_ms = versions[0].log.complete_ms  # only the partition with this group matters
         if polled is not None and complete_ms is not None and polled.commit_ms > complete_ms:

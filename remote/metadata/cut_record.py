@@ -46,7 +46,7 @@ class CutRecord:
     """Where each log continues."""
     truncated: tuple[TruncatedLog, ...] = ()
     ended_topics: tuple[EndedTopic, ...] = ()
-    """The topics that Kafka has deleted. They stay in the bucket, but are not served."""
+    """The topics that did not exist at the cut. They stay in the bucket, but are not served."""
     groups: str | None = None
     """The group offsets at the cut: a group file in Base64."""
     notes: tuple[str, ...] = ()

@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.recovery_reader import include_wal
 from tierd.archive.inventory.snapshot_counts import SnapshotCounts
@@ -19,15 +18,14 @@ from tierd.remote.metadata.cut_record import CutRecord, EndedTopic, TruncatedLog
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import NodeReport, read_nodes
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.views import ArchivedTopic
 from tierd.storage.view import PartitionView
 from tierd.tiering.metadata.resume_point import describe_unsupported_groups
 from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.cut.consistent.cut_planner import ConsistentCut, CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
-from tierd.tools.restore.cut.consistent.recovery_point import NoCut, choose_time, find_time
+from tierd.tools.restore.cut.consistent.recovery_point import NoCut, choose_time, find_absent_ids
 from tierd.tools.restore.encryption_keys import check_keys
 from tierd.tools.restore.group_offsets import clamp_to_partition
 from tierd.tools.restore.journal import RestoreRequest
@@ -70,11 +68,33 @@ class PlannedCut:
     notes: Sequence[str]
 
 
-class _Topics(NamedTuple):
-    logs: RestorePlan
-    """The topics that own mode continues."""
-    ended: Sequence[ArchivedTopic]
-    known_ids: frozenset[Uuid]
+class _Topics:
+    """The topics of the archive that own mode may continue. *views* are the mirror's logs."""
+
+    def __init__(self, inventory: BucketInventory, views: Sequence[PartitionView]) -> None:
+        self._request = _build_request(inventory)
+        self._contents = contents = scan_archive(inventory, self._request)
+        untiered = {view.id.topic_id for view in views if not view.settings.remote_storage_enable}
+        self.all = [
+            topic
+            for topic in contents.live.values()
+            if topic.topic_id not in untiered and not is_displaced(topic.original_name, topic.topic_id)
+        ]
+        self.known_ids = frozenset({*(topic.topic_id for topic in contents.live.values()), *contents.tombstones})
+        ids = {topic.topic_id for topic in self.all}
+        self._local_names = {view.name.topic for view in views if view.id.topic_id not in ids}
+        """The names of the topics that only the mirror's disk has, which cannot give way to an earlier one."""
+
+    def plan_logs(self, topics: Sequence[ArchivedTopic]) -> RestorePlan:
+        """The newest claim is left out, because the fence of an earlier attempt does not end the recovery points."""
+        selection = TopicSelection(topics, frozenset())
+        return replace(plan_topics(self._contents, self._request, selection), newest_claim=None)
+
+    def plan_continued(self, absent_ids: frozenset[Uuid]) -> RestorePlan:
+        """Plan the topics that existed at the cut, under the names that they had then."""
+        existing = (topic for topic in self.all if topic.topic_id not in absent_ids)
+        free = (topic for topic in existing if topic.original_name not in self._local_names)
+        return self.plan_logs([replace(topic, name=topic.original_name) for topic in free])
 
 
 def check_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> int | None:
@@ -84,29 +104,30 @@ def check_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> int
     """
     bucket = inventory.bucket
     reports = include_wal(bucket, list(read_nodes(bucket.store, bucket.keys)))
-    topics = _select_topics(inventory, reports, views)
-    if not (topics.logs.topics or topics.ended):
+    topics = _Topics(inventory, views)
+    if not topics.all:
         return None
     settings = read_kafka_topic_settings(bucket.store, bucket.keys)
     search = SnapshotCounts(bucket).find_times_before_addition
+    logs, request = topics.plan_logs(topics.all), _build_request(inventory)
     try:
-        choose_time(topics.logs, reports, settings, _build_request(inventory), search)
+        choose_time(logs, reports, settings, request, search)
     except NoCut as error:
         raise _advise_no_cut(error) from error
     try:
-        check_keys(bucket, topics.logs)
+        check_keys(bucket, topics.plan_continued(find_absent_ids(logs, reports, settings, request, search)))
     except KeyMissing as error:
         raise StartRefused(str(error)) from error
-    return max((entry.epoch for partition in topics.logs.partitions for entry in partition.epochs), default=-1)
+    return max((entry.epoch for partition in logs.partitions for entry in partition.epochs), default=-1)
 
 
 def plan_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> PlannedCut:
     """No writer may be active. *views* are the mirror's logs. Raises as `CutPlanner.plan` does."""
     bucket, request = inventory.bucket, _build_request(inventory)
     planner = CutPlanner(bucket, request)
-    topics = _select_topics(inventory, list(read_nodes(bucket.store, bucket.keys)), views)
+    topics = _Topics(inventory, views)
     try:
-        cut = planner.plan(topics.logs)
+        cut = planner.plan_live(topics.plan_logs(topics.all), topics.plan_continued)
     except NoCut as error:
         raise _advise_no_cut(error) from error
     with_losses = [str(partition.name) for partition in cut.plan.partitions if partition.missing]
@@ -118,7 +139,13 @@ def plan_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> Plan
     ]
     if cut.metadata.are_offsets_unreadable:
         notes.append("Kafka's group offsets are in the bucket, but are unreadable")
-    return PlannedCut(cut=cut, tails=list(_list_tails(topics, cut.plan, views)), ended=topics.ended, notes=notes)
+    continued = {planned.topic.topic_id: planned.topic.name for planned in cut.plan.topics}
+    ended = [topic for topic in topics.all if topic.topic_id not in continued]
+    successors = [topic for topic in ended if topic.name in continued.values() and topic.ended_ms is None]
+    if deleted := sorted(topic.name for topic in ended if topic not in successors):
+        notes.append(f"these topics were deleted in Kafka, and stay only in the bucket: {list_some(deleted)}")
+    tails = list(_list_tails(topics, cut.plan, successors, views))
+    return PlannedCut(cut=cut, tails=tails, ended=ended, notes=notes)
 
 
 def _build_request(inventory: BucketInventory) -> RestoreRequest:
@@ -132,52 +159,23 @@ def _advise_no_cut(error: NoCut) -> WrongStartOptions:
     )
 
 
-def _select_topics(
-    inventory: BucketInventory, reports: Sequence[NodeReport], views: Sequence[PartitionView]
-) -> _Topics:
-    """A topic that was deleted after the cut stays, unless a mirror has retired it or another one has its name."""
-    bucket, request = inventory.bucket, _build_request(inventory)
-    contents = scan_archive(inventory, request)
-    untiered = {view.id.topic_id for view in views if not view.settings.remote_storage_enable}
-    candidates = [
-        topic
-        for topic in contents.live.values()
-        if topic.topic_id not in untiered and not is_displaced(topic.original_name, topic.topic_id)
-    ]
-    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
-    search = SnapshotCounts(bucket).find_times_before_addition
+def _list_tails(
+    topics: _Topics, truncated: RestorePlan, successors: Sequence[ArchivedTopic], views: Sequence[PartitionView]
+) -> Iterator[Tail]:
+    """The *successors* have taken the name of a topic after the cut, so all their records follow it.
 
-    def is_retired(topic: ArchivedTopic) -> bool:
-        if topic.ended_ms is None:
-            return False
-        file = read_topic(bucket.store, bucket.keys, topic.original_name, topic.topic_id)
-        return file is not None and file.retired_ms is not None
-
-    # Earlier topics of a name are left out first, or the live one would yield to one that cannot be continued.
-    current = [topic for topic in candidates if topic.name == topic.original_name and not is_retired(topic)]
-    found = find_time(_plan_logs(contents, request, current), reports, settings, request, search)
-    continued_ids = {topic.topic_id for topic in current} - (set() if found is None else found.absent_topic_ids)
-    ended = {topic.topic_id: topic for topic in candidates if topic.topic_id not in continued_ids}
-    logs = _plan_logs(contents, request, [topic for topic in candidates if topic.topic_id not in ended])
-    known_ids = frozenset({*(topic.topic_id for topic in contents.live.values()), *contents.tombstones})
-    return _Topics(logs, list(ended.values()), known_ids)
-
-
-def _plan_logs(contents: ArchiveContents, request: RestoreRequest, topics: Sequence[ArchivedTopic]) -> RestorePlan:
-    """The newest claim is left out, because the fence of an earlier attempt does not end the recovery points."""
-    return replace(plan_topics(contents, request, TopicSelection(topics, frozenset())), newest_claim=None)
-
-
-def _list_tails(topics: _Topics, truncated: RestorePlan, views: Sequence[PartitionView]) -> Iterator[Tail]:
-    """A recovery point waits for the topic files, so a local partition that the bucket does not show began later."""
+    A recovery point waits for the topic files, so a local partition that the bucket does not show began later.
+    """
     local = {
         view.id: view for view in views if view.settings.remote_storage_enable and not is_internal(view.name.topic)
     }
+    ends = {kept.source: kept.log_end for kept in truncated.partitions}
+    logs = topics.plan_logs([*(planned.topic for planned in truncated.topics), *successors])
     tails = []
-    for whole, kept in zip(topics.logs.partitions, truncated.partitions, strict=True):
-        view = local.pop(whole.source, None)
-        tails.append(Tail(topic=whole.name.topic, part=whole.source, start=kept.log_end, archived=whole, local=view))
-    planned_ids = {planned.topic.topic_id for planned in topics.logs.topics}
+    for whole in logs.partitions:
+        start, view = ends.get(whole.source, whole.log_start), local.pop(whole.source, None)
+        tails.append(Tail(topic=whole.name.topic, part=whole.source, start=start, archived=whole, local=view))
+    planned_ids = {planned.topic.topic_id for planned in logs.topics}
     for part, view in local.items():
         if part.topic_id in planned_ids or part.topic_id not in topics.known_ids:
             tails.append(Tail(topic=view.name.topic, part=part, start=view.log_start, archived=None, local=view))
@@ -211,9 +209,6 @@ def build_record(planned: PlannedCut, kept: Mapping[PartitionId, KeptTail], wal_
         offsets = counted(sum(tail.stop - tail.start for tail in planned.tails), "offset")
         names = list_some(sorted({item.displaced_topic for item in kept.values()}))
         notes.append(f"kept {offsets} after the cut in {names}")
-    if planned.ended:
-        names = list_some(sorted(topic.name for topic in planned.ended))
-        notes.append(f"these topics were deleted in Kafka, and stay only in the bucket: {names}")
     offsets_file = cut.metadata.offsets
     return CutRecord(
         time_ms=cut.time.time_ms,

@@ -7,12 +7,14 @@ the later segments deleted.
 import logging
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.archive.inventory.archive_contents import ArchiveContents, PartitionContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.offset_ranges import intersect
+from tierd.remote.metadata.claims import TopicStart
 from tierd.remote.metadata.cut_record import CutRecord, EndedTopic, TruncatedLog
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head, update_head
@@ -29,8 +31,9 @@ log = logging.getLogger(__name__)
 def truncate_logs(uploader: SliceUploader, record: CutRecord) -> None:
     """Raises TierdError and OSError."""
     bucket = uploader.bucket
-    for ended in record.ended_topics:
-        _retire(uploader, ended, record.time_ms)
+    for retired_ms, changed in ((record.time_ms, record.ended_topics), (None, record.topics)):
+        with bucket.transfers.group() as group:
+            list(group.imap(partial(_set_retired, uploader, retired_ms), changed))
     if not record.truncated:
         return
     with closing(Catalog.open(IN_MEMORY)) as catalog:
@@ -45,12 +48,13 @@ def truncate_logs(uploader: SliceUploader, record: CutRecord) -> None:
         list(group.imap(lambda pair: _truncate(uploader, *pair), found))
 
 
-def _retire(uploader: SliceUploader, ended: EndedTopic, time_ms: int) -> None:
+def _set_retired(uploader: SliceUploader, retired_ms: int | None, topic: EndedTopic | TopicStart) -> None:
+    """Retire the *topic*, or with None, revive one that the mirror has retired after the cut."""
     store, keys = uploader.bucket.store, uploader.bucket.keys
-    file = read_topic(store, keys, ended.topic, ended.topic_id)
-    if file is not None and file.retired_ms is None:
+    file = read_topic(store, keys, topic.topic, topic.topic_id)
+    if file is not None and (file.retired_ms is None) != (retired_ms is None):
         uploader.require_owned()
-        put_topic(store, keys, replace(file, retired_ms=time_ms))
+        put_topic(store, keys, replace(file, retired_ms=retired_ms))
 
 
 def _truncate(uploader: SliceUploader, item: TruncatedLog, stored: PartitionContents) -> None:

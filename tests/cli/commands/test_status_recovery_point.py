@@ -45,11 +45,11 @@ def compare(archive, capsys, tmp_path):
         """Return `recovery_point` after checking it against a dry run."""
         row = json.loads(tierd(capsys, "status", "--remote", archive.url, "--json").out)["recovery_point"]
         restore = tierd(capsys, "restore", "--remote", archive.url, "--to", tmp_path / "d", "--consistent", "--dry-run")
-        assert (restore.code == 0) == (row["state"] == "available"), restore.err
-        if restore.code == 0:
+        if row["state"] == "available":
+            assert restore.code == (1 if row["unarchived_topics"] else 0), restore.err
             assert format_utc(row["time_ms"]) in restore.out + restore.err
         else:
-            assert f"{row['topic']}-{row['partition']}" in restore.err
+            assert (restore.code, f"{row['topic']}-{row['partition']}" in restore.err) == (4, True)
         return row
 
     return compare

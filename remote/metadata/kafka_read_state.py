@@ -11,6 +11,8 @@ class ReadState(StrEnum):
     UNSUPPORTED = "unsupported"
     UNSUPPORTED_LOGIN = "unsupported_login"
     NO_AUTHORIZER = "no_authorizer"
+    NOT_IMPORTED = "not_imported"
+    """An import has found that there are some."""
     FAILED = "failed"
 
     @classmethod
@@ -29,5 +31,6 @@ _EXPLANATIONS = {
     ReadState.UNSUPPORTED: "the source had no request for it that tierd supports",
     ReadState.UNSUPPORTED_LOGIN: "the request is not supported with tierd's Kafka login",
     ReadState.NO_AUTHORIZER: "the source had no authorizer",
+    ReadState.NOT_IMPORTED: "an import does not archive them",
     ReadState.FAILED: "the request failed",
 }

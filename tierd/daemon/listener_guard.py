@@ -1,7 +1,8 @@
 """Keeps a daemon's listeners from serving records more openly than their ACLs or their source would.
 
 The guard runs before the listeners open. It then polls the bucket, because a first start has not archived the source's
-ACLs yet, and the source may get some later. It reads the bucket only while an open listener depends on the result.
+ACLs yet, and the source may get some later. It reads the bucket as often as they are archived, and only while an open
+listener depends on the result.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from tierd.tierer.client import TiererClient
 
 log = logging.getLogger(__name__)
 
-_POLLS = Backoff(1000, 300_000)
+_FIRST_POLL_MS = 1000
 _SECURED_SOURCE = Protection(source_has_acls=True, source_needs_login=True)
 
 
@@ -42,7 +43,7 @@ class ListenerGuard:
         raise RemoteUnavailable without one. Other starts must also work during an outage, and then go by the registry.
         """
         await self._apply(await asyncio.to_thread(find_protection, self._broker.settings, self._registry))
-        if self._tierer is None or not self._depends_on_bucket():
+        if self._tierer is None or not (self._depends_on_bucket() or (is_recovery and self._has_listener_at_risk())):
             return
         if not is_recovery and self._mode.writes_bucket:
             await self._poll(self._tierer)
@@ -52,7 +53,8 @@ class ListenerGuard:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        for delay_s in _POLLS.delays_s():
+        interval_ms = max(self._broker.settings.remote.groups_interval_ms, _FIRST_POLL_MS)
+        for delay_s in Backoff(_FIRST_POLL_MS, interval_ms).delays_s():
             if self._tierer is None or not self._depends_on_bucket():
                 break
             await asyncio.sleep(delay_s)
@@ -66,6 +68,9 @@ class ListenerGuard:
     def _depends_on_bucket(self) -> bool:
         if self._mode.accepts_writes and (self._has_read_bucket or not replaces_kafka(self._registry)):
             return False  # own mode has no source, or one that is no longer archived
+        return self._has_listener_at_risk()
+
+    def _has_listener_at_risk(self) -> bool:
         at_risk = find_refused_listeners(self._broker.settings, _SECURED_SOURCE)
         return bool(at_risk.keys() - self._broker.listeners.refused.keys())
 

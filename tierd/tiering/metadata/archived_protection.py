@@ -15,6 +15,9 @@ from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 
 log = logging.getLogger(__name__)
 
+_STATES_WITH_ACLS = (ReadState.DENIED, ReadState.NOT_IMPORTED)
+"""Only an authorizer denies a request."""
+
 
 def read_protection(bucket: Bucket, *, includes_owner: bool, must_decide: bool = False) -> Protection:
     """Raises CorruptFile, NewerFormat and the store's errors.
@@ -35,7 +38,7 @@ def _read_files(bucket: Bucket, includes_owner: bool) -> Protection:
     found = Protection()
     if (raw := read_newest_snapshot(bucket, KafkaSeries.ACCESS)) is not None:
         kafka = parse_kafka_access(raw, "Kafka's newest ACLs")
-        has_acls = bool(kafka.acls.rows) or kafka.acls.state is ReadState.DENIED  # only an authorizer denies
+        has_acls = bool(kafka.acls.rows) or kafka.acls.state in _STATES_WITH_ACLS
         found |= Protection(source_has_acls=has_acls, source_needs_login=kafka.needs_login or bool(kafka.users.rows))
     if includes_owner and (raw := read_access_backup(bucket)) is not None:
         own = parse_access(raw, "the newest backup of the ACLs")

@@ -67,6 +67,7 @@ from tierd.tools.importing.source_logs import (
     group_by_topic,
     read_log,
 )
+from tierd.tools.importing.source_protection import archive_protection
 from tierd.tools.importing.staging import Upload, Workspace
 
 Result = TypeVar("Result")
@@ -114,7 +115,7 @@ async def run_import(
     )
     progress = asyncio.ensure_future(importer.report_progress(on_progress))
     try:
-        await importer.run(group_by_topic(sources.partitions), offsets, identity)
+        await importer.run(sources, offsets, identity)
     finally:
         progress.cancel()
         await tierer.close()
@@ -163,7 +164,8 @@ class _Importer:
             on_progress(CommandProgress(done, done + len(pending), sent_bytes, total_bytes))
             await asyncio.sleep(_PROGRESS_S)
 
-    async def run(self, topics: list[SourceTopic], offsets: SourceOffsets, identity: RunIdentity) -> None:
+    async def run(self, sources: Sources, offsets: SourceOffsets, identity: RunIdentity) -> None:
+        topics = group_by_topic(sources.partitions)
         shutil.rmtree(self._staging, ignore_errors=True)
         self._staging.mkdir(0o700)
         await self._claim(topics, identity)
@@ -171,6 +173,12 @@ class _Importer:
             detail = self._fatal_error or refused.detail
             self.report.fail(refused.outcome, detail)
             self.report.errors += (Notice(p.name, f"not imported: {detail}") for t in topics for p in t.partitions)
+            return
+        try:  # before the first record
+            bucket, now_ms = self._context.bucket, self._context.clock.now_ms()
+            await self._retried(partial(archive_protection, bucket, self._catalog, sources.protection, now_ms))
+        except BUCKET_ERRORS as error:
+            self.report.fail(outcome_of(error), f"cannot record that the source has ACLs or users: {error}")
             return
         self._retire_superseded()
         partitions = await self._register_topics(topics)

@@ -9,6 +9,7 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.cleanup_policy import CleanupPolicy
+from tierd.config.safety import Protection
 from tierd.config.topic_names import matches_any
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS, Source, TopicDefaults
 from tierd.config.topic_settings import TopicSettings
@@ -30,6 +31,7 @@ from tierd.storage.recovery.directory_inspection import (
 )
 from tierd.storage.view import SegmentView
 from tierd.tiering.topic_ids.assignment import TopicIdResolution, resolve_topic_id
+from tierd.tools.importing.source_protection import find_source_protection
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 
 CLEANUP_POLICY = "cleanup.policy"
@@ -64,6 +66,7 @@ class SourcePartition:
 class Sources:
     partitions: tuple[SourcePartition, ...]
     warnings: tuple[Notice, ...]
+    protection: Protection
 
 
 def is_selected(patterns: Sequence[str], topic: str) -> bool:
@@ -107,7 +110,7 @@ def find_sources(
     for name in [name for name, partition in found.items() if not partition.settings.remote_storage_enable]:
         warnings.append(Notice(name, "not imported because of remote.storage.enable=false"))
         del found[name]
-    return Sources(tuple(found.values()), tuple(warnings))
+    return Sources(tuple(found.values()), tuple(warnings), find_source_protection(log_dirs))
 
 
 def _without_directory(log_dir: Path, listing: LogDirectoryListing) -> Iterator[Notice]:

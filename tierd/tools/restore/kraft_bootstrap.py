@@ -24,11 +24,11 @@ _FRAME = 1
 _TOPIC = 2
 _PARTITION = 3
 _CONFIG = 4
-_SCRAM_CREDENTIAL = 11
+SCRAM_CREDENTIAL = 11
 _FEATURE_LEVEL = 12
 _QUOTA = 14
 _PRODUCER_IDS = 15
-_ACL = 18
+ACL = 18
 _FRAME_BYTES = 3
 _QUOTA_FIELDS = struct.Struct(">d?")  # value, whether it is removed
 _PRODUCER_IDS_FIELDS = struct.Struct(">iqq")  # broker id, broker epoch, next producer id
@@ -62,11 +62,11 @@ def parse_formatted(raw: bytes, where: str) -> FormattedCluster:
     _, records, _ = _split(raw, where)
     users, supports_share_groups = set[str](), False
     for record in records:
-        if (kind := _type_of(record)) not in (_SCRAM_CREDENTIAL, _FEATURE_LEVEL):
+        if (kind := find_record_type(record)) not in (SCRAM_CREDENTIAL, _FEATURE_LEVEL):
             continue
         value = memoryview(record.value or b"")
         name, position = read_compact_string(value, _FRAME_BYTES)
-        if kind == _SCRAM_CREDENTIAL and name is not None:
+        if kind == SCRAM_CREDENTIAL and name is not None:
             users.add(name)
         elif name == "share.version":
             supports_share_groups = I16.unpack_from(value, position)[0] > 0
@@ -120,10 +120,10 @@ def _split(raw: bytes, where: str) -> tuple[bytes, list[Record], bytes]:
 
 def _is_restored_record(record: Record) -> bool:
     """Return whether the record is of a type that an earlier restore must have added."""
-    return _type_of(record) in (_TOPIC, _PARTITION, _CONFIG, _QUOTA, _PRODUCER_IDS, _ACL)
+    return find_record_type(record) in (_TOPIC, _PARTITION, _CONFIG, _QUOTA, _PRODUCER_IDS, ACL)
 
 
-def _type_of(record: Record) -> int | None:
+def find_record_type(record: Record) -> int | None:
     value = record.value or b""
     return value[1] if len(value) >= _FRAME_BYTES and value[0] == _FRAME else None
 
@@ -133,7 +133,7 @@ def _acl_record(acl: Acl) -> bytes:
     resource = bytes([acl.resource_type]) + compact_string(acl.name) + bytes([acl.pattern_type])
     entry = compact_string(acl.principal) + compact_string(acl.host) + bytes([acl.operation, acl.permission])
     acl_id = hashlib.sha256(resource + entry).digest()[:ID_BYTES]
-    return _framed(_ACL, 0, acl_id + resource + entry + _NO_TAGS)
+    return _framed(ACL, 0, acl_id + resource + entry + _NO_TAGS)
 
 
 def _quota_record(row: QuotaRow) -> bytes:

@@ -30,6 +30,7 @@ from compat.writers import (
     mirror,
     old_versions,
     own,
+    promotion,
     recoveries,
     restored_gaps,
     resumed_reads,
@@ -71,6 +72,7 @@ SCENARIOS = {
     "live-only": resumed_reads.write_live_only,
     "keys-and-history": resumed_reads.write_keys_and_history,
     "unproven-end": unproven_end.write_unproven_end,
+    "promotion": promotion.write_promotion,
 }
 """Small installations in one particular state. Each has what its writer returns in its `ledger.json`."""
 LOWERED_LIMITS = {

@@ -5,7 +5,7 @@ import shutil
 
 import confluent_kafka
 
-from compat.installation import EXPORT_MOVED, REPLAY_HISTORY, REPLAY_LIVE, REPLAY_MOVED, RESTORE_LIVE
+from compat.installation import EXPORT_MOVED, REPLAY_HISTORY, REPLAY_LIVE, REPLAY_MOVED, RESTORE_LIVE, read_checkpoints
 from compat.writers.configuration import MIRROR, OWN, install
 from compat.writers.interruption import run_until_killed
 from compat.writers.workload import Workload, mark_time, wait_for
@@ -70,7 +70,8 @@ def write_keys_and_history(name, checkout):
         _produce(daemon.address, "history", history[:2])
         installation.json("copy", "--wait", "--roll")
         for command in (EXPORT_MOVED, REPLAY_MOVED, REPLAY_HISTORY):
-            installation.run_checked(command, daemon.address)
+            installation.run_checked(command, daemon.address, code=int(command != REPLAY_HISTORY))
+        assert [0, 2] in (checkpoint.get("bounds", {}).get("compared") for checkpoint in read_checkpoints(daemon))
         _produce(daemon.address, "history", history[2:])
         _produce(daemon.address, "history-copy", history[2:3])
         installation.json("copy", "--wait", "--roll")

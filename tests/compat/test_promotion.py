@@ -23,7 +23,8 @@ SECURED = Protection(source_has_acls=True, source_needs_login=True)
 
 def test_promotion_continues_at_the_recorded_cut(installation):
     ledger = installation.ledger
-    with installation.mirror("127.0.0.1:1", "--promote", "--set=listener.allow.anonymous=true") as daemon:
+    opened = "--set=listener.allow.anonymous=true", "--set=authorizer.enable=false"
+    with installation.mirror("127.0.0.1:1", "--promote", *opened) as daemon:
         (displaced,) = (name for name in topics(daemon) if name.startswith("plain.displaced-"))
         expected = {"plain": ledger["at_cut"], displaced: ledger["displaced"]}
         assert read_records(daemon.address, expected) == expected

@@ -123,3 +123,17 @@ def test_encrypted_write_ahead_log_does_not_continue_in_plain_text(capsys, home)
         pass
     with running(home / "data", remote, wal, "--set=remote.encryption.key.active=none") as daemon:
         assert daemon.stop() == 0
+
+
+def test_restored_archive_is_not_uploaded_in_plain_text_by_accident(capsys, home):
+    remote, key = f"file:{home}/bucket", add_keys(capsys, home, "key")
+    with running(home / "data", remote, key) as daemon:
+        produce(daemon)
+    restored = tierd(capsys, "restore", "--to", home / "restored", "--remote", remote, key)
+    assert "with a new prefix and an encryption key" in restored.out
+    with pytest.raises(StartupFailed, match="plain text"), running(home / "restored", f"file:{home}/new"):
+        pass
+    with running(home / "restored", f"file:{home}/new", key, "--set=remote.compression=none") as daemon:
+        daemon.run_command("copy", "--roll", "--wait")
+    assert list((home / "new").rglob("*.log"))
+    assert not list_holders(home / "new")

@@ -3,8 +3,9 @@
 from contextlib import suppress
 from typing import Final
 
-from tierd.base.errors import UsageError
+from tierd.base.errors import StartRefused, UsageError
 from tierd.broker.partitions.registry import Registry
+from tierd.config.encryption import NO_KEY
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, source_of
 from tierd.config.problems import SettingProblem
@@ -12,6 +13,7 @@ from tierd.config.safety import Protection, find_refused_listeners
 
 _HAS_ACLS: Final = "source.has.acls"
 _NEEDS_LOGIN: Final = "source.needs.login"
+_IS_ENCRYPTED: Final = "source.is.encrypted"
 
 
 def find_protection(settings: Settings, registry: Registry | None) -> Protection:
@@ -36,6 +38,22 @@ def record_protection(registry: Registry, protection: Protection) -> None:
     for key, is_set in ((_HAS_ACLS, protection.source_has_acls), (_NEEDS_LOGIN, protection.source_needs_login)):
         if is_set and not registry.get(key):
             registry.put(key, "true")
+
+
+def record_encryption(registry: Registry) -> None:
+    """Remember that the logs were restored with encryption keys. Raise DiskFull."""
+    registry.put(_IS_ENCRYPTED, "true")
+
+
+def require_intended_plain_text(registry: Registry, settings: Settings) -> None:
+    """Raise StartRefused if logs that were restored from an encrypted archive would be uploaded without a key."""
+    encryption = settings.remote.encryption
+    is_decided = bool(encryption.key_files) or encryption.is_turned_off
+    if settings.remote.url is not None and not is_decided and registry.get(_IS_ENCRYPTED):
+        raise StartRefused(
+            "these logs were restored from an encrypted archive, but would be uploaded in plain text: set "
+            f"remote.encryption.key.files, or remote.encryption.key.active={NO_KEY} if that is meant"
+        )
 
 
 def list_listener_problems(settings: Settings, registry: Registry | None) -> list[SettingProblem]:

@@ -30,6 +30,7 @@ from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.clock_files import restore_slow_periods
 from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.protection import require_intended_plain_text
 from tierd.daemon.startup import disaster_recovery, mirror_marker, power_failure
 from tierd.daemon.startup.cut_step import CutStep
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
@@ -150,6 +151,7 @@ class LocalStorage:
         self._check_mode()
         self._directories.check(self.registry)
         remote_binding.check_remote(self.registry, self.settings)
+        require_intended_plain_text(self.registry, self.settings)
         remote_binding.bind_as_of(self.registry, self.settings)
         check_stored_topics(self.registry, self.settings)
         settings_of = settings_for(self.registry, self.settings.topic_defaults)

@@ -28,7 +28,7 @@ from tierd.config.setting_names import FIELDS
 from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS
 from tierd.daemon import registry_state, remote_binding
-from tierd.daemon.protection import list_listener_problems
+from tierd.daemon.protection import list_listener_problems, require_intended_plain_text
 from tierd.daemon.startup.data_directories import require_known_directory, with_adopted_node_id
 from tierd.daemon.startup.durability_check import check_stored_topics
 from tierd.daemon.startup.mirror_marker import check_markers
@@ -93,6 +93,7 @@ def _list_checks(settings: Settings, registry: Registry | None) -> Iterator[_Che
         yield "mode", partial(registry_state.require_mode, registry, settings.mode, settings.state_dir)
         yield "state", partial(require_known_directory, registry, settings)
         yield "remote.url", partial(remote_binding.require_bound_remote, registry, settings)
+        yield "remote.encryption.key.files", partial(require_intended_plain_text, registry, settings)
         yield "topics", partial(check_stored_topics, registry, settings)
 
 

@@ -204,7 +204,7 @@ def _run(
             result = predict_failures(inventory.bucket, target, planned, listener)
         else:
             result = write_restore(settings, inventory, target, planned, listener)
-    steps = list(list_next_steps(result, target))
+    steps = list(list_next_steps(result, target, has_keys=bool(settings.remote.encryption.key_files)))
     if as_json:
         print_json(restore_document(result) | {"next_steps": to_steps_json(steps)})
     else:

@@ -18,7 +18,7 @@ _TOPIC_OPTIONS = ("--exclude-topic", "--include-deleted", "--until")
 _CUT_OPTIONS = ("--consistent", "--no-consistent", "--live-only", "--no-live-only", "--assume-archived")
 
 
-def list_next_steps(result: RestoreResult, target: RestoreTarget) -> Iterator[NextStep]:
+def list_next_steps(result: RestoreResult, target: RestoreTarget, *, has_keys: bool) -> Iterator[NextStep]:
     """A dry run has none."""
     if result.restored is None:
         return
@@ -29,7 +29,8 @@ def list_next_steps(result: RestoreResult, target: RestoreTarget) -> Iterator[Ne
     if request.is_for_kafka:
         yield NextStep("Start Kafka.")
     else:
-        yield NextStep(f"Start tierd on {quote(target.data_dir)}{'' if request.keep_ids else ', with a new prefix'}.")
+        needed = " and ".join(["a new prefix"] * (not request.keep_ids) + ["an encryption key"] * has_keys)
+        yield NextStep(f"Start tierd on {quote(target.data_dir)}{needed and f', with {needed}'}.")
     if result.access.plan is not None:
         yield from list_password_steps(result.access.plan, _BOOTSTRAP, _find_client_config(result))
     if request.consistent and result.groups is not None:

@@ -25,7 +25,7 @@ from tierd.daemon.offline.restore.coordinator_topics import (
 )
 from tierd.daemon.offline.restore.kafka_topics import kafka_topics, next_producer_id
 from tierd.daemon.offline.restore.topic_registry import register_topics
-from tierd.daemon.protection import record_protection
+from tierd.daemon.protection import record_encryption, record_protection
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
@@ -94,10 +94,12 @@ def write_restore(
 
 
 def _keep_protection(bucket: Bucket, registry_file: Path) -> None:
-    """The daemon that serves the restored logs will not have this bucket, so record if their source was secured."""
+    """The daemon that serves the restored logs will not have this bucket, so record how their source was secured."""
     protection = read_protection(bucket, includes_owner=True, must_decide=True)
     with closing(Registry.open(registry_file)) as registry:
         record_protection(registry, protection)
+        if bucket.ring.ids:
+            record_encryption(registry)
 
 
 class _GroupWriter:

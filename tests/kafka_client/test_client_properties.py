@@ -179,3 +179,8 @@ def test_complete_login_may_precede_an_application_property(tmp_path, monkeypatc
 def test_password_that_java_decodes_differently_gets_a_warning(tmp_path, caplog, written, is_ambiguous):
     assert load(tmp_path, f"# für Kafka\nsasl.password={written}")[0] == {"sasl.password": "ä"}
     assert ("sasl.password" in caplog.text) == is_ambiguous
+
+
+def test_listener_that_needs_a_login_is_not_taken_for_kerberos():
+    with pytest.raises(UsageError, match="needs a SASL login: pass --client-config"):
+        load_connection_properties(None, {"security.protocol": "sasl_plaintext"})

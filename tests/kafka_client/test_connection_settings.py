@@ -49,7 +49,7 @@ def obtain_token(properties):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("security.protocol=SASL_SSL", "GSSAPI"),
+        ("security.protocol=SASL_SSL\nsasl.kerberos.service.name=kafka", "GSSAPI"),
         ("security.protocol=TLS", "must be one of"),
         ("security.protocol=SASL_SSL\nsasl.mechanism=PLAIN\nsasl.password=hunter2", "requires sasl.username"),
         ("sasl.mechanism=PLAIN\nsasl.username=a\nsasl.password=hunter2", "security.protocol is missing"),

@@ -64,7 +64,14 @@ def load_connection_properties(file: Path | None, settings: Mapping[str, str]) -
     entries = {} if file is None else read_client_file(file)
     if ignored := {name for name in entries if not is_connection_property(name)}:
         _log_ignored_once(describe_entries(entries, ignored))
-    return merge_properties(entries, settings)
+    properties = merge_properties(entries, settings)
+    needs_login = properties.get("security.protocol", "").upper().startswith("SASL_")
+    if needs_login and not any(name.startswith("sasl.") for name in properties):
+        raise UsageError(
+            "the cluster's listener needs a SASL login: pass --client-config FILE, with sasl.mechanism and the "
+            "credentials as for Kafka's own tools"
+        )
+    return properties
 
 
 @cache

@@ -438,3 +438,7 @@ def test_restore_that_met_a_missing_object_can_be_repeated(restore: Restore) -> 
     (commit,) = iter_records(offsets, parse_header(offsets))
     assert int.from_bytes(commit.value[2:10]) == 1
     assert restore("--kafka").code == 4
+
+
+def test_partition_that_holds_the_cut_back_is_named(restore: Restore) -> None:
+    assert "payments-0 holds the cut back, so the later records of other partitions stay" in restore().out

@@ -22,6 +22,7 @@ from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS
 from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactGroup, InexactReason, RestoreRequest
 
 _MAX_OMITTED = 50
+_MIN_REPORTED_DELAY_MS = 10_000
 _DOUBT_ADVICE = (
     "the exit code is 1 because the cut is not guaranteed, which a repetition does not change; check the results of "
     "the applications that use these topics"
@@ -65,6 +66,11 @@ class CutReport:
     def lines(self) -> Iterator[str]:
         cut = self.cut
         yield self._describe_end()
+        if cut.partition is not None and cut.newest_ms - cut.time_ms >= _MIN_REPORTED_DELAY_MS:
+            yield (
+                f"{cut.partition} holds the cut back, so the later records of other partitions stay in the bucket; "
+                "--no-consistent includes them, inexactly"
+            )
         yield from self._describe_fallback()
         yield from self._describe_remaining_absent()
         limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._transaction_limits()]

@@ -104,12 +104,14 @@ def test_documented_acls_suffice_to_archive_and_to_replay(cluster, tmp_path, cap
 
     login = ["--client-config", str(cluster.grant("For a mirror", "mirror"))]
     bucket = f"file:{tmp_path / 'mirror-bucket'}"
-    mirror = MirrorDaemon(tmp_path / "mirror", bucket, extra=login, bootstrap=cluster.sasl_address)
+    mirror = MirrorDaemon(tmp_path / "mirror", bucket, extra=login, bootstrap=cluster.sasl_address, has_listener=False)
     archive_everything(capsys, mirror, "--mode", "mirror", "--bootstrap", cluster.sasl_address, *login)
 
     login = ["--bootstrap", cluster.sasl_address, "--client-config", str(cluster.grant("For watch mode", "watch"))]
     remote = f"file:{tmp_path / 'watch-bucket'}"
-    watch = WatchDaemon(tmp_path / "watch", remote, tmp_path / "state", login, kafka_config=broker.configuration)
+    watch = WatchDaemon(
+        tmp_path / "watch", remote, tmp_path / "state", login, kafka_config=broker.configuration, has_listener=False
+    )
     archive_everything(capsys, watch, "--mode", "watch", "--kafka-config", broker.configuration, *login)
 
     target.delete("orders")

@@ -17,6 +17,7 @@ from drill import applications, clusters
 from drill.clients import INPUT_PARTITIONS, INPUT_TOPICS, Load, Reader
 from drill.clusters import WAIT_S
 from kit.harnesses.bucket import in_folder
+from kit.servers.daemon import WITHOUT_WAL
 from kit.servers.kafka_cluster import Cluster
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
@@ -31,7 +32,7 @@ _SETTINGS = (
     "--set=remote.groups.interval.ms=15s",  # frequent snapshots would often be exact by chance
     "--set=remote.head.interval.ms=3s",
 )
-_MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s", "--set=remote.wal.interval.ms=0")
+_MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s", WITHOUT_WAL)
 _WAL_MIRROR_SETTINGS = (
     # the defaults, which `MirrorDaemon` shortens
     "--set=mirror.refresh.interval.ms=10s",
@@ -167,17 +168,17 @@ def _build_daemons(home, scenario, cluster, endpoint):
 def _build_mirror(home, endpoint, scenario):
     settings = _WAL_MIRROR_SETTINGS if scenario.has_wal else _MIRROR_SETTINGS
     arguments = [*settings, "--client-config", str(endpoint.write_client_config(home, "tierd"))]
-    return MirrorDaemon(home / "mirror", create_bucket(home, "mirror"), extra=arguments, bootstrap=endpoint.sasl)
+    remote = create_bucket(home, "mirror")
+    return MirrorDaemon(home / "mirror", remote, extra=arguments, bootstrap=endpoint.sasl, has_listener=False)
 
 
 def _build_watchers(home, endpoint, cluster):
     remote = create_bucket(home, "watch")
     arguments = [*_WATCH_SETTINGS, *endpoint.write_tierd_arguments(home, "tierd")]
+    configs = {home / f"watch-{node}": broker.configuration for node, broker in cluster.nodes.items()}
     return [
-        WatchDaemon(
-            home / f"watch-{node}", remote, home / f"watch-{node}", arguments, kafka_config=broker.configuration
-        )
-        for node, broker in cluster.nodes.items()
+        WatchDaemon(state, remote, state, arguments, kafka_config=config, has_listener=False)
+        for state, config in configs.items()
     ]
 
 

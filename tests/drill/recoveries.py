@@ -7,8 +7,11 @@ from drill import clusters
 from drill.clusters import WAIT_S, Endpoint
 from drill.manual import Operator
 from kit.ports import free_ports
-from kit.servers.daemon import Daemon, run_tierd
+from kit.servers.daemon import ANONYMOUS, Daemon, run_tierd
 from kit.servers.mirror_daemon import MirrorDaemon
+
+_WITHOUT_LOGIN = (ANONYMOUS, "--set=authorizer.enable=false")
+"""The lost cluster was secured, but the applications and the checks connect to tierd anonymously."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +50,7 @@ def replay(disaster, mode, home, check_finished=lambda endpoint: None):
 @contextmanager
 def restore_for_tierd(disaster, mode, home):
     _run_tierd(home, "restore", "--remote", disaster.get_remote(mode), "--to", home / "data")
-    with _serving(Daemon(home / "data")) as endpoint:
+    with _serving(Daemon(home / "data", extra=_WITHOUT_LOGIN)) as endpoint:
         yield Target(endpoint, ("classic",))
 
 
@@ -64,7 +67,7 @@ def promote_without_disk(disaster, mode, home):
 def _promoted(data, remote, *arguments):
     lost_source = f"127.0.0.1:{free_ports(1)[0]}"
     mirror = MirrorDaemon(data, remote, bootstrap=lost_source)
-    with _serving(mirror.promoted(*arguments, "--set=authorizer.enable=false")) as endpoint:
+    with _serving(mirror.promoted(*arguments, *_WITHOUT_LOGIN)) as endpoint:
         yield Target(endpoint, ("classic",))
 
 

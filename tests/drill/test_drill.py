@@ -73,7 +73,7 @@ def test_restarted_mirror(run_drill):
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10))
 def test_three_brokers(run_drill, seed):
-    scenario = Scenario(seed, brokers=3, restarts_mirror=seed % 2 == 0, has_wal=seed % 3 != 0)
+    scenario = Scenario(seed, brokers=3, restarts_mirror=seed % 2 == 0)
     run_drill(scenario, ROTATION[seed % len(ROTATION)])
 
 

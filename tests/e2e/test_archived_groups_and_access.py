@@ -106,7 +106,7 @@ GROUPS = {"plain": ("consumer", 2), "streams": ("streams", 10), "workers": ("sha
 def test_mirror_archives_what_it_may_read_and_names_the_rest(source, tmp_path, capsys):
     bucket = ArchivedMetadata.in_folder(tmp_path / "bucket").bucket
     login = ["--set", f"mirror.client.config={source.properties}"]
-    mirror = MirrorDaemon(tmp_path / "mirror", bucket.url, extra=login, bootstrap=source.sasl)
+    mirror = MirrorDaemon(tmp_path / "mirror", bucket.url, extra=login, bootstrap=source.sasl, has_listener=False)
     words = ["--mode=mirror", f"--bootstrap={source.sasl}", f"--remote={bucket.url}", f"--data={tmp_path / 'other'}"]
     checks = doctor(capsys, *words, *login)
     assert "grant DescribeConfigs on the cluster" in checks.text("kafka acls")
@@ -137,13 +137,13 @@ def test_mirror_archives_what_it_may_read_and_names_the_rest(source, tmp_path, c
 def test_watch_mode_with_a_login_that_only_librdkafka_supports(source, tmp_path, capsys):
     properties = tmp_path / "client.properties"
     properties.write_text("ssl.curves.list=P-256\n")
-    with watching(source.broker, tmp_path, f"watch.client.config={properties}") as watcher:
+    with watching(source.broker, tmp_path, f"watch.client.config={properties}", has_listener=False) as watcher:
         warnings = " ".join(watcher.run_command("copy", "--wait").stderr.split())
     assert "Streams-protocol groups and share groups may be missing" in warnings
     assert "ACLs, quotas and SCRAM users are not archived" in warnings
     assert list_groups(capsys, watcher.remote) == {"plain": GROUPS["plain"]}
 
-    with watching(source.broker, tmp_path) as watcher:
+    with watching(source.broker, tmp_path, has_listener=False) as watcher:
         assert "archive" not in watcher.run_command("copy", "--wait").stderr
     assert list_groups(capsys, watcher.remote) == {**GROUPS, "secret": ("share", 4)}
 
@@ -169,7 +169,7 @@ def test_earlier_kafka_without_an_authorizer_causes_no_warning(version, tmp_path
     bucket = ArchivedMetadata.in_folder(tmp_path / "bucket").bucket
     with kafka.running_with_zookeeper(tmp_path / "kafka", version) as broker:
         ClusterRequests({"bootstrap.servers": broker.address}, 30).alter_quotas(QUOTAS)
-        with watching(broker, tmp_path) as watcher:
+        with watching(broker, tmp_path, has_listener=False) as watcher:
             assert "archive" not in watcher.run_command("copy", "--wait").stderr
     file = read_archived_access(bucket).file
     assert (file.acls.state, list(file.quotas.rows), file.unread_tables) == (ReadState.NO_AUTHORIZER, QUOTAS, {})

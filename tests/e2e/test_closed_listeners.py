@@ -52,7 +52,6 @@ def add_acl(daemon):
 
 def start_once(daemon):
     """Return whether the daemon has a listener, and its refusals."""
-    daemon.allows_anonymous = False
     try:
         return bool(daemon.start().address), list_refusals(daemon)
     finally:

@@ -18,7 +18,7 @@ from confluent_kafka.admin import (
 from kit.clients import traffic
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import alter, copy, create, delete, head, until
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import ANONYMOUS, Daemon
 from kit.servers.kafka import START_S, running
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import watching
@@ -72,10 +72,12 @@ class Archive:
     def start(self, *sets):
         sets = (*OFTEN, *self.limits, f"{self.mode}.topics.include={self.prefix}*", *sets)
         if self.mode == "watch":
-            self.daemon = self._stack.enter_context(watching(self.kafka, self.home, *sets))
+            self.daemon = self._stack.enter_context(watching(self.kafka, self.home, *sets, has_listener=False))
             return
         extra, remote = [f"--set={item}" for item in sets], f"file:{self.home / 'bucket'}"
-        self.run(MirrorDaemon(self.home / "mirror", remote, extra=extra, bootstrap=self.kafka.address))
+        self.run(
+            MirrorDaemon(self.home / "mirror", remote, extra=extra, bootstrap=self.kafka.address, has_listener=False)
+        )
 
     def run(self, daemon):
         self.daemon = daemon
@@ -174,10 +176,12 @@ def test_recovery_and_promotion_keep_what_was_spared(archive):
         archive.run(replace(archive.daemon, data=archive.home / "new", extra=[*extra, "--recover", "--take-over"]))
         archive.await_note("denied")
         archive.daemon.stop()
-        archive.run(replace(archive.daemon, extra=extra).promoted())
+        archive.run(replace(archive.daemon, extra=extra).promoted(ANONYMOUS))
     else:
         sets = [f"--set={item}" for item in (*OFTEN, *archive.limits)]
-        archive.run(Daemon(archive.home / "new", archive.daemon.remote, extra=[*sets, "--recover", "--take-over"]))
+        archive.run(
+            Daemon(archive.home / "new", archive.daemon.remote, extra=[*sets, ANONYMOUS, "--recover", "--take-over"])
+        )
     assert archive.preview() == (set(), "")
     copy(archive.daemon, roll=True)
     assert [archive.count(name) for name in names] == [KEYS, KEYS]

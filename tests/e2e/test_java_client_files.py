@@ -111,10 +111,10 @@ def test_daemons_follow_a_renewal_and_every_command_takes_their_file(tmp_path, c
     login, url = ("--client-config", str(file)), f"file:{tmp_path}/bucket"
     with running_broker(tmp_path / "kafka", current) as source:
         Target(source.broker.address).create("t")
-        mirror = MirrorDaemon(tmp_path / "mirror", url, extra=login, bootstrap=source.tls)
+        mirror = MirrorDaemon(tmp_path / "mirror", url, extra=login, bootstrap=source.tls, has_listener=False)
         settings = (f"watch.bootstrap={source.tls}", f"watch.client.config={file}")
         try:
-            with watching(source.broker, tmp_path / "watch", *settings) as watch:
+            with watching(source.broker, tmp_path / "watch", *settings, has_listener=False) as watch:
                 daemons = (mirror.start(timeout_s=kafka.START_S), watch)
                 write_and_await_archive(source, daemons, 0)
                 (old / "keystore").write_bytes((new / "keystore").read_bytes()[:500])

@@ -19,6 +19,7 @@ from kit.harnesses.daemon_ops import until
 from kit.harnesses.replay import Target
 from kit.ports import free_ports
 from kit.servers import kafka
+from kit.servers.daemon import ANONYMOUS
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.kafka_client.cluster_requests import ClusterRequests
 from tierd.kafka_client.producer_client import ProducerClient
@@ -101,7 +102,7 @@ def produce(source, topic, start, stop):
 def mirroring(source, folder, port, properties):
     folder.mkdir()
     (folder / "client.properties").write_text(f"ssl.truststore.location={source.authority.file}\n{properties}")
-    extra = ("--client-config", str(folder / "client.properties"))
+    extra = ("--client-config", str(folder / "client.properties"), ANONYMOUS)
     mirror = MirrorDaemon(folder / "data", f"file:{folder}/bucket", extra=extra, bootstrap=f"127.0.0.1:{port}")
     try:
         yield mirror.start(timeout_s=kafka.START_S)

@@ -17,6 +17,7 @@ from kit.builders.watch_archive import WatchArchive
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.servers import kafka
+from kit.servers.daemon import ANONYMOUS
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.kafka_client.cluster_requests import ClusterRequests
 
@@ -57,7 +58,7 @@ def check_promotion(broker: kafka.Kafka, home: Path) -> None:
     properties = log_in(broker, "admin")
     ClusterRequests(properties, 60).create_acls([(*acl[:3], "User:ANONYMOUS", *acl[4:]) for acl in ACLS])
     (home / "client.properties").write_text("".join(f"{key}={value}\n" for key, value in properties.items()))
-    extra = ("--client-config", str(home / "client.properties"), "--set", "authorizer.enable=true")
+    extra = ("--client-config", str(home / "client.properties"), "--set", "authorizer.enable=true", ANONYMOUS)
     mirror = MirrorDaemon(home / "mirror", f"file:{home / 'mirrored'}", extra=extra, bootstrap=broker.address)
     try:
         daemon_ops.copy(mirror.start(), roll=True)

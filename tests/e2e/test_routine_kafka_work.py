@@ -84,12 +84,25 @@ def installed(home, brokers, broker_settings):
         arguments = [*_SETTINGS, *endpoint.write_tierd_arguments(home, "tierd")]
         mirror_arguments = [*arguments, "--set=remote.wal.interval.ms=1s"]
         daemons = [
-            MirrorDaemon(home / "mirror", f"file:{home}/mirror-bucket", extra=mirror_arguments, bootstrap=endpoint.sasl)
+            MirrorDaemon(
+                home / "mirror",
+                f"file:{home}/mirror-bucket",
+                extra=mirror_arguments,
+                bootstrap=endpoint.sasl,
+                has_listener=False,
+            )
         ]
         for number, node in cluster.nodes.items():
             state = home / f"watch-{number}"
             daemons.append(
-                WatchDaemon(state, f"file:{home}/watch-bucket", state, arguments, kafka_config=node.configuration)
+                WatchDaemon(
+                    state,
+                    f"file:{home}/watch-bucket",
+                    state,
+                    arguments,
+                    kafka_config=node.configuration,
+                    has_listener=False,
+                )
             )
         for mode in ("mirror", "watch"):
             (home / f"{mode}-bucket").mkdir()

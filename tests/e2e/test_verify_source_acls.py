@@ -36,7 +36,9 @@ def test_what_the_user_may_not_read_is_not_equal(tmp_path, capsys):
         "super.users": "User:ANONYMOUS",
     }
     broker = kafka.Kafka(tmp_path / "kafka", settings, kafka.FLAGS, plain, controller)
-    mirror = MirrorDaemon(tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", bootstrap=broker.address)
+    mirror = MirrorDaemon(
+        tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", bootstrap=broker.address, has_listener=False
+    )
     properties, address = tmp_path / "client.properties", f"127.0.0.1:{sasl}"
     text = "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nsasl.username=auditor\nsasl.password="
     try:

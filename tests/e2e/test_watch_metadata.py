@@ -158,7 +158,7 @@ def test_missing_permissions_are_named_and_erase_nothing(
         "Describe permission on topic b-hidden",
         "DescribeConfigs permission on topic b-blind",
     ]
-    with watching(kafka, tmp_path, "watch.topics.include=b-*", OFTEN) as watcher:
+    with watching(kafka, tmp_path, "watch.topics.include=b-*", OFTEN, has_listener=False) as watcher:
         watcher.run_command("copy", "--wait")
         with denied(
             kafka,
@@ -239,7 +239,7 @@ def test_schemas_topic_needs_no_permission_and_is_restored_compacted(kafka, arch
     remote = f"--remote=file:{tmp_path / 'bucket'}"
     with denied(kafka, (ResourceType.TOPIC, "_schemas", AclOperation.DESCRIBE_CONFIGS)):
         with denied(kafka, (ResourceType.TOPIC, "_schemas", AclOperation.DESCRIBE)):
-            with watching(kafka, tmp_path, "watch.topics.include=s-*") as watcher:
+            with watching(kafka, tmp_path, "watch.topics.include=s-*", has_listener=False) as watcher:
                 watcher.run_command("copy", "--wait", "--roll")
                 status = watcher.status()
                 assert status["health"]["status"] == "ok"
@@ -247,7 +247,7 @@ def test_schemas_topic_needs_no_permission_and_is_restored_compacted(kafka, arch
                     "grant Describe" in {row["topic"]: row["remedy"] for row in status["excluded_topics"]}["_schemas"]
                 )
             assert tierd(capsys, "restore", remote, "--to", tmp_path / "preview", "--consistent", "--dry-run").code == 0
-        with watching(kafka, tmp_path, "watch.topics.include=s-*") as watcher:
+        with watching(kafka, tmp_path, "watch.topics.include=s-*", has_listener=False) as watcher:
             watcher.run_command("copy", "--wait", "--roll")
     delete(kafka, "_schemas")
     result = tierd(capsys, "restore", remote, "--to", tmp_path / "restored", "--consistent", "--json")

@@ -7,9 +7,10 @@ import shutil
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
@@ -29,9 +30,10 @@ from kit.checkers.kafka_responses import KafkaConnection
 from kit.clients import traffic
 from kit.harnesses.daemon_ops import alter, bases, create, delete, http, until
 from kit.marks import needs_root
+from kit.servers import watch_daemon
 from kit.servers.daemon import StartupFailed
 from kit.servers.kafka import START_S, Kafka, running
-from kit.servers.watch_daemon import WatchDaemon, as_another_user, watching
+from kit.servers.watch_daemon import WatchDaemon, as_another_user
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full]
 
@@ -54,6 +56,11 @@ def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kafka]:
     }
     with running(home, settings) as kafka:
         yield kafka
+
+
+def watching(kafka: Kafka, home: Path, *sets: str, **options: Any) -> AbstractContextManager[WatchDaemon]:
+    """The cluster has an ACL, and the tests read from the node without a login."""
+    return watch_daemon.watching(kafka, home, "listener.allow.anonymous=true", *sets, **options)
 
 
 @pytest.fixture(autouse=True)

@@ -25,6 +25,8 @@ START_S = 60
 LEAN = KIT / "lean"
 WITHOUT_WAL = "--set=remote.wal.interval.ms=0"
 """For a test that must lose records, which the write-ahead log would bring back."""
+ANONYMOUS = "--set=listener.allow.anonymous=true"
+"""For a test that reads the records of a secured source without a login."""
 UNCOMPRESSED = "--set=remote.compression=none"
 """For a test that depends on the bytes or the size of a segment in the bucket."""
 
@@ -67,8 +69,8 @@ class Daemon:
     """What `python` runs as tierd."""
     warm: bool = False
     """Start through the fork server although `program` or `env` is not the default."""
-    allows_anonymous: bool = field(default=True, kw_only=True)
-    """Whether clients without a login can read the records of a secured source."""
+    has_listener: bool = field(default=True, kw_only=True)
+    """Whether it gets `--listen`. A mirror or a watch mode node has no listener without that."""
     _process: subprocess.Popen[str] | fork_server.ForkedProcess | None = None
 
     @property
@@ -78,8 +80,7 @@ class Daemon:
 
     @property
     def environment(self) -> dict[str, str]:
-        anonymous = {"TIERD_LISTENER_ALLOW_ANONYMOUS": "true"} if self.allows_anonymous else {}
-        return _environment({**anonymous, **self.env})
+        return _environment(self.env)
 
     def forget_runtime_files(self) -> None:
         """Start with an empty runtime directory from now on, as after a reboot or in a new container."""
@@ -95,17 +96,12 @@ class Daemon:
         assert self._process is not None
         return self._process.pid
 
+    def choose_listener_args(self) -> list[str]:
+        """The port is from our own block, so that a restart can reuse it."""
+        return ["--listen", self.address or f"127.0.0.1:{free_ports(1)[0]}"] if self.has_listener else []
+
     def command(self) -> list[str]:
-        words = [
-            sys.executable,
-            *self.program,
-            "serve",
-            "--data",
-            str(self.data),
-            "--listen",
-            # a port from our own block, so that a restart can reuse it
-            self.address or f"127.0.0.1:{free_ports(1)[0]}",
-        ]
+        words = [sys.executable, *self.program, "serve", "--data", str(self.data), *self.choose_listener_args()]
         words += ["--state", str(self.state)] if self.state else []
         words += ["--remote", self.remote] if self.remote else []
         return [*words, *self.extra]

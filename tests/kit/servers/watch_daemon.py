@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kit.ports import free_ports
 from kit.servers.daemon import Daemon
 from kit.servers.kafka import Kafka
 
@@ -29,9 +28,9 @@ class WatchDaemon(Daemon):
     def command(self) -> list[str]:
         assert self.state is not None
         assert self.remote is not None
-        listen = self.address or f"127.0.0.1:{free_ports(1)[0]}"
+        listener = self.choose_listener_args()
         words = [sys.executable, *self.program, "serve", "--mode", "watch", "--kafka-config", str(self.kafka_config)]
-        return [*self.launcher, *words, *self.location_args, "--remote", self.remote, "--listen", listen, *self.extra]
+        return [*self.launcher, *words, *self.location_args, "--remote", self.remote, *listener, *self.extra]
 
     @property
     def location_args(self) -> list[str]:
@@ -48,13 +47,15 @@ def as_another_user(*capabilities: str) -> list[str]:
 
 
 @contextmanager
-def watching(kafka: Kafka, home: Path, *sets: str, launcher: Sequence[str] = ()) -> Iterator[WatchDaemon]:
+def watching(
+    kafka: Kafka, home: Path, *sets: str, launcher: Sequence[str] = (), has_listener: bool = True
+) -> Iterator[WatchDaemon]:
     """Run watch mode with a directory bucket. *sets* are KEY=VALUE settings."""
     (home / "bucket").mkdir(parents=True, exist_ok=True)
     extra = [f"--set={one}" for one in ("remote.refresh.interval.ms=1s", "remote.head.interval.ms=1s", *sets)]
     started = WatchDaemon(
         home / "tierd", f"file:{home / 'bucket'}", home / "state", extra,
-        kafka_config=kafka.configuration, launcher=launcher,
+        kafka_config=kafka.configuration, launcher=launcher, has_listener=has_listener,
     )  # fmt: skip
     try:
         yield started.start()

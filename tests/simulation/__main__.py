@@ -91,7 +91,7 @@ def format_trace(root, *, is_full):
 
 def simulate(scenario, seed, arguments, root):
     from simulation import safety_rules, thresholds
-    from simulation.wal.setup import enable_wal
+    from simulation.wal.setup import disable_wal, vary_wal
 
     runtime.on_signal(signal.SIGALRM, fail_endless_seed)
     signal.alarm(_SEED_LIMIT_S)
@@ -100,8 +100,10 @@ def simulate(scenario, seed, arguments, root):
     run = list_cases()[seed] if scenario == "case" else import_scenario(scenario).run
     if scenario != "case":
         thresholds.lower(random.Random(f"thresholds {seed}"))
-    if scenario != "case" and not scenario.startswith("watch") and not scenario.endswith("-wal"):
-        enable_wal(random.Random(f"wal {seed}"))
+    if scenario.endswith("-wal"):
+        disable_wal()
+    elif scenario != "case" and not scenario.startswith("watch"):
+        vary_wal(random.Random(f"wal {seed}"))
     kernel.run(lambda: run(random.Random(seed), root))
     requests = [(at_us, actor, text) for at_us, actor, text, kind in kernel.trace if kind == "request"]
     return {

@@ -8,7 +8,7 @@ from simulation import kafka_client, readers
 from simulation.kernel import Violation, kernel
 from simulation.own_scenario import Scenario, Transaction, list_quarantined
 from simulation.snapshots import Snapshot, remove
-from simulation.wal.setup import INTERVAL
+from simulation.wal.setup import INTERVAL, without_wal
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.wire.errors import ErrorCode
 
@@ -429,3 +429,9 @@ CASES = {
     for function in list(globals().values())
     if getattr(function, "__module__", None) == __name__ and function.__name__[0].islower()
 }
+CASES |= without_wal(
+    CASES,
+    "marker_of_an_uploaded_transaction_is_lost_in_a_gap",
+    "marker_of_an_uploaded_transaction_is_lost_without_a_known_end",
+    "directory_is_lost_again_before_a_head_has_its_gap",
+)

@@ -11,6 +11,7 @@ from simulation.kernel import kernel
 from simulation.mirror_scenario import Scenario
 from simulation.snapshots import Snapshot, remove
 from simulation.source_client import Network
+from simulation.wal.setup import without_wal
 from simulation.watch_cases import change_routinely
 from tierd.remote.metadata.node_reports import NODE
 
@@ -732,3 +733,9 @@ CASES = {
     "mirror_loses_an_abort_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=False),
     "mirror_loses_a_commit_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=True),
 }
+CASES |= without_wal(
+    CASES,
+    "mirror_is_lost_before_it_writes_a_topic_file",
+    "mirror_recovers_from_an_incomplete_copy",
+    "mirror_recovers_from_an_incomplete_copy_without_ends",
+)

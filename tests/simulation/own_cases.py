@@ -561,6 +561,7 @@ def scheduled_index_reports_a_failure_and_recovers(case):
     case.start(case.a)
     for stored, failures, objects in ((raw[:-1] + b"?", ["key_index"], 0), (raw, [], 1)):
         case.bucket.store.keep(key, stored, metadata)
+        case.ledger.monitor.note_deleted_segments()
         kernel.sleep(15)
         assert [row["operation"] for row in case.a.observe()["failures"]] == failures
         assert len(case.bucket.keys(".keys")) == objects

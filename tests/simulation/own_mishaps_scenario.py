@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext, suppress
 
 import zstandard
 
-from simulation import kafka_client, own_scenario, programs, readers, snapshots
+from simulation import kafka_client, own_scenario, readers, snapshots
 from simulation.kernel import Violation, kernel
 from simulation.mishap_events import RETENTION_MS, MishapEvents
 from simulation.reports import Reports
@@ -30,7 +30,6 @@ class Scenario(MishapEvents, own_scenario.Scenario):
 
     def __init__(self, rng, root):
         super().__init__(rng, root, "a")
-        programs.refuse_connections_during_shutdown()
         (self.owner,) = self.nodes
         self.owner.further_data_dirs.append(self.owner.data.with_name("data2"))
         self.owner.settings |= {

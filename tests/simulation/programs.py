@@ -43,8 +43,8 @@ _NOT_PRELOADED = ("__main__", ".s3", "testing", "doctor", "parquet", "demo", "oa
 
 allows_fatal_exits = False
 """Whether a child process may exit after an unexpected error, as it may when its files are damaged while it runs."""
-common_settings = {"remote.wal.interval.ms": 0}
-"""Those of every `Node`. Scenarios choose an interval for the WAL, and so do the scripted cases that are about it."""
+common_settings = {}
+"""Those of every `Node` of a seed."""
 _hosts = {}
 """The `Node` of each daemon's process."""
 
@@ -67,6 +67,7 @@ def install():
     runtime_directory.open_runtime_directory = lambda: _hosts[kernel.task.process].runtime
     power_failure.read_boot_id = lambda: _hosts[kernel.task.process].boot_id
     Acceptor.open = _listen
+    Acceptor.close = _stop_listening
     asyncio.create_subprocess_exec = _start_child
     # Locks have no effect here, so a command would remove the scratch directories of all others in a shared parent.
     wal_view.choose_scratch_parent = lambda: Path(tempfile.mkdtemp())
@@ -101,14 +102,12 @@ def _listen(acceptor, host, port):
     return host, port
 
 
-def refuse_connections_during_shutdown():
-    """Simulated listeners otherwise stay open, so clients would reach a broker whose coordinators have stopped."""
-
+def _stop_listening(_):
     def refuse(sock):
         sock.close()
         raise ConnectionRefusedError
 
-    Acceptor.close = lambda _: setattr(kernel.task.process, "accept", refuse)
+    kernel.task.process.accept = refuse
 
 
 @cache
@@ -158,7 +157,7 @@ class _ChildHandle:
             await asyncio.sleep(0.01)
 
 
-_LISTENER = "--listen", "127.0.0.1:19092", "--set", "listener.allow.anonymous=true"
+_LISTENER = "--listen", "127.0.0.1:19092"
 """The checks also read through a mirror or a watch mode node."""
 
 

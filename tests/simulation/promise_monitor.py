@@ -41,7 +41,7 @@ class PromiseMonitor:
         self._is_wal_damaged = True
 
     def note_deleted_segments(self):
-        """Call this after deleting segments without a note in the ledger."""
+        """Call this after deleting or corrupting segments without a note in the ledger."""
         stored = self._list_in_segments()
         self._in_segments = {
             entry: why for entry, why in self._in_segments.items() if _to_record_value(entry) in stored

@@ -11,6 +11,7 @@ from simulation.kafka.formats import Batch, Record
 from simulation.kernel import kernel
 from simulation.mirror_cases import Case
 from simulation.reports import copy_everything
+from simulation.wal.setup import without_wal
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.daemon import registry_state
 from tierd.storage.logdir.log_directory import LogDirectory
@@ -209,7 +210,7 @@ def promotion_continues_a_topic_that_was_created_again_after_the_cut(rng, root):
 
 
 def promotion_without_a_cut_is_refused_before_the_fence(rng, root):
-    case = Case(rng, root, settings={"remote.wal.interval.ms": 0})
+    case = Case(rng, root)
     case.produce("a")
     case.copy(case.mirror)
     case.mirror.stop()
@@ -239,3 +240,6 @@ CASES = {
     "promotion_from_the_bucket_lacks_output": partial(_promote_before_an_upload, loses_disk=True),
     "promotion_is_repeated_after_aborting_output": promotion_is_repeated_after_aborting_output,
 }
+CASES |= without_wal(
+    CASES, "promotion_from_the_bucket_lacks_output", "promotion_without_a_cut_is_refused_before_the_fence"
+)

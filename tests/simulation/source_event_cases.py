@@ -8,6 +8,8 @@ from simulation.kernel import kernel
 
 _MODES = {"mirror": mirror_routine_scenario.Scenario, "watch": watch_routine_scenario.Scenario}
 _OUTAGE_S = 300
+_LEADER_WAIT_S = 350
+"""If a follower's node records a deletion first, the leader's node has this long to record the end."""
 _TOPIC = "subject"
 
 
@@ -128,6 +130,7 @@ def deletes_a_topic_in_an_outage(case):
     case.cluster.delete_topic(partition.topic)
     case.wait(_OUTAGE_S)
     case.start()
+    case.wait(_LEADER_WAIT_S)
 
 
 def expires_records_before_the_first_start(case):

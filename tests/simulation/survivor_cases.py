@@ -2,9 +2,9 @@
 
 from functools import partial
 
-from simulation import own_mishaps_scenario, programs
+from simulation import own_mishaps_scenario
 from simulation.kernel import kernel
-from simulation.wal.setup import INTERVAL
+from simulation.wal.setup import disable_wal
 
 
 class Case(own_mishaps_scenario.Scenario):
@@ -13,8 +13,8 @@ class Case(own_mishaps_scenario.Scenario):
     workload_share = 1
 
     def __init__(self, rng, root, durability):
-        if durability is not None:
-            programs.common_settings[INTERVAL] = 5_000
+        if durability is None:
+            disable_wal()
         super().__init__(rng, root)
         self.workload.waits_for_bucket = durability == "bucket"
         self.set_up()

@@ -80,13 +80,10 @@ class Replay:
         self._flags.append("--live-only")
 
     def _list_flags(self):
-        """Return `_flags` for the command line, on which the live topics and the groups are the default."""
-        words = [flag for flag in self._flags if flag != "--live-only"]
-        if not self._is_consistent:
-            words.append("--no-consistent")
-        elif "--live-only" not in self._flags:
-            words.append("--no-live-only")
-        return words if "--groups" in words else [*words, "--no-groups"]
+        """Return `_flags` for the command line, which names only what differs from the defaults."""
+        defaults = ["--consistent", *["--live-only"] * self._is_consistent, *["--groups"] * (self._names == ["--all"])]
+        turned_off = [flag.replace("--", "--no-") for flag in defaults if flag not in self._flags]
+        return [*(flag for flag in self._flags if flag not in defaults), *turned_off]
 
     def _name_target(self, topic):
         return self._target_names.get(topic.id, topic.name)

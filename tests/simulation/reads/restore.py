@@ -26,9 +26,11 @@ class Restore:
         self._is_consistent = is_consistent
         self._until_ms = self._choose_time() if has_until else None
         self._stops = self._choose_stops() if has_offsets else {}
-        self._options = ["--consistent"] * is_consistent + ["--until", self._until_ms] * has_until
+        self._options = ["--until", self._until_ms] * has_until
         self._options += ["--offsets", self._root / "offsets.json"] * has_offsets
-        self._reader = " ".join(map(str, ["restore", *self._options, self._stops or ""])).strip()
+        self._command = ["restore", *["--consistent"] * is_consistent, *self._options]
+        """Names the kind of restore in failures and counts."""
+        self._reader = " ".join(map(str, [*self._command, self._stops or ""])).strip()
         self._document = None
 
     def _choose_time(self):
@@ -48,10 +50,7 @@ class Restore:
         (self._root / "offsets.json").write_text(json.dumps({"partitions": rows}))
         # For Kafka, the restore aborts open transactions itself.
         words = "restore", "--to", self._root / "data", "--zookeeper-broker", 1, *self._archive.exclusions
-        words += (
-            *self._options,
-            "--no-live-only" if self._is_consistent else "--no-consistent",
-        )  # it checks all topics
+        words += (*self._options, "--no-live-only" if self._is_consistent else "--no-consistent")  # for all topics
         for _ in range(self._rng.choice([0, 0, 1, 2])):
             process = self._archive.run_interrupted(*words, max_steps=self._rng.choice([20, 200]))
             if "partitions" in parse_document(process):
@@ -62,7 +61,7 @@ class Restore:
         else:
             process = self._archive.run(*words)
         self._document = parse_document(process)
-        label = " ".join(word for word in map(str, ["restore", *self._options]) if word[0] in "r-")
+        label = " ".join(word for word in map(str, self._command) if word[0] in "r-")
         if "partitions" in self._document:
             kernel.count(label)
             self._check_result(process.exit_code)
@@ -97,7 +96,7 @@ class Restore:
         if self._is_consistent:
             cut_ms = self._document["consistent"]["time_ms"]
             check_consistent(self._reader, topics, restored, self._document["consistent"])
-        elif self._options and not self._is_damaged():
+        elif (self._is_consistent or self._options) and not self._is_damaged():
             require_whole_transactions(self._reader, topics, restored, _is_readable)
         self._check_groups(restored, rows, cut_ms)
 

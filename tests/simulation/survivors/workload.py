@@ -20,7 +20,7 @@ class Workload:
         self._scenario = scenario
         self._rng = random.Random(scenario.rng.random())
         self.applications = [Application(scenario, version) for version in (1, 2)]
-        self.has_wal = bool(scenario.owner.settings[INTERVAL])
+        self.has_wal = scenario.owner.settings.get(INTERVAL) != 0
         self.waits_for_bucket = self.has_wal and self._rng.random() < 0.5
         self._busy = set()
 

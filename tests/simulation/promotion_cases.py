@@ -190,23 +190,42 @@ def promotion_is_interrupted_at_each_step_of_the_cut(rng, root):
     _require_cut(case, [1, 2, 3])
 
 
-def promotion_continues_a_topic_that_was_created_again_after_the_cut(rng, root):
-    """The earlier topic stays in the bucket. The record of the new one is only local."""
+def _promote_after_a_deletion(rng, root, *, is_created_again, loses_disk):
+    """The mirror has retired `t` after the cut. The record of a new `t` is in no segment."""
     case = _Application(rng, root)
     case.produce("a")
     case.copy(case.mirror)
+    keys = _read_keys(case, "t")
     case.hold_back()
-    case.cluster.delete_topic(case.partition.topic)
-    (case.partition,) = case.cluster.create_topic("t", 1).partitions
-    kernel.sleep(60)
-    case.mirror.command("pause")
     case.produce("b")
     case.wait_for_mirror()
-    case.mirror.crash()
-    assert case.promote(), case.mirror.daemon.err
-    ends = {row["topic"]: row["log_end"] for row in case.mirror.command("status")[1]["partitions"]}
-    (displaced,) = (name for name in ends if name.startswith("t.displaced-"))
-    assert (ends["t"], _read_keys(case, displaced)) == (0, [(0, "b")])
+    case.cluster.delete_topic(case.partition.topic)
+    if is_created_again:
+        (case.partition,) = case.cluster.create_topic("t", 1).partitions
+    kernel.sleep(60)
+    if is_created_again:
+        case.produce("c")
+        case.wait_for_mirror()
+        kernel.sleep(10)
+    case.mirror.wipe() if loses_disk else case.mirror.crash()
+    assert case.promote(*(["--recover", "--take-over"] if loses_disk else [])), case.mirror.daemon.err
+    status = case.mirror.command("status")[1]
+    ends = {row["topic"]: row["log_end"] for row in status["partitions"]}
+    displaced = sorted(_read_keys(case, name) for name in ends if name.startswith("t.displaced-"))
+    assert (ends.get("t"), status["problems"], status["set_aside"]) == (1, [], 0), status
+    assert displaced == [[(0, "c")]] * is_created_again + [[(1, "b")]], (displaced, status["warnings"])
+    record = Record(0, kernel.now_ms, b"new", b"new")
+    batch = Batch(base=0, stop=1, leader_epoch=0, records=(record,), max_timestamp_ms=kernel.now_ms)
+    assert kafka_client.produce(case.mirror, "t", 0, batch, None) == 1
+    assert copy_everything(case.mirror, "60s")[0] == 0, case.mirror.last_output
+    case.mirror.start()
+    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+    assert "t" in {row["topic"] for row in case.mirror.command("status")[1]["partitions"]}
+    assert _read_keys(case, "t") == [*keys, (1, "new")]
+    assert readers.verify(case.bucket)["verdict"] == "OK"
+    words = "restore", "--remote", case.bucket.url, "--to", str(root / "restored"), "--dry-run", "--json"
+    rows = json.loads(readers.command("reader/restore", *words).out)["partitions"]
+    assert [row["log_end"] for row in rows if row["topic"] == "t"] == [2]
 
 
 def promotion_without_a_cut_is_refused_before_the_fence(rng, root):
@@ -228,8 +247,10 @@ def _count_partitions(node):
 
 
 CASES = {
-    "promotion_continues_a_topic_that_was_created_again_after_the_cut": (
-        promotion_continues_a_topic_that_was_created_again_after_the_cut
+    "promotion_revives_a_deleted_topic": partial(_promote_after_a_deletion, is_created_again=False, loses_disk=False),
+    "promotion_revives_a_replaced_topic": partial(_promote_after_a_deletion, is_created_again=True, loses_disk=False),
+    "promotion_from_the_bucket_revives_a_replaced_topic": partial(
+        _promote_after_a_deletion, is_created_again=True, loses_disk=True
     ),
     "promotion_keeps_the_records_after_the_cut": promotion_keeps_the_records_after_the_cut,
     "promotion_is_interrupted_at_each_step_of_the_cut": promotion_is_interrupted_at_each_step_of_the_cut,

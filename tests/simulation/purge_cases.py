@@ -7,6 +7,7 @@ from simulation import mirror_cases, readers, watch_cases
 from simulation.kafka.cluster import Transaction
 from simulation.kernel import kernel
 from simulation.programs import command
+from simulation.reads.cuts import is_in_doubt
 from tierd.tiering.kafka_metadata.metadata_client import MetadataClient, Unreadable
 
 _EXIT_PINNED = 3
@@ -92,11 +93,11 @@ class Application:
     def restore(self, *flags):
         """Return the exit code that the records alone would give, and the partition's row.
 
-        The group has no commit history, so it is inexact at every cut.
+        The group has no commit history, so it is inexact at a cut unless it has read everything.
         """
         code, document = readers.run_restore(self.case.bucket, "--topic", _TOPIC, *flags)
         row, cut = document["partitions"][0], document.get("consistent")
-        if cut and cut["inexact_groups"]:
+        if cut and (cut["inexact_groups"] or is_in_doubt(cut)):
             assert code == 1, document
             code = int(bool(cut["absent"] or any(not lost["accepted"] for lost in row["lost"])))
         return code, row

@@ -12,7 +12,7 @@ from simulation.applications.members import Processor, parse_payment
 from simulation.applications.topology import APPLICATION
 from simulation.kafka.cluster import OFFSETS_TOPIC, Removal
 from simulation.kernel import Violation, kernel
-from simulation.reads.cuts import CLOCK_SKEW_MS
+from simulation.reads.cuts import CLOCK_SKEW_MS, is_in_doubt
 
 
 class RecoveryCheck:
@@ -44,7 +44,9 @@ class RecoveryCheck:
         """Kafka removes only what the application has purged, which is no loss."""
         process = self._recovery.process
         has_failed = self._cut and (
-            self._cut["inexact_groups"] or any(row["is_avoided"] for row in self._cut["absent"])
+            self._cut["inexact_groups"]
+            or is_in_doubt(self._cut)
+            or any(row["is_avoided"] for row in self._cut["absent"])
         )
         if process.exit_code != (1 if has_failed else 0):
             self._fail(f"exits with {process.exit_code}: {process.err}")

@@ -30,6 +30,14 @@ def require_whole_transactions(reader, topics, recovered, is_due=lambda topic, e
         kernel.count("recovery with a transaction in several partitions")
 
 
+def is_in_doubt(cut):
+    """Whether a limit of the guarantee other than a gap must fail the command. `--until` accepts record timestamps."""
+    has_unreliable_end = cut["unreliable"] and (cut["partition"] or cut["moved_for"])
+    doubts = (cut[name] for name in ("unarchived_topics", "is_estimate", "skewed_clocks", "long_transactions"))
+    has_other_records = any("after the cut" in limit or "without a checkpoint" in limit for limit in cut["limits"])
+    return bool(any(doubts) or has_unreliable_end or has_other_records or not cut["is_ordered"])
+
+
 def check_consistent(reader, topics, recovered, cut):
     """*cut* is the field `consistent` of the command's document. A gap limits the guarantee only in its partition,
     and doubts about the order of records do not allow a split transaction."""

@@ -4,7 +4,7 @@ import shlex
 from collections import defaultdict
 
 from simulation.kernel import Violation, kernel
-from simulation.reads.cuts import check_consistent, check_omitted
+from simulation.reads.cuts import check_consistent, check_omitted, is_in_doubt
 from simulation.reads.frozen_archive import EXIT_FAILED, EXIT_REFUSED, Report, parse_document
 from simulation.reads.omissions import Output
 from simulation.reads.selection import Selection
@@ -215,6 +215,7 @@ class Replay:
                 raise Violation(f"8: {self._reader} exited with 0 after an error: {results}")
             return False
         is_inexact = "--groups" in self._flags and self._is_consistent and document["consistent"]["inexact_groups"]
+        is_inexact = is_inexact or (self._is_consistent and is_in_doubt(document["consistent"]))
         fell_back = self._is_consistent and any(row["is_avoided"] for row in document["consistent"]["absent"])
         if process.exit_code != (EXIT_FAILED if is_inexact or fell_back or self._has_problem(results) else 0):
             raise Violation(f"3: {self._reader} exited with {process.exit_code}: {process.err}")

@@ -9,7 +9,7 @@ from io import BytesIO
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import Violation, kernel
 from simulation.readers import read_committed
-from simulation.reads.cuts import CLOCK_SKEW_MS, check_consistent, require_whole_transactions
+from simulation.reads.cuts import CLOCK_SKEW_MS, check_consistent, is_in_doubt, require_whole_transactions
 from simulation.reads.frozen_archive import EXIT_FAILED, EXIT_REFUSED, Missing, Report, parse_document
 from simulation.reads.omissions import require_end_noted
 from simulation.reads.selection import choose_time
@@ -81,7 +81,8 @@ class Restore:
 
     def _check_result(self, exit_code):
         topics = self._archive.topics
-        is_inexact = self._is_consistent and bool(self._document["consistent"]["inexact_groups"])
+        cut = self._document["consistent"]
+        is_inexact = self._is_consistent and bool(cut["inexact_groups"] or is_in_doubt(cut))
         has_cause = exit_code == EXIT_FAILED and (is_inexact or self._is_damaged() or self._has_unknown_outcome())
         if not has_cause and (exit_code != 0 or is_inexact):
             raise Violation(f"3: {self._reader} exited with {exit_code}: {self._document}")

@@ -189,6 +189,8 @@ def test_mirror_is_promoted_without_local_state(release, expected, mode, tmp_pat
         records = read_records(daemon.address, topics(daemon) - {"__consumer_offsets"})
         for name in [name for name in records if ".displaced-" in name]:  # a stopped partition holds the cut back
             records[name.partition(".displaced-")[0]] += records[name]
+        earlier = expected[mode]["histories"]["refetched"]  # the topic was fetched again after the cut
+        archived = archived | {"refetched": earlier + archived["refetched"]}
         assert {name: records[name] for name in archived} == archived
         assert transactions.committed_offset(daemon.address, "plain", GROUP) == expected[mode]["group_offset"]
         assert_topic_setting(daemon)

@@ -111,8 +111,13 @@ async def test_copy_roll_does_not_succeed_for_an_unacquired_partition(watched):
 
 @with_watched_replica(max_age_ms=-1)
 async def test_copy_with_roll_leaves_a_recovery_point_that_allows_for_clock_skew(watched, monkeypatch):
+    """Under traffic, the point is the time of the last upload, so that must follow the pause."""
+
     async def sleep(seconds, real=asyncio.sleep):
-        watched.clock.advance(round(seconds * 1000) if seconds > 0.5 else 0)
+        if seconds > 0.5:
+            watched.clock.advance(round(seconds * 1000))
+            watched.replica.append(1)
+            watched.report_ends()
         await real(0 if seconds > 0.5 else seconds)
 
     watched.replica.append(5)

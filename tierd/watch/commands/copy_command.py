@@ -24,9 +24,9 @@ _TAKEOVER_ATTEMPTS = 3
 _STABLE_ATTEMPTS = 8
 _STABLE_PAUSE_S = 0.25
 """`--roll` waits this long between polls for the transactions that are open when it starts."""
-_SNAPSHOT_WAIT_MS = 5_000
+_SNAPSHOTS = 2
+_SNAPSHOT_WAIT_MS = 2_500
 _SKEW_WAIT_MS = 2 * MAX_CLOCK_SKEW_MS
-"""`--roll` lasts at least this long, because a consistent restore drops the commits just before a recovery point."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +50,9 @@ class WatchCopy:
         """Upload the segments closed so far and, with *roll*, the stable part of the active ones."""
         tierer, pipeline, totals = self.tierer, self.tierer.pipeline, self.tierer.scheduler.totals
         segments, size_bytes, started_ms = totals.segments, totals.bytes, tierer.context.clock.monotonic_ms()
-        if wait and roll:  # under traffic, a consistent restore ends at the last snapshot before the uploads
-            snapshot_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 4 + 1, _SNAPSHOT_WAIT_MS)
-            await tierer.kafka_metadata.complete_copy(
-                CommandResult(outcome=CommandOutcome.DONE), snapshot_ms, required=False
-            )
+        if wait and roll:
+            await self._prepare_cut(timeout_ms)
+            started_ms += _SKEW_WAIT_MS  # the pause does not count toward the timeout
         await (pipeline.catch_up() if wait else pipeline.run_once())
         committed = await self._flush(wait=wait) if roll else {}
         if not wait:
@@ -71,11 +69,20 @@ class WatchCopy:
             result = await self._with_losses(result)
         result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms), required=roll)
         if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
-            if roll:
-                await asyncio.sleep(max(0, started_ms + _SKEW_WAIT_MS - tierer.context.clock.monotonic_ms()) / 1000)
             await pipeline.run_once()  # so that the recovery points of idle partitions are later than the group offsets
             await tierer.reporter.write(is_thorough=True)
         return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
+
+    async def _prepare_cut(self, timeout_ms: int | None) -> None:
+        """Let a recovery from the coming uploads reach the start of the command, also under traffic.
+
+        It ends at the last snapshot that splits no transaction, and drops the commits just before a recovery point.
+        """
+        snapshot_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 8 + 1, _SNAPSHOT_WAIT_MS)
+        for _ in range(_SNAPSHOTS):
+            done = CommandResult(outcome=CommandOutcome.DONE)
+            await self.tierer.kafka_metadata.complete_copy(done, snapshot_ms, required=False)
+        await asyncio.sleep(_SKEW_WAIT_MS / 1000)
 
     async def _flush(self, *, wait: bool) -> dict[PartitionId, int]:
         """Make the records committed so far due for upload, and return the offsets at which they end."""

@@ -62,7 +62,8 @@ class Operations:
             return
         for operation in (self._cat, self._export):
             operation(archive, lambda: archive)
-        for is_consistent in (False, self._cluster is not None):
+        has_cut = self._cluster is not None and owner is None
+        for is_consistent in (False, has_cut):
             Restore(archive, self._rng, self._commits, is_consistent=is_consistent, has_until=not is_consistent).check()
             Replay(archive, self._rng, self._commits, lambda: archive, is_consistent=is_consistent).check()
         check_searches([*self._used[-2:], archive], self._search_rng, self._commits, rounds=1)

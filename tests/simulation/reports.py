@@ -87,13 +87,22 @@ class Reports:
         self.add(self._topic_of(row["topic"], row.get("topic_id")), row["partition"], start, stop, kind)
 
 
+def _is_held_by_gap(node, failure):
+    """A gap keeps the WAL's objects until it is accepted. `progress.py` checks that they are then deleted."""
+    if failure["operation"] != "delete" or "tierd gaps list" not in failure["error"]:
+        return False
+    gaps = (row for row in node.command("gaps", "list")[1] or () if not row["accepted"])
+    return any((row["topic"], row["partition"]) == (failure["topic"], failure["partition"]) for row in gaps)
+
+
 def copy_everything(node, timeout):
     """Run `copy --roll --wait`. Count it as a success if it fails only because of gaps that `status` reports: all that
     the node still has is then uploaded, and the checker judges the gaps."""
     code, result = node.command("copy", "--roll", "--wait", "--timeout", timeout)
     if code != 3 or not result.get("left") or result["detail"] != result["left"][0]["detail"]:
         return code, result
-    if any(failure["operation"] != "retention" for failure in result["failures"]):  # a clock jump delays retention
+    failures = [row for row in result["failures"] if row["operation"] != "retention"]  # a clock jump delays retention
+    if not all(_is_held_by_gap(node, failure) for failure in failures):
         return code, result
     problems = (node.observe() or {}).get("problems", ())
     kinds = defaultdict(set)

@@ -97,7 +97,7 @@ class Restore:
         if self._is_consistent:
             cut_ms = self._document["consistent"]["time_ms"]
             check_consistent(self._reader, topics, restored, self._document["consistent"])
-        elif (self._is_consistent or self._options) and not self._is_damaged():
+        elif self._options and not self._is_damaged():
             require_whole_transactions(self._reader, topics, restored, _is_readable)
         self._check_groups(restored, rows, cut_ms)
 

@@ -92,6 +92,7 @@ def case(*expected, data=(), state=(), bucket=(), start=()):
 
 RESTORED = {"earlier_groups": {3: GroupBaseline(epoch=2, ends={0: 0}, damaged=(0,))}}
 NO_GROUP_FILE = {"groups": None}
+DELETED_IN_RUN_3 = {"group_file": StoredGroupBackup(3, {G: 8, P: 25}, log_starts={P: 5})}
 RECORDED = {"recorded": {P: LogBounds(0, 30)}}
 CASES = {
     "all agree": case(),
@@ -134,6 +135,17 @@ CASES = {
         data=logs(20), bucket={"claims": (claim(3, 40, OTHER_DIRECTORY), claim(4, 0, topics=()))}
     ),
     "the bucket has recorded a deletion": case("RAISE_LOG_START 0 15", state=archived(start=15)),
+    "the group file has recorded a deletion": case("RAISE_LOG_START 0 5", bucket=DELETED_IN_RUN_3),
+    "and a later run has written no group file": case(
+        "RAISE_LOG_START 0 5", state={"epoch": 4}, bucket={**DELETED_IN_RUN_3, "claims": (claim(3, 10), claim(4, 30))}
+    ),
+    "but another host has owned the bucket since": case(
+        state={"epoch": 5},
+        bucket={
+            **DELETED_IN_RUN_3,
+            "claims": (claim(3, 10), claim(4, 30, replace(HOLDER, directory_id="other")), claim(5, 30)),
+        },
+    ),
     "the registry has recorded a deletion": case("RAISE_LOG_START 0 25", state={"recorded": {P: LogBounds(25, 30)}}),
     "deleted offsets are no gap": case(
         "RAISE_LOG_START 0 40", state={"recorded": {P: LogBounds(40, 40)}}, bucket=NO_GROUP_FILE

@@ -203,6 +203,7 @@ class BucketReconciler:
             diverged=self._check_divergence(request, claims),
             assigned=wal.assigned,
             groups=groups_in_wal or metadata.groups,
+            group_file=metadata.groups,
             access=metadata.access,
         )
         found = Reconciliation(
@@ -323,9 +324,8 @@ class BucketReconciler:
         if (found := find_newest_section(self.bucket, tail, claims, _to_version(stored))) is None:
             return None
         epoch, section = found
-        if stored is None or stored.epoch != epoch:
-            return StoredGroupBackup(epoch, section.file.log_ends)
-        return StoredGroupBackup(epoch, {**stored.log_ends, **section.file.log_ends}, log_starts=stored.log_starts)
+        earlier_ends = {} if stored is None or stored.epoch != epoch else stored.log_ends
+        return StoredGroupBackup(epoch, {**earlier_ends, **section.file.log_ends})
 
     def _add_wal_groups(self, request: OpenRequest, found: Reconciliation) -> Reconciliation:
         kinds = (RepairKind.RESTORE_GROUPS, RepairKind.RESET_TRANSACTIONAL_OFFSETS)

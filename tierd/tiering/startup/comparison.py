@@ -5,7 +5,7 @@ deletion wins, and an offset that any of them knows is not assigned again. `daem
 how the repairs are applied.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -242,10 +242,21 @@ class _Comparison:
         last = next((one for one in reversed(self.bucket.claims) if one.topics or one.epoch == backup.epoch), None)
         return backup if last is not None and last.epoch == backup.epoch and self._is_own(last) else None
 
+    @cached_property
+    def _backed_up_starts(self) -> Mapping[PartitionId, int]:
+        """The log start offsets of the group file, if its run and all later ones had this data directory or a copy.
+
+        Unlike a log's end, they still hold after a later run that has written no file, as during a pause.
+        """
+        if self.bucket is None or (file := self.bucket.group_file) is None:
+            return {}
+        runs = [one for one in self.bucket.claims if one.epoch == file.epoch or (one.epoch > file.epoch and one.topics)]
+        return file.log_starts if runs and runs[0].epoch == file.epoch and all(map(self._is_own, runs)) else {}
+
     def _find_backed_up(self, part: PartitionId) -> LogBounds:
-        if (backup := self._own_backup) is None:
-            return _EMPTY
-        return LogBounds(backup.log_starts.get(part, 0), backup.log_ends.get(part, 0))
+        start = self._backed_up_starts.get(part, 0)
+        end = 0 if self._own_backup is None else self._own_backup.log_ends.get(part, 0)
+        return LogBounds(start, max(start, end))
 
     def _is_own(self, claim: OwnerClaim) -> bool:
         return self.start.holder is not None and claim.holder.directory_id == self.start.holder.directory_id

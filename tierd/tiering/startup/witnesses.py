@@ -149,6 +149,8 @@ class BucketWitness:
     assigned: Mapping[PartitionId, int] = field(default_factory=dict)
     """The log end offsets according to the write-ahead log."""
     groups: StoredGroupBackup | None = None
+    group_file: StoredGroupBackup | None = None
+    """The newest group file, even if the write-ahead log has later offsets. Only a file has `log_starts`."""
     access: StoredAccessBackup | None = None
 
     def is_replaced(self, part: PartitionId, leader_epoch: int | None) -> bool:

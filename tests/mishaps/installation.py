@@ -21,10 +21,10 @@ _SETTINGS = {
     "log.cleaner.dedupe.buffer.size": "1MiB",
     "remote.head.interval.ms": 1_000,
     "remote.groups.interval.ms": 1_000,
+    "remote.wal.interval.ms": 1_000,
 }
 _CONFIG = """
 [remote.encryption]
-key.active = "key1"
 key.files = ["{key_file}"]
 
 [topics."__consumer_offsets"]
@@ -74,6 +74,7 @@ class Installation(ABC):
         self.snapshots[name] = Snapshot(self.root)
         self.snapshot_times_us[name] = kernel.now_us
         kernel.record("", f"the snapshot `{name}` is taken")
+        kernel.sleep(0.001)  # the next record must be later
 
     def move_aside(self, directory):
         """Take a directory away, but keep its inode, by which the daemon knows it, for `move_back`."""

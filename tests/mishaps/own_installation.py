@@ -30,7 +30,8 @@ _RAISED_TOPICS = ("raised", "untiered")
 class OwnInstallation(Installation):
     """All deletions and changes follow the snapshots `stopped` and `running`, without a restart after the latter.
 
-    Only the last batches follow `recent`. Uploads are paused in the end, so that closed segments wait for theirs.
+    Only the last batches follow `recent`. Uploads are paused in the end, so that closed segments wait for theirs. The
+    pause also stops the WAL and the backup of group offsets, so the idle group's last commit precedes it.
     """
 
     def __init__(self, root):
@@ -65,12 +66,13 @@ class OwnInstallation(Installation):
         self.fill_cache()
         self.require("index", "orders")
         self.require("verify")
+        self._commit("idle-group", "orders")
+        self.wait_for_maintenance()
         self.require("pause")
         self._write_everywhere(batches=7)
         self.wait_for_maintenance()
         self.take_snapshot("recent")
         self._write_everywhere(batches=1)
-        self._commit("idle-group", "orders")
         self.wait_for_maintenance()
         self.note_copies()
         self.node.stop()

@@ -140,9 +140,9 @@ class Procedure:
         installation.wait_for_maintenance()
         self._node.stop()
 
-    def _start_wal(self):
+    def _resume_uploads(self):
+        """Otherwise, the WAL lacks the last records."""
         installation = self._installation
-        self._node.settings["remote.wal.interval.ms"] = 1_000
         installation.require_start()
         installation.require("resume")
         installation.write()

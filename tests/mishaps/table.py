@@ -228,8 +228,8 @@ _BUCKET_ROWS = (
     ),
     _single("key-index", f"{_METADATA}/index/*/*/*.keys", _IMMUTABLE),
     _single("coverage-report", f"{_METADATA}/coverage.json"),
-    _single("wal-object", f"{_METADATA}/wal/*.wal", _IMMUTABLE, modes=MODES, after="start_wal"),
-    _single("wal-record", f"{_METADATA}/wal.json", _IMMUTABLE, modes=MODES, after="start_wal"),
+    _single("wal-object", f"{_METADATA}/wal/*.wal", _IMMUTABLE, modes=MODES, after="resume_uploads"),
+    _single("wal-record", f"{_METADATA}/wal.json", _IMMUTABLE, modes=MODES, after="resume_uploads"),
     Row("cut-record", f"{_METADATA}/cut.json"),  # only after a promotion; see simulation/promotion_cases.py
     Row("purge-record", f"{_METADATA}/purge.json"),  # only in a versioned bucket; see test_purge_invariant.py
     _single("group-file", f"{_METADATA}/groups/*.zst", _IMMUTABLE),

@@ -21,9 +21,9 @@ from tierd.config.load import CommandLineOptions, load
 def pause(options: CommandLineOptions, why: str, dry_run: bool, as_json: bool) -> int:
     """Pause uploads until `tierd resume`. The pause survives restarts.
 
-    Uploads in progress are cancelled and start over after the pause. Remote reads, retention, eviction and metadata
-    updates continue. Producers can write as long as there is free disk space, except with acks=all to topics with
-    tierd.acks.durability=bucket.
+    Uploads in progress are cancelled and start over after the pause. The write-ahead log stops too, and with it own
+    mode's backup of group offsets. Remote reads, retention, eviction and other metadata updates continue. Producers can
+    write as long as there is free disk space, except with acks=all to topics with tierd.acks.durability=bucket.
     """
     socket = load(options).control_socket
     reply = send_request(socket, "pause", why=why, since_ms=time.time_ns() // 1_000_000, dry_run=dry_run)

@@ -43,6 +43,11 @@ class HttpSettings(Section):
         Setting("http.allow.anonymous", Boolean(), "Allow a non-loopback http.address. HTTP has no authentication."),
     ] = False
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether other machines could read the metrics and the status page without that being allowed."""
+        return self.address is not None and not self.address.is_loopback and not self.allow_anonymous
+
 
 class RemoteSettings(Section):
     """The bucket, and how it is written and read."""

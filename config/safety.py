@@ -36,15 +36,13 @@ UNPROTECTED = Protection()
 
 
 def apply_safety_rules(settings: Settings, sources: Mapping[str, str]) -> Settings:
-    """Return *settings* with their refusals added. The broker leaves the refused Kafka listeners closed."""
+    """Return *settings* with their refusals added. The daemon turns off what they refuse of its listeners."""
     refusals = [*_check_keys(settings), *dict.fromkeys(find_refused_listeners(settings, UNPROTECTED).values())]
-    http = settings.http
-    if http.address is not None and not http.address.is_loopback and not http.allow_anonymous:
+    if settings.http.is_refused:
         why = "reachable from other machines without authentication: set http.allow.anonymous=true to allow this"
-        problem = with_variable(SettingProblem("http.address", quote_value(http.address), why), sources)
-        refusals.append(Refusal(problem, "HTTP is off"))
-        http = http.model_copy(update={"address": None})
-    return settings.model_copy(update={"http": http, "refusals": (*settings.refusals, *refusals)})
+        problem = with_variable(SettingProblem("http.address", quote_value(settings.http.address), why), sources)
+        refusals.append(Refusal(problem, "HTTP serves only the status in /health"))
+    return settings.model_copy(update={"refusals": (*settings.refusals, *refusals)})
 
 
 def find_refused_listeners(settings: Settings, protection: Protection) -> dict[str, Refusal]:

@@ -73,7 +73,9 @@ def test_decrypted_records_are_not_served_anonymously(mode):
 
 def test_http_has_its_own_permission():
     refused = load_with(f"http.address=0.0.0.0:1 {OPEN}")
-    assert (refused.http.address, [refusal.effect for refusal in refused.refusals]) == (None, ["HTTP is off"])
+    effects = [refusal.effect for refusal in refused.refusals]
+    assert (refused.http.address.port, refused.http.is_refused) == (1, True), "the probes of a container must pass"
+    assert effects == ["HTTP serves only the status in /health"]
     allowed = load_with("http.address=0.0.0.0:1 http.allow.anonymous=true")
     assert (allowed.http.address.port, allowed.refusals, allowed.listener.allow_anonymous) == (1, (), False)
 

@@ -54,6 +54,25 @@ def test_health_returns_the_state_and_reasons(state: HealthState, status: int) -
     asyncio.run(run())
 
 
+@pytest.mark.parametrize(("state", "status"), [(HealthState.DEGRADED, 200), (HealthState.FAILING, 503)])
+def test_refused_address_answers_probes_and_reveals_nothing(state: HealthState, status: int) -> None:
+    async def run() -> None:
+        health = Health(state, ("topic secret is behind",), {"epoch": 7})
+        server = HttpServer(
+            "127.0.0.1", 0, health=lambda: health, samples=no_samples, snapshot=no_samples, is_refused=True
+        )
+        host, port = await server.start()
+        async with aiohttp.ClientSession(f"http://{host}:{port}") as session:
+            async with session.get("/health") as response:
+                assert (response.status, await response.json()) == (status, {"status": state.value})
+            for path in ("/", "/metrics"):
+                async with session.get(path) as response:
+                    assert (response.status, "http.allow.anonymous" in await response.text()) == (403, True)
+        await server.stop()
+
+    asyncio.run(run())
+
+
 def test_metrics_are_prometheus_text() -> None:
     async def run() -> str:
         server = HttpServer("127.0.0.1", 0, health=lambda: Health(HealthState.OK), samples=no_samples)

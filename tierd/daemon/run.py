@@ -249,6 +249,7 @@ class _Daemon:
             samples=monitor.samples,
             refresh=monitor.refresh,
             snapshot=snapshots.get,
+            is_refused=self._settings.http.is_refused,
         )
 
     async def _until_stopped(

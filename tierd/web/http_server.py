@@ -39,8 +39,13 @@ class HttpServer:
         samples: SampleSource,
         refresh: Callable[[], Awaitable[None]] | None = None,
         snapshot: Callable[[], Awaitable[Snapshot]] | None = None,
+        is_refused: bool = False,
     ) -> None:
-        """*refresh* is awaited before each call of *health*. Without *snapshot*, there is no status page."""
+        """*refresh* is awaited before each call of *health*. Without *snapshot*, there is no status page.
+
+        If the address *is_refused*, only the state is served, so that a supervisor's probes do not stop the daemon.
+        """
+        self._is_refused = is_refused
         self._snapshot = snapshot
         self._rendered: Snapshot | None = None
         self._pages: dict[View, bytes] = {}
@@ -56,9 +61,9 @@ class HttpServer:
         """Start listening and return the bound address. Raise OSError if it is in use."""
         app = web.Application(client_max_size=1024)
         app.router.add_get("/health", self._get_health)
-        app.router.add_get("/metrics", self._get_metrics)
+        app.router.add_get("/metrics", _refuse if self._is_refused else self._get_metrics)
         if self._snapshot is not None:
-            app.router.add_get("/", self._get_page)
+            app.router.add_get("/", _refuse if self._is_refused else self._get_page)
         self._runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1)
         await self._runner.setup()
         try:
@@ -78,7 +83,8 @@ class HttpServer:
         if self._refresh is not None:
             await self._refresh()
         health = self._health()
-        body = {"status": health.state.value, "reasons": list(health.reasons), **health.details}
+        details = {} if self._is_refused else {"reasons": list(health.reasons), **health.details}
+        body = {"status": health.state.value, **details}
         return web.json_response(body, status=503 if health.state is HealthState.FAILING else 200)
 
     async def _get_page(self, request: web.Request) -> web.Response:
@@ -94,3 +100,7 @@ class HttpServer:
     async def _get_metrics(self, _request: web.Request) -> web.Response:
         body = render(await self._samples())
         return web.Response(body=body, headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"})
+
+
+async def _refuse(_request: web.Request) -> web.Response:
+    return web.Response(status=403, text="other machines can reach http.address: set http.allow.anonymous=true\n")

@@ -5,14 +5,19 @@ is missing, that would be false. The partition then gets no offset here, and the
 its segments.
 """
 
+from collections.abc import Sequence
+
+from tierd.archive.wal.later_runs import LaterRuns
 from tierd.archive.wal.tail import WalTail
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.store import ObjectStore
 from tierd.remote.wal.cut import LoggedEnd
 from tierd.remote.wal.preamble import read_preamble
+from tierd.remote.wal.tables import PartitionState
 
 
 def list_logged_ends(store: ObjectStore, tail: WalTail) -> dict[PartitionId, LoggedEnd]:
@@ -23,6 +28,16 @@ def list_logged_ends(store: ObjectStore, tail: WalTail) -> dict[PartitionId, Log
         for part, row in tail.state.items()
         if missing is None or missing < row.since
     }
+
+
+def list_inherited_rows(tail: WalTail, claims: Sequence[OwnerClaim]) -> dict[PartitionId, PartitionState]:
+    """Return the rows with which the next state begins.
+
+    A log that a later run has begun at offset 0, as after a promotion's cut, is in no cut until it has a record. Its
+    old row would pass for one of that run, and promise the records that the run has superseded.
+    """
+    later = LaterRuns(claims, tail.state_position.epoch)
+    return {part: row for part, row in tail.state.items() if later.find_first_append(part) > 0}
 
 
 def _find_last_missing(store: ObjectStore, tail: WalTail) -> WalPosition | None:

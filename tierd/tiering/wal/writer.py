@@ -90,7 +90,7 @@ from tierd.tiering.wal.admission import Admitted, CutAdmission
 from tierd.tiering.wal.object_uploader import ObjectContent, WalObjectUploader, require_writable
 from tierd.tiering.wal.range_reader import UnreadableRange
 from tierd.tiering.wal.record_keeper import WalEnd, WalRecordKeeper
-from tierd.tiering.wal.resumption import list_logged_ends
+from tierd.tiering.wal.resumption import list_inherited_rows, list_logged_ends
 from tierd.tiering.wal.state_table import State, StateTable
 
 RECORD_POLL_MS = 5_000
@@ -155,7 +155,8 @@ class WalWriter:
         ends = await self._context.blocking(partial(list_logged_ends, self._context.bucket.store, tail))
         if self._source is None:  # The broker may have abandoned this call and repeated it.
             self._source = source
-            self._table = StateTable(rows=tail.state, unlogged=frozenset(tail.state))
+            rows = list_inherited_rows(tail, self._keeper.claims)
+            self._table = StateTable(rows=rows, unlogged=frozenset(rows))
             self._uploader.time_bounds = tail.time_bounds
             self._opened.set()
             self.log_again(self._repeat_after_open)

@@ -70,7 +70,6 @@ def test_records_are_uploaded_before_their_topic_is_deleted(tmp_path, url, capsy
         daemon_ops.delete(daemon, "t")
         assert "t" not in daemon_ops.topics(daemon)
         daemon_ops.until("the bucket shows the deletion", lambda: tierd(capsys, "cat", "t", "--remote", url).code == 2)
-        daemon_ops.until("the head is written", lambda: any(tmp_path.glob("bucket/tierd/partitions/t-*/0.json")))
         assert count_recoverable(capsys, url) == len(SENT) + (transaction == "committed")
         assert daemon.status()["problems"] == []
 

@@ -199,6 +199,15 @@ class MetadataPublisher:
     async def _publish_head(
         self, part: PartitionId, updated_ms: int, *, only_dirty: bool = False, accepted: Sequence[Gap] = ()
     ) -> bool:
+        try:
+            await self.store_topic_first(part)
+        except (TierdError, OSError):
+            return False
+        return await self._write_head(part, updated_ms, only_dirty=only_dirty, accepted=accepted)
+
+    async def _write_head(
+        self, part: PartitionId, updated_ms: int, *, only_dirty: bool, accepted: Sequence[Gap] = ()
+    ) -> bool:
         context = self._context
         gaps: list[Gap] = []
 
@@ -207,10 +216,6 @@ class MetadataPublisher:
             head = self._writer.write(part, max(updated_ms, self._recorded[1]), accepted)
             gaps.extend(head.gaps if head else ())
 
-        try:
-            await self.store_topic_first(part)
-        except (TierdError, OSError):
-            return False
         async with self._lock(part):
             if only_dirty and not context.stopping and context.ownership.owns(part) and not self._is_dirty(part):
                 return True
@@ -295,16 +300,22 @@ class MetadataPublisher:
             topic, is_dirty = context.catalog.topic(topic_id) or (None, False)
             if topic is None or not is_dirty or not context.ownership.owns(first):
                 return True
+            if topic.deleted_ms is not None:
+                await self._write_last_heads(topic_id)
             on_error = partial(context.failures.failed, Operation.TOPIC_FILE, key=topic_id, topic=topic.topic)
             if not await self._run_write(partial(self._write_topic, topic), first, on_error):
                 return False
         context.failures.succeeded(Operation.TOPIC_FILE, topic_id)
         if topic.deleted_ms is not None:
-            # Readers find a deleted topic's segments only through its heads.
-            heads = [part for part in context.catalog.dirty_heads() if part.topic_id == topic_id]
-            await self.write_each(heads, only_dirty=True)
             self._on_tombstone(topic_id)
         return True
+
+    async def _write_last_heads(self, topic_id: Uuid) -> None:
+        """Readers find a deleted topic's segments only through its heads, so these precede the tombstone."""
+        catalog = self._context.catalog
+        if parts := [part for part in catalog.dirty_heads() if part.topic_id == topic_id and catalog.last(part)]:
+            write = partial(self._write_head, updated_ms=await self._next_updated_ms(), only_dirty=True)
+            await self._context.bucket.transfers.for_each(parts, write)
 
     def _write_topic(self, topic: TopicState) -> None:
         """Write the topic file to the bucket. Blocking."""

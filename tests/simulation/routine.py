@@ -1,6 +1,5 @@
 """Routine work on a healthy Kafka cluster, with the settings of `tierd init`. Any alarm is a failure (guarantee 29)."""
 
-import json
 import logging
 import os
 import signal
@@ -13,6 +12,7 @@ from simulation.kafka.cluster import Transaction
 from simulation.kafka.groups import GroupCoordinator
 from simulation.kernel import Violation, kernel
 from simulation.programs import command
+from simulation.reads.frozen_archive import parse_document
 
 _SHORTENED_SETTINGS = ("transaction.state.log.num.partitions", "remote.retry.max.ms")
 """Every node of the simulation has these. `init` leaves them at their defaults."""
@@ -182,9 +182,10 @@ class Scenario(ClusterHosts):
         target = self.root / "restored"
         where = "--remote", self.bucket.snapshot().url, "--to", target, "--zookeeper-broker", 1
         process = command("reader/restore", "restore", *where, "--json")
+        cut = parse_document(process).get("consistent")
         if process.exit_code != 0:
-            raise Violation(f"29: the documented restore exits with {process.exit_code}: {process.err}")
-        cut_ms = json.loads(process.out)["consistent"]["end_ms"]
+            raise Violation(f"29: the documented restore exits with {process.exit_code}: {process.err} {cut}")
+        cut_ms = cut["end_ms"]
         for partition in self._orders.partitions:
             restored = {record.value for record in readers.read_committed(target / str(partition))}
             for item in partition.written:

@@ -105,6 +105,18 @@ def test_wrong_timestamps_without_usable_end_offsets_skip_no_input_and_void_the_
     assert (document["consistent"]["guaranteed"], "receipts-0" in document["consistent"]["unreliable"]) == (False, True)
 
 
+@pytest.mark.parametrize(("skew_ms", "is_guaranteed"), [(0, True), (-60_000, False)])
+def test_topic_that_was_created_after_the_last_end_offsets_is_cut_like_any_other(
+    capsys, tmp_path, skew_ms, is_guaranteed
+):
+    shop = Shop(tmp_path, skews_ms=(0, skew_ms), interval_ms=60_000, has_ends=False)
+    shop.archive.commit(START_MS, ends={"orders": 0}, orders=0)
+    document = shop.restore(capsys, START_MS + 6_500, is_requested=False)
+    assert document["consistent"]["guaranteed"] is is_guaranteed
+    if is_guaranteed:
+        shop.check(document)
+
+
 @pytest.mark.parametrize(("point_ms", "end_ms"), [(3_200, 0), (6_000, 6_000)])
 def test_cut_of_a_write_ahead_log_gives_up_only_seconds_for_end_offsets(capsys, tmp_path, point_ms, end_ms):
     shop = Shop(tmp_path, interval_ms=10_000)

@@ -19,7 +19,7 @@ show when the broker appended them. The finder proceeds in four phases.
    |                                                                 | high watermarks before and after the time       |
 
    The partitions that depend on the last row are reported as `by_timestamps`. They are also `unreliable`, and the cut
-   is not guaranteed, if no earlier snapshot has them or if a timestamp is impossible.
+   is not guaranteed, if their high watermark before the time is unknown or if a timestamp is impossible.
 4. Choose the time of the snapshot whose group offsets skip no input of which the output is removed.
 """
 
@@ -209,12 +209,14 @@ class ConsistentCutFinder:
     def _find_window(self, plan: PartitionRestorePlan, time_ms: int) -> Window:
         """Return the offsets between the partition's high watermarks in the snapshots before and after *time_ms*.
 
-        They end before any purged range that was written later, which has no records to show that.
+        A partition that the earlier one does not list was empty then. If tierd only did not see it, its timestamps
+        contradict that. The offsets end before any purged range that was written later, which has no records to show
+        that.
         """
         before, after = self.history.around(time_ms)
         window = Window()
         if before is not None:
-            start = before.of(plan.source)
+            start = before.of(plan.source) if before.lists(plan.source) else 0
             if start is not None:
                 window = replace(window, start=start, start_ms=before.requested_ms)
         if after is not None:

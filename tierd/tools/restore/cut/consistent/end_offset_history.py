@@ -28,6 +28,10 @@ class ClusterEnds:
         row = self.offsets.get(part.topic_id, ())
         return row[part.partition] if part.partition < len(row) else None
 
+    def lists(self, part: PartitionId) -> bool:
+        """Whether Kafka reported the partition, even without an offset."""
+        return part.partition < len(self.offsets.get(part.topic_id, ()))
+
 
 class Neighbors(NamedTuple):
     """The snapshots around a time. One whose query was in progress at that time is neither."""

@@ -131,7 +131,10 @@ class Ledger:
         )
 
     def has_hidden_damage(self, topic, partition, start, stop):
-        """Whether `verify` may fail these offsets although they are readable: only some readers need a manifest."""
+        """Whether `verify` may fail these offsets although they are readable.
+
+        Only some readers need a manifest, and the write-ahead log may still have the records of a damaged segment.
+        """
         name = topic.partition(".")[0]
         places = (key.split("/") for key in self.damaged_objects)
         return any(at[0][:-23] == name and int(at[1]) == partition and int(at[2][:20]) < stop for at in places)

@@ -449,6 +449,7 @@ class Scenario(Hosts):
                 for record in () if batch.is_control else batch.records:
                     self.ledger.entries[record.value].removed_by = "the loss of its object"
             kernel.record("", f"{key} is damaged")
+            self.ledger.damaged_objects.add(key)
             store.delete([key])
             if self.rng.random() < 0.5:
                 store.keep(key, raw[:-1] + bytes([raw[-1] ^ 1]), info.metadata)
@@ -463,6 +464,7 @@ class Scenario(Hosts):
                 owner.command("gaps", "accept", name, "--why", "simulated")
                 self.ledger.accepted_losses.add(name)
                 owner.command("copy", "--wait")
+            self.ledger.damaged_objects.discard(key)
             _, report = self.checker.check_snapshot()
             if report["verdict"] == "FAILURE":
                 raise Violation(f"4: verify still fails after the loss was accepted: {report}")

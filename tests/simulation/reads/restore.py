@@ -13,6 +13,7 @@ from simulation.reads.cuts import CLOCK_SKEW_MS, check_consistent, is_in_doubt, 
 from simulation.reads.frozen_archive import EXIT_FAILED, EXIT_REFUSED, Missing, Report, parse_document
 from simulation.reads.omissions import require_end_noted
 from simulation.reads.selection import choose_time
+from simulation.wal import objects
 
 
 class Restore:
@@ -164,7 +165,8 @@ class Restore:
         """A restore does not split a batch."""
         bucket = self._archive.bucket
         keys = (key for key in bucket.keys(".log") if f"-{topic.id}/{partition}/" in key)
-        batches = (offsets for key in keys for offsets in _list_batch_offsets(bucket.read_log(key)))
+        logs = [*map(bucket.read_log, keys), *objects.read_ranges(bucket, topic.id, partition)]
+        batches = (offsets for raw in logs for offsets in _list_batch_offsets(raw))
         return max((offsets.stop for offsets in batches if offset in offsets), default=offset + 1)
 
     def _check_groups(self, restored, rows, cut_ms):

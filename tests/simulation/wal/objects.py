@@ -47,17 +47,27 @@ def read_records(bucket, keys):
     return {record: key for key in keys for record in decode(bucket.store.get(key))}
 
 
+def read_ranges(bucket, topic_id, partition):
+    """Return the bytes of a partition's batches in each needed object."""
+    ranges = (found for key in list_needed_keys(bucket) for found in _split_ranges(bucket.store.get(key)))
+    return [data for *place, data in ranges if place == [topic_id, partition]]
+
+
 @cache
 def decode(raw):
+    records = []
+    for topic_id, partition, data in _split_ranges(raw):
+        batches = (batch for batch in decode_batches(data) if not batch.is_control)
+        records += (Logged(topic_id, partition, one.offset, one.value) for batch in batches for one in batch.records)
+    return [record for record in records if record.value is not None]
+
+
+def _split_ranges(raw):
     stream = BytesIO(raw)
     sections = _read_sections(stream)
     data = BytesIO(b"".join(_read_chunks(stream)))
-    records = []
     for raw_id, partition, _, _, size_bytes, _ in struct.iter_unpack("<16sIqqqq", decompress_log(sections["ranges"])):
-        topic_id = _format_id(raw_id)
-        batches = (batch for batch in decode_batches(data.read(size_bytes)) if not batch.is_control)
-        records += (Logged(topic_id, partition, one.offset, one.value) for batch in batches for one in batch.records)
-    return [record for record in records if record.value is not None]
+        yield _format_id(raw_id), partition, data.read(size_bytes)
 
 
 def is_of_newest_claim(bucket, key):

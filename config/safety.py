@@ -54,8 +54,9 @@ def find_refused_listeners(settings: Settings, protection: Protection) -> dict[s
 def _check_listener(settings: Settings, name: str, listener: Endpoint, protection: Protection) -> Refusal | None:
     cause = None if listener.authenticates or listener.allow_anonymous else _find_need_for_login(settings, protection)
     table = settings.find_listener_table(name)
+    remedy = f"set {table}.security.protocol to SASL_SSL or SASL_PLAINTEXT, or set {table}.allow.anonymous=true"
     if settings.access.authorizer is None:
-        also = "" if cause is None else f", and set {table}.security.protocol or {table}.allow.anonymous"
+        also = "" if cause is None else f"; also {remedy}"
         if settings.access.super_users:
             return _require_authorizer("super.users is set", also)
         if protection.has_stored_acls:
@@ -65,10 +66,7 @@ def _check_listener(settings: Settings, name: str, listener: Endpoint, protectio
     if cause is None:
         return None
     remove = "remove the listener, " if mode_of(settings).has_source else ""
-    why = (
-        f"{cause}, but every user who can connect here could read them: {remove}"
-        f"set {table}.security.protocol, or set {table}.allow.anonymous=true to allow this"
-    )
+    why = f"{cause}, but every user who can connect here could read them: {remove}{remedy} to allow this"
     return Refusal(SettingProblem(f"{table}.address", quote_value(listener.address), why), "this listener is closed")
 
 

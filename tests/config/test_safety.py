@@ -102,3 +102,9 @@ def test_commands_refuse_an_anonymous_listener_on_a_cluster_with_a_login(capsys,
     refused = tierd(capsys, *words, "--listen", ":0")
     assert (refused.code, "needs a login" in refused.err) == (2, True)
     assert tierd(capsys, *words).code == 0
+
+
+def test_listener_with_only_tls_is_told_to_use_sasl():
+    tls = "listener.security.protocol=SSL listener.ssl.certificate.location=/c listener.ssl.key.location=/k"
+    (refusal,) = find_refused_listeners(load_with(tls), LOGIN).values()
+    assert "set listener.security.protocol to SASL_SSL" in refusal.detail

@@ -27,8 +27,8 @@ from tierd.tools.restore.plan import RestorePlan, TopicPlan
 _MAX_NAMED = 10
 _NO_CUT_ADVICE = "To recover everything that the bucket has, inexactly, use --no-consistent"
 _NOT_WATCHED = (
-    "the topic was imported or excluded, its first upload waits for an open transaction, or its node is down, is of "
-    "an earlier release, or has an unreadable report"
+    "its first segment was not uploaded yet, the topic was imported or excluded, or its node is down, is of an earlier "
+    "release, or has an unreadable report"
 )
 _NOT_MIRRORED = "the topic was excluded, or the mirror was behind the source or waiting for an open transaction"
 

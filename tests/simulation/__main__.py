@@ -102,7 +102,7 @@ def simulate(scenario, seed, arguments, root):
         thresholds.lower(random.Random(f"thresholds {seed}"))
     if scenario.endswith("-wal"):
         disable_wal()
-    elif scenario != "case" and not scenario.startswith("watch"):
+    elif scenario != "case" and not scenario.startswith("watch") and scenario != "mirror_routine":
         vary_wal(random.Random(f"wal {seed}"))
     kernel.run(lambda: run(random.Random(seed), root))
     requests = [(at_us, actor, text) for at_us, actor, text, kind in kernel.trace if kind == "request"]

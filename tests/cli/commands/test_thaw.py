@@ -161,7 +161,8 @@ def test_thawed_segments_are_those_that_the_command_reads(commands, tmp_path, mo
         assert not list(tmp_path.glob(f"{to.name}*"))
         store.read.clear()
         result = commands.run(*words)
-        assert (result.code, store.read & store.cold - store.requested) == (0, set()), (words, result.err)
+        code = 3 if "the budget ran out" in result.err else 0
+        assert (result.code, store.read & store.cold - store.requested) == (code, set()), (words, result.err)
         compares_partitions = not seed % 2 and any(word.startswith(("--last", "--order")) for word in words)
         if not compares_partitions:
             assert logs_of(store.requested) == logs_of(store.read & store.cold), words

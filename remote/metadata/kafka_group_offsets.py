@@ -37,6 +37,8 @@ class KafkaGroupFile:
     """When `end_offsets` were requested. They may lack what was written after that. None from release 0.2.0."""
     inventory: GroupInventory | None = None
     """None from release 0.2.0, and from an import."""
+    by_copy: bool = False
+    """Whether `tierd copy --wait` took it, and so has promised the records before it."""
 
 
 def encode_kafka_groups(file: KafkaGroupFile) -> bytes:
@@ -50,6 +52,8 @@ def encode_kafka_groups(file: KafkaGroupFile) -> bytes:
         optional["ends_requested_ms"] = file.ends_requested_ms
     if file.inventory is not None:
         optional["inventory"] = encode_inventory(file.inventory)
+    if file.by_copy:
+        optional["by_copy"] = True
     return write_lines(to_lines(file.offsets.taken_ms, file.offsets.groups, imported=imported, **optional))
 
 
@@ -70,7 +74,7 @@ def parse_kafka_groups(raw: bytes, where: str) -> KafkaGroupFile:
     except (ValueError, OverflowError, KeyError, TypeError, AttributeError) as error:
         reason = f"invalid field `imported`, `end_offsets`, `ends_requested_ms` or `inventory`: {error!r}"
         raise CorruptFile(where, 0, reason) from error
-    return KafkaGroupFile(offsets, imported, ends, requested_ms, inventory)
+    return KafkaGroupFile(offsets, imported, ends, requested_ms, inventory, header.get("by_copy") is True)
 
 
 def read_kafka_group_offsets(store: ObjectStore, keys: Keys, until_ms: int | None = None) -> GroupFile | None:

@@ -1,9 +1,12 @@
 """A mirror whose records are only in the write-ahead log: its recovery point, and the recoveries after a SIGKILL."""
 
 import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
+from confluent_kafka import Producer
 
 from kit.clients import traffic, transactions
 from kit.harnesses import daemon_ops
@@ -66,6 +69,41 @@ def test_status_restore_and_promotion_reach_the_last_commit(tmp_path, start, sou
 
     promoted = start(replace(mirror, data=tmp_path / "new", address="").promoted(*RECOVER))
     assert traffic.committed_confluent(promoted.address, "t", "g") == 17
+
+
+def test_recovery_after_copy_under_traffic_has_all_earlier_records(tmp_path, source, mirror, capsys):
+    """A snapshot splits one of these transactions at times, and the plain records are dated only by their client."""
+    daemon_ops.create(source, "a")
+    daemon_ops.create(source, "b")
+    ends, delivered, stopped = {"t": 10}, {}, threading.Event()
+
+    def note_end(_, message):
+        delivered[message.topic()] = message.offset() + 1
+
+    def write():
+        plain = Producer({"bootstrap.servers": source.address})
+        transactional = Producer({"bootstrap.servers": source.address, "transactional.id": "app"})
+        transactional.init_transactions(30)
+        while not stopped.wait(0.02):
+            transactional.begin_transaction()
+            for producer, topic in ((plain, "t"), (transactional, "a"), (transactional, "b")):
+                producer.produce(topic, b"value", on_delivery=note_end)
+            plain.flush(30)
+            transactional.commit_transaction(30)
+            ends.update(delivered)
+
+    with ThreadPoolExecutor() as pool:
+        writing = pool.submit(write)
+        try:
+            daemon_ops.until("some transactions", lambda: writing.done() or ends["t"] > 50)
+            before = dict(ends)
+            assert tierd(capsys, "copy", "--wait", "--roll", *mirror.location_args).code == 0
+            mirror.kill()
+        finally:
+            stopped.set()
+        writing.result()
+    restored, cut = restore_ends(capsys, mirror, tmp_path / "restored")
+    assert (cut["guaranteed"], [topic for topic, end in before.items() if restored[topic] < end]) == (True, [])
 
 
 @pytest.mark.full

@@ -272,6 +272,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.StoreFindings(), True),
         (m.GetSourcePolicies(), {PART.topic_id: SourcePolicy.COMPACT}),
         (m.ReportSource(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),
+        (m.BeginCopy(5), None),
         (
             m.ArchiveSourceMetadata(CommandResult(outcome=CommandOutcome.DONE), 5, True),
             CommandResult(outcome=CommandOutcome.PINNED),

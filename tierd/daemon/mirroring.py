@@ -29,6 +29,7 @@ from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.mirror_reporter import MirrorReporter
 from tierd.tiering.model.command_results import (
+    SKEW_WAIT_MS,
     CommandOutcome,
     CommandResult,
     UnfinishedPartition,
@@ -142,19 +143,19 @@ class Mirroring:
         failure, unfinished = None, None
         if roll:
             await self._reporter.begin_copy(timeout_ms)
+            started_ms += SKEW_WAIT_MS
             try:
                 unfinished = await self._catch_up(remaining_ms(), progress)
             except TimeoutError:
                 failure = CommandResult(outcome=CommandOutcome.TIMEOUT, detail=self._describe_backlog())
             except TierdError as error:
                 failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(str(error)))
-        fetched_ms = self._clock.now_ms()
         await self._reporter.send()
         result = await upload(remaining_ms())
         if failure is None and (reason := self.fetcher.progress().error) is not None:
             failure = CommandResult(outcome=CommandOutcome.UNAVAILABLE, detail=printable(reason))
         if failure is None:
-            result = await self._reporter.complete_copy(result, remaining_ms(), fetched_ms, required=roll)
+            result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
         elif result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
         result = with_failures(result, [row for row in self._list_unfetched(unfinished) if row not in result.failures])

@@ -606,6 +606,13 @@ class ReportSource(Request[None]):
 
 
 @dataclass(frozen=True)
+class BeginCopy(Request[None]):
+    """A request to prepare the cut of a recovery, before `tierd copy --wait --roll` fetches from the source."""
+
+    timeout_ms: int | None
+
+
+@dataclass(frozen=True)
 class ArchiveSourceMetadata(Request[CommandResult]):
     """A request to archive the source's groups and settings now, and add any problem to the *result* of a copy."""
 

@@ -11,7 +11,6 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.base.text import printable
 from tierd.config.topic_names import is_repartition_topic
-from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.tierer import messages as m
@@ -22,7 +21,6 @@ from tierd.tiering.model.mirror_options import SourceState, SourceTopic, SourceW
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.1
-_SNAPSHOT_WAIT_MS = 10_000
 _FETCH_CYCLE_S = 1.3
 """The time in which each broker responds to a new fetch request, after a pause or a long poll."""
 _CONFIRM_POLLS = 30
@@ -66,30 +64,21 @@ class MirrorReporter:
             log.debug("cannot pass the mirror's progress to the tierer: %s", error)
 
     async def begin_copy(self, timeout_ms: int | None) -> None:
-        """Try to archive the groups. Under traffic, a consistent restore ends at the last snapshot before the roll."""
-        wait_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 4 + 1, _SNAPSHOT_WAIT_MS)
+        """See `MetadataArchiver.begin_copy`."""
         await self.send()
-        await self.tierer.call(
-            m.ArchiveSourceMetadata(CommandResult(outcome=CommandOutcome.DONE), wait_ms, required=False)
-        )
+        await self.tierer.call(m.BeginCopy(timeout_ms))
 
-    async def complete_copy(
-        self, result: CommandResult, timeout_ms: int | None, fetched_ms: int, *, required: bool
-    ) -> CommandResult:
-        """Archive the groups and settings, then publish the recovery points. Raises RemoteUnavailable.
-
-        *fetched_ms* is a wall clock time at which the records that the command waits for had been fetched.
-        """
-        settled_ms = fetched_ms + MAX_CLOCK_SKEW_MS
+    async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
+        """Archive the groups and settings, then publish the recovery points. Raises RemoteUnavailable."""
         await self.send()
         result = await self.tierer.call(m.ArchiveSourceMetadata(result, timeout_ms, required))
         if result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):
-            await self._advance_samples(max(self.clock.now_ms(), settled_ms if required else 0))
+            await self._advance_samples(self.clock.now_ms())
             await self.send(writes_report=True)
         return result
 
     async def _advance_samples(self, after_ms: int) -> None:
-        """Let the recovery points of idle partitions pass the group offsets, and the last commits by the clock skew.
+        """Let the recovery points of idle partitions pass the group offsets.
 
         No sample is later than the last refresh, and only a refresh samples a partition that a follower serves.
         """

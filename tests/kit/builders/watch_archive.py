@@ -88,6 +88,7 @@ class WatchArchive:
         ends: Mapping[str, int] | None = None,
         ends_requested_ms: int | None = None,
         requested_ms: int | None = None,
+        by_copy: bool = False,
         **offsets: int,
     ) -> None:
         """Archive offsets of `GROUP`, committed in a later leader epoch than any in the bucket, and log *ends*."""
@@ -97,7 +98,7 @@ class WatchArchive:
         )
         by_id = ends and {self.logs[name].topic_id: [end] for name, end in ends.items()}
         groups = GroupFile(taken_ms, (GroupOffsets(GROUP, tuple(rows)),), requested_ms=requested_ms)
-        file = KafkaGroupFile(groups, end_offsets=by_id, ends_requested_ms=ends_requested_ms)
+        file = KafkaGroupFile(groups, end_offsets=by_id, ends_requested_ms=ends_requested_ms, by_copy=by_copy)
         self._sequence += 1
         self.put(self.keys.kafka_snapshot(KafkaSeries.GROUPS, self._sequence), encode_kafka_groups(file))
 

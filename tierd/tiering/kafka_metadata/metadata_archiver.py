@@ -50,7 +50,7 @@ from tierd.tiering.kafka_metadata.metadata_schedule import PollSchedule
 from tierd.tiering.kafka_metadata.mirrored_ids import align_with_fetcher, list_replaced
 from tierd.tiering.kafka_metadata.recent_snapshots import EncodedSnapshot, RecentSnapshots, choose_snapshot_interval_ms
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
-from tierd.tiering.model.command_results import CommandOutcome, CommandResult, outcome_of
+from tierd.tiering.model.command_results import SKEW_WAIT_MS, CommandOutcome, CommandResult, outcome_of
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +61,7 @@ _COPY_ATTEMPTS = 5
 _COPY_PAUSE_S = 0.2
 _OPTIONAL_WAIT_MS = 60_000
 """How long `copy --wait` waits for a state that it does not require. Each batch of groups can time out."""
+_SNAPSHOT_WAIT_MS = 5_000
 _SUBJECT = "Kafka's group offsets and topic settings"
 
 
@@ -198,6 +199,15 @@ class MetadataArchiver:
                 self._has_unstored_change = True
         return max(choose_snapshot_interval_ms(new.groups), _BRIEF_RETRY_MS if poll.failed else 0)
 
+    async def begin_copy(self, timeout_ms: int | None) -> None:
+        """Let a recovery from the coming uploads of `tierd copy --wait --roll` reach this moment, also under traffic.
+
+        Its cut does not return beyond this snapshot, but drops the commits just before a recovery point.
+        """
+        wait_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 4 + 1, _SNAPSHOT_WAIT_MS)
+        await self.complete_copy(CommandResult(outcome=CommandOutcome.DONE), wait_ms, required=False)
+        await asyncio.sleep(SKEW_WAIT_MS / 1000)
+
     async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
         """Archive the current state for `tierd copy --wait`, and add any problem to its *result*.
 
@@ -266,7 +276,7 @@ class MetadataArchiver:
             await self._context.blocking(partial(self._access.write, loaded, file))
 
     async def _archive(self, *, is_thorough: bool) -> None:
-        """Poll once. *is_thorough* reads the settings of all topics, and replaces files that have become corrupt."""
+        """Poll once. A copy *is_thorough*: it reads the settings of all topics, and replaces corrupt files."""
         context = self._context
         # Loaded before Kafka is queried: a write then succeeds only if nothing newer has been archived.
         topic_file, group_file = await context.blocking(
@@ -293,7 +303,7 @@ class MetadataArchiver:
         is_changed = group_file.is_damaged or self._has_unstored_change
         is_changed = is_changed or await self._reader.run_in_thread(partial(_differ, new.groups, old.groups))
         if is_changed:
-            await context.blocking(partial(self._groups.write, group_file, new.groups))
+            await context.blocking(partial(self._groups.write, group_file, replace(new.groups, by_copy=is_thorough)))
         self._polled = new
         self._has_unstored_change = False
         is_lowest = context.options.node_id <= min(poll.brokers, default=context.options.node_id)

@@ -6,8 +6,12 @@ from enum import StrEnum
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Claim, ClaimState, Waiting, WaitReason
+
+SKEW_WAIT_MS = 2 * MAX_CLOCK_SKEW_MS
+"""How long `copy --wait --roll` pauses before it archives a Kafka cluster. That does not count toward its timeout."""
 
 
 class CommandOutcome(StrEnum):

@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
-from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.model.command_results import (
+    SKEW_WAIT_MS,
     CommandOutcome,
     CommandResult,
     ProgressCallback,
@@ -24,9 +24,6 @@ _TAKEOVER_ATTEMPTS = 3
 _STABLE_ATTEMPTS = 8
 _STABLE_PAUSE_S = 0.25
 """`--roll` waits this long between polls for the transactions that are open when it starts."""
-_SNAPSHOTS = 2
-_SNAPSHOT_WAIT_MS = 2_500
-_SKEW_WAIT_MS = 2 * MAX_CLOCK_SKEW_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +48,8 @@ class WatchCopy:
         tierer, pipeline, totals = self.tierer, self.tierer.pipeline, self.tierer.scheduler.totals
         segments, size_bytes, started_ms = totals.segments, totals.bytes, tierer.context.clock.monotonic_ms()
         if wait and roll:
-            await self._prepare_cut(timeout_ms)
-            started_ms += _SKEW_WAIT_MS  # the pause does not count toward the timeout
+            await tierer.kafka_metadata.begin_copy(timeout_ms)
+            started_ms += SKEW_WAIT_MS
         await (pipeline.catch_up() if wait else pipeline.run_once())
         committed = await self._flush(wait=wait) if roll else {}
         if not wait:
@@ -72,17 +69,6 @@ class WatchCopy:
             await pipeline.run_once()  # so that the recovery points of idle partitions are later than the group offsets
             await tierer.reporter.write(is_thorough=True)
         return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
-
-    async def _prepare_cut(self, timeout_ms: int | None) -> None:
-        """Let a recovery from the coming uploads reach the start of the command, also under traffic.
-
-        It ends at the last snapshot that splits no transaction, and drops the commits just before a recovery point.
-        """
-        snapshot_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 8 + 1, _SNAPSHOT_WAIT_MS)
-        for _ in range(_SNAPSHOTS):
-            done = CommandResult(outcome=CommandOutcome.DONE)
-            await self.tierer.kafka_metadata.complete_copy(done, snapshot_ms, required=False)
-        await asyncio.sleep(_SKEW_WAIT_MS / 1000)
 
     async def _flush(self, *, wait: bool) -> dict[PartitionId, int]:
         """Make the records committed so far due for upload, and return the offsets at which they end."""

@@ -46,7 +46,7 @@ class Shop:
 
     def restore(self, capsys, time_ms, *, is_requested):
         point_ms = START_MS + DURATION_MS if is_requested else time_ms
-        self.archive.report(1, orders=point_ms, receipts=point_ms)
+        self.archive.report(1, **dict.fromkeys(self.archive.logs, point_ms))
         words = ["--remote", self.archive.url, "--to", self.to, *(["--until", str(time_ms)] if is_requested else [])]
         result = tierd(capsys, "restore", "--dry-run", "--json", *words)
         document = json.loads(result.out)
@@ -128,6 +128,24 @@ def test_cut_of_a_write_ahead_log_gives_up_only_seconds_for_end_offsets(capsys, 
     document = json.loads(tierd(capsys, "restore", "--dry-run", "--json", *words).out)
     shop.check(document)
     assert document["consistent"]["end_ms"] == START_MS + end_ms
+
+
+@pytest.mark.parametrize(("by_copy", "end_ms"), [(False, 1), (True, 6_500)])
+def test_cut_gives_up_no_record_from_before_a_copy_for_end_offsets(capsys, tmp_path, by_copy, end_ms):
+    """The last end offsets split a transaction."""
+    shop = Shop(tmp_path, interval_ms=60_000)
+    for name, marker_ms in (("debits", START_MS + 2_990), ("credits", START_MS + 3_010)):
+        log = shop.archive.add_topic(name)
+        log.data(START_MS + 2_900, producer=(8, 1))
+        log.marker(marker_ms, (8, 1))
+        log.append_ms[log.end] = marker_ms
+        log.upload(shop.archive.store, (0, log.end))
+    shop.archive.commit(START_MS + 1, ends=dict.fromkeys(shop.archive.logs, 0), orders=0)
+    done = sum(time_ms < START_MS + 3_000 for time_ms in shop.appended_ms)
+    ends = {"orders": done, "receipts": done, "debits": 2, "credits": 1}
+    shop.archive.commit(START_MS + 3_000, ends=ends, by_copy=by_copy, orders=done)
+    cut = shop.restore(capsys, START_MS + 6_500, is_requested=False)["consistent"]
+    assert (cut["end_ms"], cut["guaranteed"]) == (START_MS + end_ms, True)
 
 
 def test_records_from_during_a_slow_query_of_end_offsets_are_not_misdated(capsys, tmp_path):

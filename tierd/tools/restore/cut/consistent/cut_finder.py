@@ -18,6 +18,7 @@ show when the broker appended them. The finder proceeds in four phases.
    | Neither                                                         | by the producers' timestamps, but between the   |
    |                                                                 | high watermarks before and after the time       |
 
+   A snapshot from before the last `tierd copy --wait` is not recent, because the command has promised later records.
    The partitions that depend on the last row are reported as `by_timestamps`. They are also `unreliable`, and the cut
    is not guaranteed, if their high watermark before the time is unknown or if a timestamp is impossible.
 4. Choose the time of the snapshot whose group offsets skip no input of which the output is removed.
@@ -237,11 +238,12 @@ class ConsistentCutFinder:
         time_ms = boundaries.find_time(commit_cuts)
         ends = {log.id: log.end for log in placed}
         by_timestamps = [log for log in placed if log.unproven_segments]
-        if self.offsets.lacks_consumed_input(boundaries.find_kept(commit_cuts), ends):
-            step_back_ms = MAX_DELAY_MS  # these ends would keep an output without its input
+        lacks_input = self.offsets.lacks_consumed_input(boundaries.find_kept(commit_cuts), ends)
+        if lacks_input or any(log.is_misdated for log in by_timestamps):
+            since_ms = time_ms - MAX_DELAY_MS  # these ends are wrong
         else:
-            step_back_ms = self._find_step_back_ms(by_timestamps, commit_cuts)
-        found = self._cut_at_snapshot(logs, time_ms - step_back_ms) if by_timestamps else None
+            since_ms = self._find_earliest_end_ms(time_ms, commit_cuts)
+        found = self._cut_at_snapshot(logs, since_ms) if by_timestamps else None
         if found is not None:
             return _ChosenEnds(
                 offsets=found.commit_cuts.ends,
@@ -255,10 +257,13 @@ class ConsistentCutFinder:
             offsets=ends, commit_cuts=commit_cuts, time_ms=time_ms, groups_ms=groups_ms, by_timestamps=by_timestamps
         )
 
-    def _find_step_back_ms(self, by_timestamps: Iterable[ScannedLog], commit_cuts: CommitCuts) -> int:
-        """Return how much earlier the logs may end in order not to depend on the producers' timestamps."""
-        if any(log.is_misdated for log in by_timestamps):
-            return MAX_DELAY_MS
+    def _find_earliest_end_ms(self, time_ms: int, commit_cuts: CommitCuts) -> int:
+        """Return how early the logs may end so as not to depend on plausible timestamps: not before a `tierd copy`."""
+        earliest_ms = time_ms - self._find_step_back_ms(commit_cuts)
+        recent = takewhile(lambda snapshot: snapshot.time_ms >= earliest_ms, self.history.until(time_ms))
+        return next((snapshot.time_ms for snapshot in recent if snapshot.by_copy), earliest_ms)
+
+    def _find_step_back_ms(self, commit_cuts: CommitCuts) -> int:
         if self.is_requested:
             has_removed_commit = commit_cuts.earliest_ms < self.until_ms
             return _MIN_STEP_BACK_MS if has_removed_commit else 0

@@ -23,6 +23,8 @@ class ClusterEnds:
     requested_ms: int
     time_ms: int
     offsets: Mapping[Uuid, Sequence[int | None]]
+    by_copy: bool = False
+    """Whether `tierd copy --wait` has promised the records before them."""
 
     def of(self, part: PartitionId) -> int | None:
         row = self.offsets.get(part.topic_id, ())
@@ -78,4 +80,4 @@ def read_end_offsets(bucket: Bucket) -> Iterator[ClusterEnds]:
         if file.end_offsets is not None:
             taken_ms = file.offsets.taken_ms
             requested_ms = min(file.ends_requested_ms or taken_ms, taken_ms)
-            yield ClusterEnds(requested_ms, taken_ms, file.end_offsets)
+            yield ClusterEnds(requested_ms, taken_ms, file.end_offsets, file.by_copy)

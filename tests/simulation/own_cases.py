@@ -226,6 +226,17 @@ def pending_claim_that_skips_epochs_is_delayed(case):
     case.converge()
 
 
+def copy_waits_for_a_transaction_that_ends_soon(case):
+    def commit_soon():
+        kernel.sleep(1)
+        transaction.end(commit=True)
+
+    case.produce(case.a, ("t", 0), transaction := Transaction(case.a))
+    kernel.spawn(commit_soon)
+    assert case.a.command("copy", "--wait", "--roll")[0] == 0
+    case.finish(case.a)
+
+
 def bucket_ends_in_another_owners_transaction(case):
     case.start(case.b, "--recover", "--take-over")
     transaction = Transaction(case.b)

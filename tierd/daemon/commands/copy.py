@@ -22,6 +22,8 @@ from tierd.tiering.model.command_results import CommandOutcome, CommandResult, o
 from tierd.web.control_socket import Progress, Request, Response
 
 _GRACE_S = 2.0
+_TRANSACTION_WAIT_MS = 2_000
+_POLL_MS = 50
 _NOT_LOGGED = "the write-ahead log may lack the newest records"
 
 
@@ -84,7 +86,22 @@ class CopyHandler:
 
     async def _close_and_upload(self, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
         await self._close_segments(roll)
+        if roll:
+            await self._wait_for_transactions(timeout_ms)
         return await self._upload(True, roll, progress, timeout_ms)
+
+    async def _wait_for_transactions(self, timeout_ms: int | None) -> None:
+        """Give the transactions that are open at the roll a moment to end. Busy applications always have some."""
+        logs = (partition.log for partition in self._broker.partitions if partition.tiered and not partition.offline)
+        ends = [(log, log.log_end) for log in logs if log.last_stable < log.log_end]
+        if not ends:
+            return
+        wait_ms = _TRANSACTION_WAIT_MS if timeout_ms is None else min(timeout_ms // 4, _TRANSACTION_WAIT_MS)
+        for _ in range(wait_ms // _POLL_MS):
+            if all(log.last_stable >= end for log, end in ends):
+                break
+            await asyncio.sleep(_POLL_MS / 1000)
+        await self._broker.housekeeping.catch_up()
 
     async def _upload_with_wal(
         self, wal: WalCutter, roll: bool, progress: Progress, timeout_ms: int | None

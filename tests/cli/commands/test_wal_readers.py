@@ -351,6 +351,7 @@ def test_encrypted_wal_is_listed_without_its_key_but_not_read(capsys, tmp_path):
 
     assert [row["stop"] for row in json.loads(run("ls", "--json").out)["topics"][0]["partitions"]] == [2, 2]
     assert cat(run, code=1) == ["0v0", "1v0"]
+    assert "have not been uploaded" not in run("cat", "t").err
     assert cat(run, f"--set=remote.encryption.key.files={key}") == ["0v0", "0v1", "1v0", "1v1"]
 
 

@@ -192,8 +192,9 @@ class ArchiveReader:
             notices += view.opened.warnings
         bucket = contents.inventory.bucket
         logs = [log.with_cut(self._cuts.get(PartitionId(topic.topic_id, log.partition))) for log in logs]
+        with_unknown_end = {PartitionId(topic.topic_id, log.partition) for log in logs if log.unknown_end}
         notes = [
-            *find_not_covered(contents, [topic], selection),
+            *find_not_covered(contents, [topic], selection, bounded=with_unknown_end),
             *_describe_deletions(contents, topic, selection, resume_at),
         ]
         logs, key_notices = look_up_key(bucket, topic, logs, selection)

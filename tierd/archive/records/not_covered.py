@@ -97,7 +97,8 @@ def find_not_covered(
 ) -> list[NotCovered]:
     """Return what the archive does not cover of *selection* in *topics*.
 
-    The *bounded* partitions are known to end within the archive, and the user has left out *excluded_ids* on purpose.
+    The *bounded* partitions need no note on their end: it is within the archive, or the caller reports it as unknown.
+    The user has left out *excluded_ids* on purpose.
     """
     # A replaced history is noted even if it is selected too, because the topic that has its name may lack its offsets.
     known_ids = {*excluded_ids, *(topic.topic_id for topic in topics if not contents.is_refetched(topic))}

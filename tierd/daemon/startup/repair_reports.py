@@ -19,7 +19,7 @@ _NOTES = {
     RepairKind.TAKE_SETTINGS: "the registry was outdated: restored the settings of {}",
     RepairKind.REWRITE_TOPIC_FILE: "rewrote the missing or outdated topic file of {}",
     RepairKind.DELETE_TOPIC: "this host was outdated: repeated the deletion of {}",
-    RepairKind.RETIRE_TOPIC: "this host was outdated: removed an ended history of {}, which stays in the bucket",
+    RepairKind.RETIRE_TOPIC: "removed the local copy of an ended history of {}, which stays in the bucket",
     RepairKind.KEEP_RETIRED_RECORDS: (
         "found no intact remote copy of records in an ended history of {}: the disk's copy is in set-aside/"
     ),

@@ -112,7 +112,7 @@ class CutReport:
         elif cut.time_ms == self.request.until_ms:
             reason = "the time requested with --until"
         else:
-            reason = "a time determined by no selected topic"
+            reason = "the end of the archive"
         if end_ms < cut.time_ms:
             reason = f"the last consistent point before {reason}"
         newest = f"{age(cut.newest_ms - end_ms)} before the latest recovery point"

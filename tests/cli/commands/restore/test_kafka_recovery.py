@@ -403,7 +403,7 @@ def test_deleted_topic_is_marked_and_can_be_excluded(restore: Restore) -> None:
     archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=1), archive.settings_of("idle", {}))
     assert "topic payments: DELETED in Kafka" in restore("--dry-run", "--no-live-only").out
     assert [row["deleted"] for row in restore.json("--dry-run", "--no-live-only")["topics"]] == [False, False, True]
-    assert "determined by no selected topic" in restore("--dry-run", "--topic", "payments").out
+    assert ", the end of the archive, " in restore("--dry-run", "--topic", "payments").out
     assert restore("--exclude-topic", "payment").code == restore("--topic=idle", "--exclude-topic=idle").code == 2
     document = restore.json("--exclude-topic", "payments", "--exclude-topic", "idle")
     assert (list(ends(document)), document["unarchived_topics"]) == (["orders"], [])

@@ -3,6 +3,7 @@
 from functools import partial
 from pathlib import Path
 
+from kit.checkers.compressed_objects import decompress_log
 from kit.clients import traffic
 from kit.clients.topic_writer import read_to_end
 from kit.harnesses.daemon_ops import until
@@ -47,7 +48,8 @@ class QuietTopic:
         fleet = self._fleet
         if fleet.copied_to({self.name: self.part.topic_id}, (self.name, 0)) != len(self.sent):
             return False
-        return b"".join(fleet.remote_bucket.bucket.store.get(s.log_key) for s in fleet.segments(self.part)) == self.log
+        objects = (fleet.remote_bucket.bucket.store.get(segment.log_key) for segment in fleet.segments(self.part))
+        return b"".join(map(decompress_log, objects)) == self.log
 
     def wait_until_archived(self) -> None:
         until(f"the archive of {self.name} equals Kafka's log", self.is_archived, timeout_s=WAIT_S)

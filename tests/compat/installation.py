@@ -32,7 +32,7 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.daemon_ops import http, topics, until
 from kit.ports import free_ports
 from kit.servers.archive_daemon import ArchiveDaemon
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import ANONYMOUS, Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.archive.wal.tail import read_wal_tail
@@ -170,7 +170,8 @@ class Installation:
         return _running(self.watch_daemon(*sets))
 
     def watch_daemon(self, *sets):
-        extra, properties = [*self.config, *_set(*sets)], self.root / "kafka" / "server.properties"
+        extra = [*self.config, *self._upgrade_steps, *_set(*sets)]
+        properties = self.root / "kafka" / "server.properties"
         return WatchDaemon(self.root / "watch", self.url, self.root / "state", extra, self.env, kafka_config=properties)
 
     def source(self):
@@ -186,12 +187,17 @@ class Installation:
         return _running(self.mirror_daemon(bootstrap, *extra))
 
     def mirror_daemon(self, bootstrap, *extra):
-        data, state, extra = self.root / "data", self.root / "state", [*self.config, *extra]
+        data, state, extra = self.root / "data", self.root / "state", [*self.config, *self._upgrade_steps, *extra]
         return MirrorDaemon(data, self.url, state, extra, self.env, bootstrap=bootstrap)
 
     def archive(self):
-        state = self.root / "archive-state"
-        return _running(ArchiveDaemon(self.root / "archive", self.url, state, self.key_options, self.env))
+        state, extra = self.root / "archive-state", [*self.key_options, *self._upgrade_steps]
+        return _running(ArchiveDaemon(self.root / "archive", self.url, state, extra, self.env))
+
+    @property
+    def _upgrade_steps(self):
+        """The installations have a key, with which only own mode still serves anonymous clients by default."""
+        return [ANONYMOUS] if self.checkout is None else []
 
     @property
     def key_options(self):

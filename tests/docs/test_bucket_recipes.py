@@ -355,7 +355,7 @@ def test_only_damaged_segments_are_copied(site):
     """The ETag of a multipart upload is no MD5, so rclone has no checksum to compare."""
     site.open("own")
     site.daemon.stop()
-    site.start_host("first", site.url, "--set", "remote.part.bytes=5MiB")
+    site.start_host("first", site.url, "--set", "remote.part.bytes=5MiB", "--set", "remote.compression=none")
     site.archive(size_bytes=800_000)
     site.note_time()
     before = site.list_objects()

@@ -9,6 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 import tierd as library
+from kit.checkers.compressed_objects import decompress_log
 from kit.clients import traffic
 from kit.golden import golden
 from kit.harnesses import cli, daemon_ops
@@ -94,7 +95,7 @@ def test_life_cycle(azurite_server, container, url, store, start, command, tmp_p
     assert command("verify", "--deep", "--remote", url)["verdict"] == "OK"
     command("restore", "--remote", url, "--to", tmp_path / "restored")
     (restored,) = (tmp_path / "restored").glob("t-0/00000000000000000000.log")
-    assert restored.read_bytes() == store.get(log_key)
+    assert restored.read_bytes() == decompress_log(store.get(log_key))
 
     successor = start(replace(daemon, data=tmp_path / "new", address="", extra=["--recover", "--take-over"]))
     daemon.run_command("evict", expect=5)

@@ -153,8 +153,7 @@ def test_ended_histories_do_not_hold_the_point_back(tmp_path, source, mirror, ca
     daemon_ops.until("the retirement", lambda: "t" not in daemon_ops.topics(mirror))
     produce(source, "keyed", 7, 9)
     await_restorable(capsys, mirror, {"keyed": 9})
-    ends, _ = restore_ends(capsys, mirror, tmp_path / "restored")
-    assert (ends.pop("t"), ends.pop("keyed"), list(ends.values())) == (10, 9, [7])
+    assert restore_ends(capsys, mirror, tmp_path / "restored")[0] == {"keyed": 9}
 
 
 def test_settings_of_a_topic_that_is_recreated_between_two_polls_are_archived(tmp_path, source, mirror):

@@ -23,7 +23,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.paths import REPOSITORY
 from kit.servers import kafka
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import WITHOUT_WAL, Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.seaweedfs import options
 from kit.servers.watch_daemon import WatchDaemon
@@ -60,13 +60,13 @@ class Site:
         rule = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}}
         self.s3.put_object_lock_configuration(Bucket=self.bucket, ObjectLockConfiguration=rule)
 
-    def open(self, mode):
+    def open(self, mode, *flags):
         self.mode, self.source = mode, None
         if mode == "mirror":
             self.source = self.start(Daemon(self.root / "source", extra=transactions.SMALL))
         elif mode == "watch":
             self.source = self.stack.enter_context(kafka.running(self.root / "kafka"))
-        self.start_host("first", self.url)
+        self.start_host("first", self.url, *flags)
         for topic in self.sent:
             daemon_ops.create(self.source or self.daemon, topic)
 
@@ -359,7 +359,7 @@ def test_only_damaged_segments_are_copied(site):
     site.archive(size_bytes=800_000)
     site.note_time()
     before = site.list_objects()
-    intact, damaged = (key for key, row in before.items() if "-" in row["ETag"])
+    intact, damaged = (key for key, row in before.items() if key.endswith(".log") and "-" in row["ETag"])
     site.overwrite([damaged])
     site.archive(is_damaged=True)
     site.daemon.stop()
@@ -372,7 +372,7 @@ def test_only_damaged_segments_are_copied(site):
 
 @pytest.mark.parametrize("mode", [pytest.param("own", marks=FULL), pytest.param("watch", marks=WITH_KAFKA)])
 def test_archive_is_put_back_after_the_daemon_has_restarted_with_the_damage(site, mode):
-    site.open(mode)
+    site.open(mode, WITHOUT_WAL)  # the daemon would repair such recent segments from it
     site.archive()
     site.archive()
     site.daemon.stop()
@@ -419,7 +419,7 @@ def test_copy_follows_erasures_and_survives_damage_to_the_original(site):
 
 @pytest.mark.parametrize("mode", [pytest.param("mirror", marks=FULL), pytest.param("watch", marks=WITH_KAFKA)])
 def test_copy_is_complete_while_the_daemon_uploads(site, mode):
-    site.open(mode)
+    site.open(mode, WITHOUT_WAL)  # it would have the records of the segments that are not copied
     url = site.add_copy()
     site.archive()
     is_done = threading.Event()

@@ -8,7 +8,7 @@ import pytest
 from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka as kafka_server
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import WITHOUT_WAL, Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.cli.common.control_client import send_request
@@ -52,11 +52,16 @@ class Archive:
         return health["status"], " ".join(health["reasons"])
 
 
+@pytest.fixture
+def flags():
+    return ()
+
+
 @pytest.fixture(params=["own", pytest.param("mirror", marks=WITH_KAFKA), pytest.param("watch", marks=WITH_KAFKA)])
-def archive(request, tmp_path, minio_bucket):
+def archive(request, tmp_path, minio_bucket, flags):
     mode, topic = request.param, tmp_path.name.replace("_", "-")
     bucket = minio_bucket.with_prefix(tmp_path.name)
-    extra = [*bucket.set_args, "--set=http.address=127.0.0.1:0"]
+    extra = [*bucket.set_args, "--set=http.address=127.0.0.1:0", *flags]
     source = None if mode == "own" else request.getfixturevalue("kafka")
     if mode == "own":
         daemon = Daemon(tmp_path / "data", bucket.url, extra=extra, env=bucket.env)
@@ -97,7 +102,9 @@ def test_idle_daemon_notices_an_emptied_bucket(archive):
 
 @pytest.mark.full
 @pytest.mark.parametrize("is_idle", [False, True])
+@pytest.mark.parametrize("flags", [[WITHOUT_WAL]], ids=["no-wal"])
 def test_deleted_objects_of_one_topic_are_reported(archive, is_idle):
+    """Such recent segments would be repaired from the write-ahead log."""
     assert archive.delete(f"*{archive.topic}-other-*")
     if not is_idle:
         assert archive.produce_and_copy().exit != 0

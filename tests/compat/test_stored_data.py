@@ -12,7 +12,7 @@ from compat.installation import GROUP, LOGIN, read_records, stopped_topics, unpa
 from kit.clients import transactions
 from kit.harnesses.daemon_ops import topics, until
 from kit.servers import kafka
-from kit.servers.daemon import running
+from kit.servers.daemon import ANONYMOUS, running
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.records.archive_reader import ArchiveReader
 
@@ -98,7 +98,7 @@ def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_p
         "restore", "--no-consistent", "--remote", installation.url, "--to", restored, *installation.key_options
     )
     assert ended.code == 0, ended
-    with running(restored) as daemon:
+    with running(restored, None, ANONYMOUS) as daemon:
         assert read_records(daemon.address, archived) == archived
         if "group_offset" in expected[mode]:
             assert transactions.committed_offset(daemon.address, "plain", GROUP) == expected[mode]["group_offset"]

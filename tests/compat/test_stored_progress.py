@@ -18,7 +18,7 @@ from compat.installation import (
     read_records,
 )
 from kit.clients import transactions
-from kit.servers.daemon import running
+from kit.servers.daemon import ANONYMOUS, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.parametrize("mode", ["tools"])]
 
@@ -61,7 +61,7 @@ def test_restore_completes_with_the_same_topic_id(installation, records):
     metadata = (restored / "keyed-0" / "partition.metadata").read_text()
     installation.run_checked(RESTORE)
     assert (restored / "keyed-0" / "partition.metadata").read_text() == metadata
-    with running(restored) as daemon:
+    with running(restored, None, ANONYMOUS) as daemon:
         assert read_records(daemon.address, ["keyed"]) == {"keyed": records[:40]}
 
 

@@ -17,7 +17,7 @@ from compat.installation import (
 )
 from kit.clients import transactions
 from kit.harnesses.daemon_ops import bases, topics
-from kit.servers.daemon import running
+from kit.servers.daemon import ANONYMOUS, running
 
 pytestmark = pytest.mark.e2e
 
@@ -68,7 +68,7 @@ def test_resumed_restore_adds_the_transaction_that_was_committed_since(installat
     journal = json.loads((installation.root / "progress" / "restored.tierd" / "restore.json").read_text())
     assert (journal["wal"] is not None, len(journal["tails"])) == (True, 3)
     installation.run_checked(RESTORE_ALL)
-    with running(installation.root / "progress" / "restored") as daemon:
+    with running(installation.root / "progress" / "restored", None, ANONYMOUS) as daemon:
         assert_own_ledger(installation, daemon)
 
 
@@ -117,7 +117,7 @@ def assert_mirror_ledger(installation, daemon):
 def test_consistent_restore_of_a_mirror_reaches_the_end_of_its_wal(installation):
     cut = installation.run_checked(RESTORE_CONSISTENT)["consistent"]
     assert (cut["guaranteed"], cut["inexact_groups"]) == (True, [])
-    with running(installation.root / "progress" / "restored") as daemon:
+    with running(installation.root / "progress" / "restored", None, ANONYMOUS) as daemon:
         assert_mirror_ledger(installation, daemon)
 
 

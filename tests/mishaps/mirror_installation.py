@@ -27,7 +27,7 @@ _FETCH_S = 0.6
 class MirrorInstallation(Installation):
     """The source has deleted the records from before the snapshot `running`, except those of the erased topic."""
 
-    mode_flags = ("--mode", "mirror", "--bootstrap", "127.0.0.1:9092")
+    mode_flags = ("--mode", "mirror", "--bootstrap", "127.0.0.1:9092", "--set=listener.allow.anonymous=true")
 
     def __init__(self, root):
         super().__init__(root)

@@ -289,7 +289,7 @@ def test_compressed_and_encrypted_buckets_are_served(variant: str, tmp_path: Pat
     stop = max(parse_manifest(path.read_bytes(), "").next_base for path in bucket.rglob("*.rsm-manifest"))
     key = tmp_path / "key1.pem"
     key.write_bytes((golden("aiven") / "keys" / "private.pem").read_bytes())
-    sets = {"remote__encryption__key__files": str(key)}
+    sets = {"remote__encryption__key__files": str(key), "listener__allow__anonymous": "true"}
     with serving(bucket, tmp_path / "state", **sets) as archive, Client(archive.address) as client:
         assert fetch_until(client, topic, stop, isolation_level=1) == local(variant, topic, stop)
         assert client.list_offsets(topic, -2).leader_epoch == 0

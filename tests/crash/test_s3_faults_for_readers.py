@@ -15,7 +15,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import ArchiveDaemon
-from kit.servers.daemon import Daemon, StartupFailed, running
+from kit.servers.daemon import ANONYMOUS, Daemon, StartupFailed, running
 from kit.servers.seaweedfs import SeaweedServer
 from kit.workloads import cluster_workload
 from tierd.base.exit_codes import Exit
@@ -110,7 +110,8 @@ def supervised(daemon: Daemon) -> Iterator[None]:
 
 
 def test_archive_mode_serves_the_same_records(tmp_path: Path, source: Source, faulty_bucket: BucketFixture) -> None:
-    archive = ArchiveDaemon(tmp_path / "archive", faulty_bucket.url, tmp_path / "state", faulty_bucket.set_args)
+    extra = [*faulty_bucket.set_args, ANONYMOUS]
+    archive = ArchiveDaemon(tmp_path / "archive", faulty_bucket.url, tmp_path / "state", extra)
     with faulty_bucket.assert_unchanged(), supervised(archive):
         assert seen_at(archive) == source.seen
 

@@ -20,7 +20,7 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import parse_json_lines, parse_text_lines, read_export
 from kit.harnesses.records import fill_randomly
 from kit.servers.archive_daemon import ArchiveDaemon, aiven_bucket, tree
-from kit.servers.daemon import Daemon, running
+from kit.servers.daemon import ANONYMOUS, Daemon, running
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.api import Record
 from tierd.storage.format.batch import encode_batch
@@ -137,7 +137,8 @@ def test_old_formats_recorded_from_kafka(capsys, compare, tmp_path):
 @pytest.mark.full
 def test_buckets_recorded_from_aivens_plugin(compare, tmp_path):
     key = shutil.copy(golden("aiven") / "keys" / "private.pem", tmp_path / "key1.pem")
-    bucket, extra = aiven_bucket(tmp_path / "bucket", *VARIANTS), [f"--set=remote.encryption.key.files={key}"]
+    bucket = aiven_bucket(tmp_path / "bucket", *VARIANTS)
+    extra = [f"--set=remote.encryption.key.files={key}", ANONYMOUS]
     with started(ArchiveDaemon(tmp_path / "archive", f"file:{bucket}", tmp_path / "state", extra)) as daemon:
         committed, uncommitted = compare(daemon, bucket, key)
     assert len(committed) == len(VARIANTS)

@@ -142,9 +142,9 @@ class Mirroring:
 
         failure, unfinished = None, None
         if roll:
-            await self._reporter.begin_copy(timeout_ms)
-            started_ms += SKEW_WAIT_MS
             try:
+                await self._reporter.begin_copy(timeout_ms)
+                started_ms += SKEW_WAIT_MS
                 unfinished = await self._catch_up(remaining_ms(), progress)
             except TimeoutError:
                 failure = CommandResult(outcome=CommandOutcome.TIMEOUT, detail=self._describe_backlog())

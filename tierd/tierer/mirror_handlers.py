@@ -36,7 +36,7 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
 
     process.rpc.register(
         m.ReportSource.handled_by(report_source),
-        m.BeginCopy.handled_by(lambda request, _: tierer.begin_copy(request.timeout_ms)),
+        m.BeginCopy.handled_by(lambda request, _: tierer.kafka_metadata.begin_copy(request.timeout_ms)),
         m.ArchiveSourceMetadata.handled_by(archive_metadata),
         m.BindSourceCluster.handled_by(lambda request, _: tierer.bind_source_cluster(request.cluster_id)),
         m.GetRecoveryPoint.handled_by(lambda request, _: tierer.reporter.find_recovery_point(request.part)),

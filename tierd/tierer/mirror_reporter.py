@@ -64,7 +64,9 @@ class MirrorReporter:
             log.debug("cannot pass the mirror's progress to the tierer: %s", error)
 
     async def begin_copy(self, timeout_ms: int | None) -> None:
-        """See `MetadataArchiver.begin_copy`."""
+        """See `MetadataArchiver.begin_copy`, which needs the current topics. Raises TimeoutError, TierdError."""
+        async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
+            await self.refresh_metadata()
         await self.send()
         await self.tierer.call(m.BeginCopy(timeout_ms))
 

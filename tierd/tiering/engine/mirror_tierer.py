@@ -143,10 +143,6 @@ class MirrorTierer(OwnTierer):
         while not self.context.held or self.cluster_id is None:
             await asyncio.sleep(_START_POLL_S)
 
-    async def begin_copy(self, timeout_ms: int | None) -> None:
-        if self.cluster_id is not None:
-            await self.kafka_metadata.begin_copy(timeout_ms)
-
     async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
         """Like `MetadataArchiver.complete_copy`. It also writes the topic files that this has changed."""
         if self.cluster_id is None and result.outcome in (CommandOutcome.DONE, CommandOutcome.PINNED):

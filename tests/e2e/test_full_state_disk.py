@@ -8,6 +8,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from kit.fault_injection import mounts
+from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import Daemon, StartupFailed
 from tierd.config.state_files import BALLAST, CATALOG, REGISTRY
 from tierd.config.topic_settings import MIB
@@ -160,6 +161,7 @@ def test_remote_read_fails_while_the_cache_has_no_space(tmp_path: Path) -> None:
         end = produce(daemon, 30)
         daemon.run_command("copy", "--wait")
         daemon.run_command("evict")
+        until("the evicted segments free their space", lambda: len(list(daemon.data.glob("t-0/*.log*"))) == 1)
         filler = mounts.fill(disk)
         with connect(daemon) as client:
             assert client.fetch("t", 0, max_wait=2000).error_code == ErrorCode.KAFKA_STORAGE_ERROR

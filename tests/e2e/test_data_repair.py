@@ -7,7 +7,7 @@ import pytest
 
 from kit.clients import traffic
 from kit.harnesses import bucket, daemon_ops
-from kit.servers.daemon import Daemon, running
+from kit.servers.daemon import WITHOUT_WAL, Daemon, running
 from tierd.remote.crc import crc32c
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import parse_epochs
@@ -174,8 +174,9 @@ def test_damaged_object_is_reported_and_uploaded_again(
 
 
 def test_loss_in_both_tiers_is_reported(tmp_path: Path) -> None:
+    """Such a recent segment would be repaired from the write-ahead log."""
     remote_bucket = bucket.in_folder(tmp_path / "bucket")
-    with running(tmp_path / "data", remote_bucket.url, *SMALL, *HEALTH) as tierd:
+    with running(tmp_path / "data", remote_bucket.url, *SMALL, *HEALTH, WITHOUT_WAL) as tierd:
         daemon_ops.fill(tierd, "t", 3)
         daemon_ops.copy(tierd, roll=True)
         daemon_ops.evict(tierd)

@@ -23,7 +23,7 @@ from kit.document_schemas import build_document_schemas
 from simulation import printed_notes
 from simulation.bucket import REQUEST_TIMEOUT_MS, Client
 from simulation.kernel import Process, Violation, kernel
-from tierd.archive.records import batch_decoder
+from tierd.archive.records import batch_decoder, moved_keys
 from tierd.archive.wal.view import builder as wal_view
 from tierd.broker.network.acceptor import Acceptor
 from tierd.cli.main import run
@@ -70,7 +70,7 @@ def install():
     Acceptor.close = _stop_listening
     asyncio.create_subprocess_exec = _start_child
     # Locks have no effect here, so a command would remove the scratch directories of all others in a shared parent.
-    wal_view.choose_scratch_parent = lambda: Path(tempfile.mkdtemp())
+    wal_view.choose_scratch_parent = moved_keys.choose_scratch_parent = lambda: Path(tempfile.mkdtemp())
     batch_decoder._THREADS = 2  # a run must not depend on the machine
     batch_decoder._pool = _once_per_process(batch_decoder._pool.__wrapped__)
 

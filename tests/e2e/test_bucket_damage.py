@@ -12,7 +12,7 @@ from kit.clients import traffic
 from kit.clients.topic_writer import read_to_end
 from kit.harnesses import cli, daemon_ops
 from kit.harnesses.bucket import BucketFixture
-from kit.servers.daemon import Daemon, running
+from kit.servers.daemon import WITHOUT_WAL, Daemon, running
 from tierd.status.problems import ProblemKind
 from tierd.wire.errors import ErrorCode
 
@@ -32,7 +32,7 @@ def test_damage_is_healed_and_permanent_loss_is_accepted(
         assert ended.code == code, ended
         return json.loads(ended.out)
 
-    with running(tmp_path / "data", remote_bucket.url, *config, *SMALL) as tierd:
+    with running(tmp_path / "data", remote_bucket.url, *config, *SMALL, WITHOUT_WAL) as tierd:
         sent = daemon_ops.fill(tierd, "t", 4)
         run_command(tierd, "copy", "--wait", "--roll")
         broken, lost = remote_bucket.glob("t-*.log")[:2]

@@ -17,6 +17,7 @@ from kit.harnesses.kafka_metadata import commit
 from kit.harnesses.mirror_wal import WAL, await_recovery_point, await_restorable, restore_ends
 from kit.harnesses.replay import Target
 from kit.servers import tiered_kafka
+from kit.servers.daemon import WITHOUT_WAL
 from kit.servers.mirror_daemon import MirrorDaemon
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(600)]
@@ -222,7 +223,7 @@ def test_recovery_expects_a_partition_without_uploads_from_its_start(source, cre
 def test_refetch_restores_a_topic_that_the_bucket_has_lost(source, create_mirror, capsys, tmp_path):
     source.create("wiped")
     source.write("wiped", range(50))
-    mirror = create_mirror("wiped").start()
+    mirror = create_mirror("wiped", WITHOUT_WAL).start()  # it would repair the segment
     assert copy(capsys, mirror).code == 0
     assert tierd(capsys, "evict", *mirror.location_args).code == 0
     (folder,) = (tmp_path / "bucket").glob("wiped-*")

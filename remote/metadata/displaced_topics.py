@@ -6,6 +6,7 @@ id, by which it is recognized.
 """
 
 import hashlib
+import re
 from collections.abc import Iterator
 from itertools import count
 
@@ -17,6 +18,7 @@ _HEX_CHARS = 8
 _MAX_STEM_CHARS = 208
 """Keeps the name within 227 characters, which every server accepts in a key."""
 _SHARED_CHARS = _MAX_STEM_CHARS - _HEX_CHARS - 1
+_ID_SUFFIX = re.compile(rf"({re.escape(_MARKER)}\w{{{_HEX_CHARS}}}|\.[\w-]{{22}})\Z")
 
 
 def displaced_id(origin_id: Uuid, election_epoch: int, attempt: int) -> Uuid:
@@ -64,6 +66,11 @@ def find_origin(topic: str, topic_id: Uuid) -> str | None:
     """
     suffixes = (_suffix(topic_id), f".{topic_id}")
     return next((topic.removesuffix(suffix) for suffix in suffixes if topic.endswith(suffix)), None)
+
+
+def may_have_origin(topic: str) -> bool:
+    """Return whether a topic of this name could have an id for which `find_origin` returns a name."""
+    return _ID_SUFFIX.search(topic) is not None
 
 
 def _suffix(topic_id: Uuid) -> str:

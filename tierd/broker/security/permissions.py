@@ -1,6 +1,5 @@
 """Authorization decisions for one client (cached) and for one request (with reporting of denials)."""
 
-import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
@@ -10,6 +9,7 @@ from tierd.broker.common.acl_operations import Operation, operation_bits
 from tierd.broker.common.audit_log import Denial
 from tierd.broker.security.acl_binding import CLUSTER_NAME, ResourceType
 from tierd.broker.security.acl_index import AccessRequest, AclIndex, Decision
+from tierd.remote.metadata.displaced_topics import may_have_origin
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -17,8 +17,6 @@ _MAX_DECISIONS: Final = 10_000
 """Maximum number of decisions cached per client."""
 _MAX_NAME_LENGTH: Final = 249
 """Longer resource names are not cached. No topic has one, but a client can still send it."""
-_MAY_HAVE_ORIGIN: Final = re.compile(r"\.(displaced-\w{8}|[\w-]{22})\Z")
-"""Nor are these, because a topic that appears under such a name can change the decision."""
 _SUPER_USER: Final = Decision(True, None)
 
 CLUSTER_DENIED: Final = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
@@ -96,7 +94,8 @@ class ClientPermissions:
 
 
 def _is_cacheable(name: str) -> bool:
-    return len(name) <= _MAX_NAME_LENGTH and _MAY_HAVE_ORIGIN.search(name) is None
+    """If a name may have an origin, a topic that appears under it later can change the decision."""
+    return len(name) <= _MAX_NAME_LENGTH and not may_have_origin(name)
 
 
 class RequestAuth:

@@ -127,6 +127,16 @@ def _read_keys(case, topic):
     return [(row["offset"], row["key"]) for row in map(json.loads, rows)]
 
 
+def _append_and_restart(case):
+    """The promoted daemon must give the key `new` offset 1 of `t`."""
+    record = Record(0, kernel.now_ms, b"new", b"new")
+    batch = Batch(base=0, stop=1, leader_epoch=0, records=(record,), max_timestamp_ms=kernel.now_ms)
+    assert kafka_client.produce(case.mirror, "t", 0, batch, None) == 1
+    assert copy_everything(case.mirror, "60s")[0] == 0, case.mirror.last_output
+    case.mirror.start()
+    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+
+
 def _require_cut(case, displaced_offsets):
     """The group has read one record, whose output is the only one left in `t`."""
     status = case.mirror.command("status")[1]
@@ -137,12 +147,7 @@ def _require_cut(case, displaced_offsets):
     assert [offset for offset, _ in _read_keys(case, displaced)] == displaced_offsets
     notes = "\n".join(status["warnings"])
     assert [word for word in ("cut at ", displaced, "outdated", "behind") if word in notes] == ["cut at ", displaced]
-    record = Record(0, kernel.now_ms, b"new", b"new")
-    batch = Batch(base=0, stop=1, leader_epoch=0, records=(record,), max_timestamp_ms=kernel.now_ms)
-    assert kafka_client.produce(case.mirror, "t", 0, batch, None) == 1
-    assert copy_everything(case.mirror, "60s")[0] == 0, case.mirror.last_output
-    case.mirror.start()
-    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+    _append_and_restart(case)
     assert [key for _, key in _read_keys(case, "t")][1:] == ["new"]
     assert readers.verify(case.bucket)["verdict"] == "OK"
 
@@ -214,12 +219,7 @@ def _promote_after_a_deletion(rng, root, *, is_created_again, loses_disk):
     displaced = sorted(_read_keys(case, name) for name in ends if name.startswith("t.displaced-"))
     assert (ends.get("t"), status["problems"], status["set_aside"]) == (1, [], 0), status
     assert displaced == [[(0, "c")]] * is_created_again + [[(1, "b")]], (displaced, status["warnings"])
-    record = Record(0, kernel.now_ms, b"new", b"new")
-    batch = Batch(base=0, stop=1, leader_epoch=0, records=(record,), max_timestamp_ms=kernel.now_ms)
-    assert kafka_client.produce(case.mirror, "t", 0, batch, None) == 1
-    assert copy_everything(case.mirror, "60s")[0] == 0, case.mirror.last_output
-    case.mirror.start()
-    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+    _append_and_restart(case)
     assert "t" in {row["topic"] for row in case.mirror.command("status")[1]["partitions"]}
     assert _read_keys(case, "t") == [*keys, (1, "new")]
     assert readers.verify(case.bucket)["verdict"] == "OK"

@@ -42,8 +42,8 @@ class Refusal:
     """A setting that is well formed, but unsafe or removed. This is the only way in which tierd refuses one.
 
     `config check`, `doctor` and `init` fail on it as on any `SettingProblem`. A daemon must not stop archiving because
-    of it: it turns off only what is unsafe, and reports a problem of the kind `setting`. The code that creates a
-    refusal also turns off the unsafe part, so the `Settings` that carry it are always safe to use.
+    of it: it turns off only what is unsafe, and reports a problem of the kind `setting`. A refused limit or key
+    setting is already replaced in the `Settings`. The daemon restricts a refused listener when it would open it.
     """
 
     problem: SettingProblem

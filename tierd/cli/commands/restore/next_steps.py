@@ -29,8 +29,11 @@ def list_next_steps(result: RestoreResult, target: RestoreTarget, *, has_keys: b
     if request.is_for_kafka:
         yield NextStep("Start Kafka.")
     else:
-        needed = " and ".join(["a new prefix"] * (not request.keep_ids) + ["an encryption key"] * has_keys)
-        yield NextStep(f"Start tierd on {quote(target.data_dir)}{needed and f', with {needed}'}.")
+        needed = [] if request.keep_ids else ["a new prefix"]
+        if has_keys:
+            needed.append("an encryption key")
+        condition = f", with {' and '.join(needed)}" if needed else ""
+        yield NextStep(f"Start tierd on {quote(target.data_dir)}{condition}.")
     if result.access.plan is not None:
         yield from list_password_steps(result.access.plan, _BOOTSTRAP, _find_client_config(result))
     if request.consistent and result.groups is not None:

@@ -24,6 +24,7 @@ SECTIONS = {
         ["bench start --rounds 1", "bench recovery compaction-100 compaction-1k", "bench.restart"],
     ),
     "live": ("Live clients", ["bench.live wal transfers session java", "bench.live busy saturated core --runs 1"]),
+    "durable": ("Durable writes", ["bench.live durable slow-flush --scale 2", "bench.live large"]),
     "sizing": ("Sizing", ["bench.mirror idle", "bench.archive idle watch-idle", "bench.catalog_scale"]),
     "transfers": (
         "Transfers at cloud latency",
@@ -74,7 +75,7 @@ def main(names: Sequence[str]) -> None:
 def _list_missing_programs() -> list[str]:
     """Without these, a benchmark would fail late or leave out a comparison."""
     found = {"MinIO": minio.command(), "Go": shutil.which("go"), "kcat": shutil.which("kcat")}
-    found["jq"] = shutil.which("jq")
+    found |= {"jq": shutil.which("jq"), "gcc": shutil.which("gcc")}
     return [name for name, is_found in {**found, "Java 17 and Maven": servers.has_kafka()}.items() if not is_found]
 
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from multiprocessing.pool import Pool
@@ -165,13 +165,15 @@ class Testbed(CommandRunner):
         self.set_arguments += _to_set_arguments([*encryption, *scenario.settings])
 
     @contextmanager
-    def serve(self, name: str, *arguments: str, remote: bool = True) -> Iterator[Daemon]:
+    def serve(
+        self, name: str, *arguments: str, remote: bool = True, env: Mapping[str, str] | None = None
+    ) -> Iterator[Daemon]:
         """Run `tierd serve` with the data directory and the bucket prefix *name*, and kill it afterwards."""
         daemon = _SelectedDaemon(
             self.directory / name,
             self.store.url(name) if remote else None,
             extra=[*(self.set_arguments if remote else ()), *arguments],
-            env=self.environment,
+            env={**self.environment, **(env or {})},
             python=self.options.python,
         )
         with _running(daemon):

@@ -3,7 +3,7 @@
 import shutil
 import signal
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -13,12 +13,17 @@ from typing import NamedTuple, TypeVar
 
 from bench import servers
 from bench.archive.results import Figure, Measurement
-from bench.archive.testbed import Testbed
+from bench.archive.testbed import STEP_TIMEOUT_S, Testbed
 from bench.measure import alternate
+from bench.mirror import source
+from bench.wal import clients
+from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import Daemon
 from kit.servers.kafka import Kafka
 
 TIERD, KAFKA = "tierd", "Kafka"
+FLUSHING_KAFKA = "flushing Kafka"
+"""The same broker, with a topic that has `flush.messages=1`."""
 WITHOUT_WAL = "remote.wal.interval.ms=0"
 
 _Run = TypeVar("_Run")
@@ -44,14 +49,14 @@ class Brokers:
         return alternate({name: partial(step, name) for name in names}, self.runs)
 
     @contextmanager
-    def serve(self, *settings: str) -> Iterator[Daemon]:
+    def serve(self, *settings: str, env: Mapping[str, str] | None = None) -> Iterator[Daemon]:
         """Run a new daemon with the configuration that `tierd init` writes, and with *settings*."""
         testbed, name = self.testbed, uuid.uuid4().hex[:8]
         files = testbed.directory / f"{name}.etc"
         locations = f"--dir={files}", f"--data={testbed.directory / name}", f"--remote={testbed.store.url(name)}"
         testbed.run_command(Measurement(), "init", *locations)
         options = [f"--set={text}" for text in ("http.address=127.0.0.1:0", *settings)]
-        with testbed.serve(name, f"--config={files / 'tierd.toml'}", *options) as daemon:
+        with testbed.serve(name, f"--config={files / 'tierd.toml'}", *options, env=env) as daemon:
             yield daemon
         shutil.rmtree(daemon.data)
         shutil.rmtree(daemon.control.parent)
@@ -68,10 +73,33 @@ class Brokers:
         yield Broker(kafka.address, kafka.pid)
         kill(kafka.pid, signal.SIGSTOP)
 
+    @contextmanager
+    def open_topic(
+        self, name: str, partitions: int, env: Mapping[str, str] | None = None
+    ) -> Iterator[tuple[Broker, str]]:
+        """Yield a broker and a new topic, whose files are deleted before the next turn. Only TIERD gets *env*."""
+        if name == TIERD:
+            with self.serve(env=env) as daemon:
+                clients.create_topic(daemon.address, partitions)
+                source.wait_served(daemon.address, clients.TOPIC, partitions)
+                yield Broker(daemon.address, daemon.pid), clients.TOPIC
+            return
+        config = {"flush.messages": "1"} if name == FLUSHING_KAFKA else {}
+        with self.open(KAFKA) as broker:
+            with source.create_topics(broker.address, [partitions], config) as (topic,):
+                yield broker, topic
+            data = self._kafka.data
+            until(f"Kafka has deleted {topic}", lambda: not any(data.glob(f"{topic}-*")), timeout_s=STEP_TIMEOUT_S)
+
     @cached_property
     def _kafka(self) -> Kafka:
         """Its long session timeout lets it survive the suspensions."""
-        return servers.prepare_kafka(self.stack, {"broker.session.timeout.ms": "3600000"}).start()
+        settings = {
+            "broker.session.timeout.ms": "3600000",
+            "log.initial.task.delay.ms": "1000",
+            "log.segment.delete.delay.ms": "1000",
+        }
+        return servers.prepare_kafka(self.stack, settings).start()
 
     def report_median(self, row: str, measure: str, values: Sequence[float]) -> Figure:
         """The details have every run."""

@@ -45,8 +45,8 @@ class _Runs(NamedTuple):
 def measure_wal(brokers: Brokers, scale: float) -> Iterator[Figure]:
     load = _Load(round(3_000 * scale), 5, 1_000)
     runs = _compare(brokers, "wal", load, scale)
-    yield brokers.report_ratio("wal", "p99 ms / without", *runs.select("p99_ms"), 2)
-    yield brokers.report_ratio("wal", "cores / without", *runs.select("cores"), 1.5)
+    yield brokers.report_ratio("wal", "p99 ms / without", *runs.select("p99_ms"), 1.5)
+    yield brokers.report_ratio("wal", "cores / without", *runs.select("cores"), 1.3)
     if brokers.with_kafka:
         run = _run(brokers, "wal", KAFKA, load, scale)
         yield brokers.testbed.figure("wal", "Kafka: p99, ms", run.p99_ms, None, f"{run.cores:.2f} cores")

@@ -7,7 +7,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import count, takewhile
+from itertools import count, cycle, islice, takewhile
+from statistics import fmean
 from typing import NamedTuple
 
 from bench import raw_client
@@ -104,6 +105,16 @@ def saturate(is_stopped: IsStopped, address: str, topic: str, batch_records: int
 
     raw_client.send_produce_frames(address, topic, iter_frames(), max_in_flight=64)
     return rounds * sum(map(len, batches)) / 1e6 / (time.monotonic() - start_s)
+
+
+def produce_batches(address: str, topic: str, batch_bytes: int, batches: int) -> float:
+    """Produce batches of about *batch_bytes* with five requests in flight, and return the rate in MB/s."""
+    records = 1_000 * batch_bytes // len(_encode_plain_batch(1_000))
+    distinct = [_encode_plain_batch(records, seed) for seed in range(_DISTINCT_RECORDS // records)]
+    frames = [raw_client.produce_frame(topic, batch) for batch in distinct]
+    start_s = time.monotonic()
+    raw_client.send_produce_frames(address, topic, islice(cycle(frames), batches))
+    return batches * fmean(map(len, distinct)) / 1e6 / (time.monotonic() - start_s)
 
 
 def cycle_session(address: str, pid: int, topic: str, partitions: int, changed: int, cycles: int) -> float:

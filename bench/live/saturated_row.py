@@ -30,7 +30,7 @@ def measure_saturated(brokers: Brokers, scale: float) -> Iterator[Figure]:
     for batch_records in (5, 50):
         brokers.testbed.case = f"one core, batches of {batch_records} records"
         for durability, measure, target_s in (
-            ("cache", "longest time between WAL objects, s", 1.2 * INTERVAL_S),
+            ("disk", "longest time between WAL objects, s", 1.2 * INTERVAL_S),
             ("bucket", "longest wait with `bucket`, s", INTERVAL_S),
         ):
             runs = [_run(brokers, batch_records, durability, _DURATION_S * scale) for _ in range(brokers.runs)]

@@ -1,21 +1,17 @@
 """The CPU time and latency of consumers whose fetch session has many partitions."""
 
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
 from bench.archive.results import Figure
-from bench.live import raw_clients
+from bench.live import java_clients, raw_clients
 from bench.live.brokers import KAFKA, TIERD, WITHOUT_WAL, Brokers
 from bench.mirror import source
-from kit.servers import kafka
 
 _CYCLES = 1_500
 _KAFKA_WARM_UP_RUNS = 2
 _JAVA_PARTITIONS = 100
-_JAVA_RECORDS_PER_S = 5_000
 _JAVA_WARM_UP_S, _JAVA_DURATION_S = 10, 20
 _KAFKA_WARM_UP_S = 60
 
@@ -55,7 +51,7 @@ def measure_session(brokers: Brokers, scale: float) -> Iterator[Figure]:
 
 
 def measure_java(brokers: Brokers, scale: float) -> Iterator[Figure]:
-    brokers.testbed.case = f"{_JAVA_RECORDS_PER_S:,} records/s, {_JAVA_PARTITIONS} partitions"
+    brokers.testbed.case = f"{java_clients.STEADY_RECORDS_PER_S:,} records/s, {_JAVA_PARTITIONS} partitions"
     if brokers.with_kafka:
         _run_java(brokers, _KAFKA_WARM_UP_S * scale, KAFKA)
     measured = brokers.take_turns(partial(_run_java, brokers, _JAVA_DURATION_S * scale))
@@ -67,18 +63,13 @@ def measure_java(brokers: Brokers, scale: float) -> Iterator[Figure]:
 
 
 def _run_java(brokers: Brokers, duration_s: float, name: str) -> _JavaRun:
-    program = kafka.prepare_program("FollowProducer")
     with (
         brokers.open(name) as broker,
         source.create_topics(broker.address, [_JAVA_PARTITIONS]) as (topic,),
-        ThreadPoolExecutor(1) as thread,
+        java_clients.run_jvm() as jvm,
+        jvm.connect(broker.address, topic),
     ):
-        start_s = time.time() + _JAVA_WARM_UP_S
-        window_ms = (str(round(1000 * time_s)) for time_s in (start_s, start_s + duration_s))
-        arguments = broker.address, topic, str(_JAVA_RECORDS_PER_S), *window_ms
-        clients = thread.submit(kafka.java, *program, *arguments, timeout_s=_JAVA_WARM_UP_S + duration_s + 120)
-        time.sleep(_JAVA_WARM_UP_S)
+        jvm.send_steadily(_JAVA_WARM_UP_S)
         with brokers.testbed.measure("java", broker.pid, syncs=False) as used:
-            time.sleep(duration_s)
-        _, median_us, p99_us = next(line for line in clients.result().splitlines() if line.startswith("delay ")).split()
-    return _JavaRun(int(median_us) / 1000, int(p99_us) / 1000, used.cpu_s / used.seconds)
+            delivery = jvm.send_steadily(duration_s)
+    return _JavaRun(delivery.median_ms, delivery.p99_ms, used.cpu_s / used.seconds)

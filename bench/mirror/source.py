@@ -2,7 +2,7 @@
 
 import time
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from itertools import cycle, islice
@@ -28,14 +28,17 @@ class RecentTopic(Topic):
 
 
 @contextmanager
-def create_topics(address: str, partition_counts: Sequence[int]) -> Iterator[list[str]]:
+def create_topics(
+    address: str, partition_counts: Sequence[int], config: Mapping[str, str] | None = None
+) -> Iterator[list[str]]:
     """Create topics whose names differ only after the last hyphen, and delete them afterwards."""
     prefix = f"tierd-bench-{uuid.uuid4().hex[:8]}"
     names = [f"{prefix}-{number}" for number in range(len(partition_counts))]
     admin = AdminClient({"bootstrap.servers": address, "log_level": 3, "socket.timeout.ms": 300_000})
     with ExitStack() as stack:
         for name, count in zip(names, partition_counts, strict=True):
-            admin.create_topics([NewTopic(name, count, 1)], operation_timeout=300)[name].result(STEP_TIMEOUT_S)
+            topic = NewTopic(name, count, 1, config=dict(config or {}))
+            admin.create_topics([topic], operation_timeout=300)[name].result(STEP_TIMEOUT_S)
             stack.callback(lambda name=name: admin.delete_topics([name])[name].result(STEP_TIMEOUT_S))
             wait_served(address, name, count)
         yield names

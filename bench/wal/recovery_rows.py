@@ -27,7 +27,7 @@ _UPLOAD_ON_DEMAND = "--set=remote.wal.interval.ms=1h", "--set=remote.wal.acks.in
 def measure_loss(testbed: Testbed, scale: float) -> Iterator[Figure]:
     """The kills are spread over an interval."""
     rounds = max(round(5 * scale), 1)
-    for durability, target_s in (("cache", INTERVAL_S + 5), ("bucket", 0)):
+    for durability, target_s in (("disk", INTERVAL_S + 5), ("bucket", 0)):
         testbed.case = f"tierd.acks.durability={durability}"
         lost_s = [_lose_host(testbed, durability, INTERVAL_S * (1 + number / rounds)) for number in range(rounds)]
         details = ", ".join(f"{seconds:.1f}" for seconds in lost_s)

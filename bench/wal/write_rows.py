@@ -139,7 +139,7 @@ def _serve(testbed: Testbed, options: Sequence[str]) -> Iterator[Daemon]:
 
 @contextmanager
 def _serve_topic(
-    testbed: Testbed, options: Sequence[str], partitions: int, durability: str = "cache"
+    testbed: Testbed, options: Sequence[str], partitions: int, durability: str | None = None
 ) -> Iterator[Daemon]:
     with _serve(testbed, options) as daemon:
         testbed.run_client(clients.create_topic, daemon.address, partitions, durability)

@@ -15,11 +15,22 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.kafka
 @pytest.mark.full
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
+@pytest.mark.skipif(not (shutil.which("go") and shutil.which("gcc")), reason="needs Go and gcc")
 def test_all_rows_run(tmp_path):
     figures = tmp_path / "figures.json"
     command = [sys.executable, "-m", "bench.live", "--scale", "0.05", "--runs", "1", "--json", figures]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     rows = {result["row"] for result in json.loads(figures.read_text())["results"]}
-    assert rows == {"wal", "busy", "transfers", "session", "java", "saturated", "core"}
+    assert rows == {
+        "wal",
+        "busy",
+        "transfers",
+        "session",
+        "java",
+        "saturated",
+        "core",
+        "durable",
+        "slow-flush",
+        "large",
+    }

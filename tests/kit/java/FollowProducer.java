@@ -1,9 +1,12 @@
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
 import java.nio.ByteBuffer;
 import java.time.Duration;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
-import java.util.Random;
+import java.util.SplittableRandom;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.locks.LockSupport;
 import java.util.stream.LongStream;
@@ -17,60 +20,93 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
- * Produces keyed records at a steady rate to an empty topic, and consumes them. Both clients have default settings.
+ * Produces keyed records to an empty topic, and consumes them. Both clients have default settings.
  *
- * Arguments: ADDRESS TOPIC RECORDS_PER_SECOND START_MS END_MS. The producer begins at once and stops at END_MS. It
- * prints "delay MEDIAN P99" in microseconds, for the records that were produced from START_MS on. It fails unless all
- * records arrive.
+ * It reads commands from stdin, so that one warm JVM serves many measurements. When a command is complete, it prints a
+ * line that begins with "done".
+ *
+ * - "connect ADDRESS TOPIC" creates the clients, and "close" closes them.
+ * - "send RECORDS RECORDS_PER_SECOND LIMIT_MS" stops producing early after LIMIT_MS. A rate of 0 is unlimited. It fails
+ *   unless all records arrive, and prints "done MEDIAN P99 RECORDS_PER_SECOND", with the delays in microseconds.
  */
 public class FollowProducer {
     private static final int VALUE_BYTES = 200;
-    private static final long TIMEOUT_MS = 60_000;
+    private static final long TIMEOUT_NS = 120_000_000_000L;
 
-    public static void main(String[] arguments) {
-        Map<String, Object> settings = Map.of("bootstrap.servers", arguments[0]);
-        String topic = arguments[1];
-        int recordsPerSecond = Integer.parseInt(arguments[2]);
-        long startMs = Long.parseLong(arguments[3]);
-        long endMs = Long.parseLong(arguments[4]);
+    private final String topic;
+    private final KafkaProducer<byte[], byte[]> producer;
+    private final KafkaConsumer<byte[], byte[]> consumer;
+    private final SplittableRandom random = new SplittableRandom(1);
+
+    public static void main(String[] arguments) throws IOException {
+        var commands = new BufferedReader(new InputStreamReader(System.in));
+        FollowProducer clients = null;
+        for (String line; (line = commands.readLine()) != null;) {
+            String[] words = line.split(" ");
+            String result = "";
+            switch (words[0]) {
+                case "connect" -> clients = new FollowProducer(words[1], words[2]);
+                case "send" -> result = clients.send(
+                    Long.parseLong(words[1]), Long.parseLong(words[2]), Long.parseLong(words[3]) * 1_000_000);
+                case "close" -> clients.close();
+                default -> throw new IllegalArgumentException("unknown command: " + line);
+            }
+            System.out.println("done " + result);
+        }
+    }
+
+    private FollowProducer(String address, String topic) {
+        Map<String, Object> settings = Map.of("bootstrap.servers", address);
+        this.topic = topic;
+        producer = new KafkaProducer<>(settings, new ByteArraySerializer(), new ByteArraySerializer());
+        consumer = new KafkaConsumer<>(settings, new ByteArrayDeserializer(), new ByteArrayDeserializer());
+        List<TopicPartition> partitions = producer.partitionsFor(topic).stream()
+            .map(info -> new TopicPartition(topic, info.partition())).toList();
+        consumer.assign(partitions);
+        partitions.forEach(partition -> consumer.seek(partition, 0));
+    }
+
+    private void close() {
+        producer.close();
+        consumer.close();
+    }
+
+    private String send(long records, long recordsPerSecond, long limitNs) {
         LongStream.Builder delays = LongStream.builder();
-        try (var consumer = new KafkaConsumer<>(settings, new ByteArrayDeserializer(), new ByteArrayDeserializer())) {
-            List<TopicPartition> partitions = consumer.partitionsFor(topic).stream()
-                .map(info -> new TopicPartition(topic, info.partition())).toList();
-            consumer.assign(partitions);
-            partitions.forEach(partition -> consumer.seek(partition, 0));
-            var produced = CompletableFuture.supplyAsync(() -> produce(settings, topic, recordsPerSecond, endMs));
-            for (long consumed = 0; !produced.isDone() || consumed < produced.join();) {
-                if (System.currentTimeMillis() > endMs + TIMEOUT_MS) {
-                    throw new IllegalStateException("only " + consumed + " records have arrived");
-                }
-                for (ConsumerRecord<byte[], byte[]> record : consumer.poll(Duration.ofMillis(100))) {
-                    consumed++;
-                    if (record.timestamp() >= startMs) {
-                        delays.add((System.nanoTime() - ByteBuffer.wrap(record.value()).getLong()) / 1000);
-                    }
-                }
+        long startNs = System.nanoTime();
+        long arrivedNs = startNs;
+        var produced = CompletableFuture.supplyAsync(() -> produce(records, recordsPerSecond, limitNs));
+        for (long consumed = 0; !produced.isDone() || consumed < produced.join();) {
+            if (System.nanoTime() - arrivedNs > TIMEOUT_NS) {
+                throw new IllegalStateException("only " + consumed + " records have arrived");
+            }
+            for (ConsumerRecord<byte[], byte[]> record : consumer.poll(Duration.ofMillis(100))) {
+                consumed++;
+                arrivedNs = System.nanoTime();
+                delays.add((arrivedNs - ByteBuffer.wrap(record.value()).getLong()) / 1000);
             }
         }
         long[] sorted = delays.build().toArray();
         Arrays.sort(sorted);
-        System.out.println("delay " + sorted[sorted.length / 2] + " " + sorted[sorted.length * 99 / 100]);
+        long rate = Math.round(sorted.length * 1e9 / (arrivedNs - startNs));
+        return sorted[sorted.length / 2] + " " + sorted[(int) (sorted.length * 0.99)] + " " + rate;
     }
 
     /** Returns the number of records. Each value begins with the time at which it was due. */
-    private static long produce(Map<String, Object> settings, String topic, int recordsPerSecond, long endMs) {
-        Random random = new Random(1);
+    private long produce(long records, long recordsPerSecond, long limitNs) {
+        long startNs = System.nanoTime();
         long sent = 0;
-        try (var producer = new KafkaProducer<>(settings, new ByteArraySerializer(), new ByteArraySerializer())) {
-            producer.partitionsFor(topic);
-            for (long startNs = System.nanoTime(); System.currentTimeMillis() < endMs; sent++) {
-                long dueNs = startNs + sent * 1_000_000_000L / recordsPerSecond;
+        for (long dueNs = startNs; sent < records && dueNs - startNs < limitNs; sent++) {
+            if (recordsPerSecond == 0) {
+                dueNs = System.nanoTime();
+            } else {
+                dueNs = startNs + sent * 1_000_000_000L / recordsPerSecond;
                 LockSupport.parkNanos(dueNs - System.nanoTime());
-                byte[] value = new byte[VALUE_BYTES];
-                random.nextBytes(value);
-                ByteBuffer.wrap(value).putLong(dueNs);
-                producer.send(new ProducerRecord<>(topic, ("key-" + random.nextInt()).getBytes(), value));
             }
+            byte[] value = new byte[VALUE_BYTES];
+            random.nextBytes(value);
+            ByteBuffer.wrap(value).putLong(dueNs);
+            producer.send(new ProducerRecord<>(topic, ("key-" + random.nextInt()).getBytes(), value));
         }
         return sent;
     }

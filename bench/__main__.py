@@ -110,9 +110,12 @@ class _ResultLog:
 
 @contextmanager
 def _start_local_servers(run: RunOptions) -> Iterator[list[Server]]:
-    """Run the tierd without a bucket and the Kafka that the local benchmarks share."""
+    """Run the tierd without a bucket and the Kafka that the local benchmarks share.
+
+    tierd does not flush before it acknowledges, because neither Kafka nor the baseline server does.
+    """
     with ExitStack() as stack:
-        targets = [stack.enter_context(servers.tierd(run.directory / "local"))]
+        targets = [stack.enter_context(servers.tierd(run.directory / "local", "tierd.acks.durability=cache"))]
         kafka = stack.enter_context(servers.kafka(run.directory / "kafka")) if run.with_kafka else None
         if kafka is not None:
             run.report("warming up Kafka with 1 GiB")

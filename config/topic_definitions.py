@@ -172,7 +172,7 @@ RULES: tuple[TopicRule, ...] = (
     _rule(
         "tierd.acks.durability",
         Choice(("cache", "disk", "bucket")),
-        "What acks=all waits for: the page cache (as in Kafka), fsync, or the write-ahead log in the bucket. "
+        "What acks=all waits for: the page cache (as in Kafka), the disk, or the write-ahead log in the bucket. "
         "Consumers wait for the same.",
     ),
     _rule(

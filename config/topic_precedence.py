@@ -50,9 +50,10 @@ _MIRROR_DEFAULTS: Mapping[str, str] = MappingProxyType(
         "local.retention.bytes": str(128 * MIB),
         "local.retention.ms": str(HOUR_MS),
         "segment.bytes": str(128 * MIB),
+        "tierd.acks.durability": "cache",
     }
 )
-"""A mirror keeps only a short tail of each partition on its disk."""
+"""A mirror keeps only a short tail of each partition on its disk, and fetches it again after a power failure."""
 MIRROR_FORCED: Mapping[str, str] = MappingProxyType({"cleanup.policy": "delete", "remote.storage.enable": "true"})
 
 _NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})

@@ -44,7 +44,7 @@ class TopicSettings:
     segment_index_bytes: int = 10 * MIB
     segment_jitter_ms: int = 0
     segment_ms: int | None = 7 * DAY_MS
-    tierd_acks_durability: str = "cache"
+    tierd_acks_durability: str = "disk"
     tierd_archive_max_age_ms: int | None = HOUR_MS
     tierd_copy_lag_ms: int = 0
     tierd_delete_delay_ms: int = DAY_MS
@@ -56,7 +56,7 @@ class TopicSettings:
 
     @property
     def visible_when_durable(self) -> bool:
-        """Whether consumers see a batch only after fsync, instead of as soon as it is in the page cache."""
+        """Whether consumers see a batch only once it is durable, instead of as soon as it is in the page cache."""
         return self.tierd_acks_durability != "cache" or self.flush_messages == 1
 
     @property

@@ -90,6 +90,8 @@ class RemoteLogState:
 class FollowedLog(Log):
     """Combines the replica's files and the bucket's offset range into one readable log."""
 
+    _has_own_files = False
+
     def __init__(self, logs: FollowedLogPool, name: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> None:
         context, directory = logs.context, logs.home / partition_directory(name)
         loaded = placeholder_state(context, directory, name, topic_id)

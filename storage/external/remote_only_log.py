@@ -23,6 +23,7 @@ READ_ONLY = "this partition is read-only: tierd is running in archive mode"
 
 
 class RemoteOnlyLog(Log):
+    _has_own_files = False
     awaited: Sequence[PendingGap] = ()
 
     def remote_end(self, offset: int, *, committed: bool) -> int:

@@ -18,6 +18,7 @@ RECOVERY_POINT_CHECKPOINT = "recovery-point-offset-checkpoint"
 REPLICATION_CHECKPOINT = "replication-offset-checkpoint"
 LOG_START_CHECKPOINT = "log-start-offset-checkpoint"
 CLEANER_CHECKPOINT = "cleaner-offset-checkpoint"
+COMMIT_JOURNAL = ("tierd-journal-a", "tierd-journal-b")
 
 # In each partition directory:
 LEADER_EPOCH_CHECKPOINT = "leader-epoch-checkpoint"

@@ -204,8 +204,14 @@ class MonitoredFile:
             raise
 
     def fsync(self) -> None:
+        self._sync(self._file.fsync)
+
+    def fdatasync(self) -> None:
+        self._sync(self._file.fdatasync)
+
+    def _sync(self, sync: Callable[[], None]) -> None:
         try:
-            self._file.fsync()
+            sync()
         except OSError as error:
             self._health.note(error)
             raise

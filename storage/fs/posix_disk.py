@@ -73,6 +73,10 @@ class PosixFile:
         with _translate_disk_full(self._path):
             os.fsync(self._fd)
 
+    def fdatasync(self) -> None:
+        with _translate_disk_full(self._path):
+            os.fdatasync(self._fd)
+
     def close(self) -> None:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1

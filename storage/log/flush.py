@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull, TierdError
@@ -27,6 +27,16 @@ _NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
 """These come only from opening a file, so no fsync was attempted."""
 
 
+class LogEnd(NamedTuple):
+    """Where a log once ended: at `position` in the segment at `base`."""
+
+    offset: int
+    base: int
+    position: int
+    stable: int | None
+    """The last stable offset there, if it is known."""
+
+
 @dataclass(slots=True)
 class FlushJob:
     """The fsync calls that make all offsets below `upto` durable."""
@@ -41,8 +51,8 @@ class FlushJob:
     """Whether the partition directory needs an fsync too."""
     parent: Path | None = field(repr=False)
     """The data directory, if its entry for the partition directory may not be durable yet."""
-    stable: int | None = None
-    """The last stable offset after the job, or None if the job does not reach the log end offset."""
+    end: LogEnd | None = None
+    """Where `upto` is, unless an earlier flush has reached it."""
     also: Callable[[], None] | None = field(default=None, repr=False)
     """Extra work for the same thread. It must not raise."""
     failed: bool = False
@@ -107,13 +117,13 @@ def run_together(jobs: Sequence[FlushJob]) -> dict[int, FlushDeferred | StorageF
 
 
 class FlushState:
-    """Tracks how much of one log is durable. Event loop thread only."""
+    """Tracks how much of one log is flushed in its segments. Event loop thread only."""
 
     __slots__ = ("_is_name_durable", "_parent", "_rewinds", "_snapshot_base", "flushed_ms", "point", "sealed")
 
     def __init__(self, point: int, sealed: int, now_ms: int, parent: Path | None) -> None:
         self.point = point
-        """The flushed offset: all batches below it are durable."""
+        """The flushed offset: all batches below it are durable without the commit journal."""
         self.sealed = sealed
         """Closed segments below this offset are durable with their indexes and snapshots."""
         self._parent = parent
@@ -123,7 +133,7 @@ class FlushState:
         self._is_name_durable = False
         """Whether the directory entry of the active segment is durable."""
         self.flushed_ms = now_ms
-        """Monotonic time of the last flush."""
+        """Monotonic time of the last flush or commit."""
 
     def job(
         self, segments: SegmentList, disk: Disk, *, active_to: int | None = None, closing: bool = False
@@ -220,6 +230,16 @@ def _files(segment: Segment, end: int) -> list[Path]:
     if segment.has_txn_index:
         suffixes.append(Suffix.TXN_INDEX)
     return [*map(segment.path, suffixes), segment.directory / snapshot_file(end)]
+
+
+def flush_to_ends(logs: Iterable["Log"]) -> None:
+    """Flush *logs* up to their ends, at startup. Raises DiskFull, OSError."""
+    jobs = {one: job for one in logs if (job := one.unflushed(active=True)) is not None}
+    with ThreadPoolExecutor(_THREADS, thread_name_prefix="flush") as threads:
+        for partition_log, running in [(one, threads.submit(job.run)) for one, job in jobs.items()]:
+            if (error := running.exception()) is not None:
+                raise error.__cause__ or error
+            partition_log.flushed(jobs[partition_log])
 
 
 def flush_all(logs: Iterable["Log"]) -> bool:

@@ -1,15 +1,17 @@
 """The local log of one partition: append, read, roll, flush and removal of old segments.
 
 Invariant: log_start <= local_start <= last_stable <= high_watermark <= log_end. `local_start` is above `log_start` when
-older segments exist only in the bucket. The high watermark lags if the topic exposes only records that are flushed, or
+older segments exist only in the bucket. The high watermark lags if the topic exposes only records that are durable, or
 confirmed to be in the bucket.
 """
 
 import logging
+import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
+from typing import ClassVar
 
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
@@ -20,11 +22,13 @@ from tierd.storage.errors import OffsetOutOfRange, ReadOnly, RepairInProgress, S
 from tierd.storage.format.batch import BatchHeader, ControlType, assign_offset_and_epoch, encode_control_batch
 from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.format.journal_file import ENTRY_HEADER_BYTES, encode_entry_header
 from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.log.append import AppendResult, apply_timestamp_type, write_batch
 from tierd.storage.log.batch_validation import check_batch
-from tierd.storage.log.flush import FlushJob, FlushState, flush_due
+from tierd.storage.log.flush import FlushJob, FlushState, LogEnd, flush_due
 from tierd.storage.log.log_compaction import LogCompaction
 from tierd.storage.log.lost_markers import write_lost_markers
 from tierd.storage.log.record_validation import RecordValidator, validate_records
@@ -77,12 +81,16 @@ class Log:
     `settings` takes effect immediately.
     """
 
+    _has_own_files: ClassVar[bool] = True
+    """False for a view of the bucket or of a broker's files, to which no flush setting applies."""
+
     # CPython shares the keys of at most 30 attributes. Without slots, each log would have a dictionary of 1.5 KB.
     __slots__ = (
         "__dict__",
         "__weakref__",
         "_begun",
         "_context",
+        "_durable_mark",
         "_epoch_cache",
         "_flush_state",
         "_gaps",
@@ -104,6 +112,7 @@ class Log:
         "confirmed_end",
         "cuts",
         "directory",
+        "durable_end",
         "failed",
         "forgetful",
         "high_watermark",
@@ -130,11 +139,7 @@ class Log:
         self.name = name
         self.topic_id = topic_id
         self.directory = directory
-        self._settings = settings
-        self._wait_for_flush = settings.visible_when_durable
-        self.commits = self._wait_for_flush or settings.flush_messages is not None
-        """Whether a producer may have to wait for a flush after an append."""
-        self.waits_for_bucket = settings.waits_for_bucket
+        self._apply_settings(settings)
         self.confirmed_end = 0
         """A successor is known to find the offsets below this in the bucket. It advances only on request."""
         self.uncut_start: int | None = None
@@ -150,6 +155,10 @@ class Log:
         sealed = min(self._segments[self._segments.find(before)].base, before)
         now_ms = context.clock.monotonic_ms()
         self._flush_state = FlushState(loaded.recovery_point, sealed, now_ms, directory.parent)
+        self.durable_end = loaded.recovery_point
+        """The offset below which all batches are flushed or in the commit journal."""
+        self._durable_mark: LogEnd | None = None
+        """Where `durable_end` is in the files, if that is known."""
         gap_file = context.set_aside.gap_file(name, topic_id, directory)
         self._gaps = GapTracker(gap_file, loaded.log_start, loaded.log_end)
         if self._gaps.reserved_end and is_mirrored(directory):  # the lost offsets are fetched again
@@ -176,6 +185,8 @@ class Log:
         self._update_last_stable()
         is_flushed = self.recovery_point >= self.log_end  # otherwise a marker may not be durable, and a flush is due
         self.last_stable = self._stable if is_flushed else self.local_start
+        if is_flushed:
+            self._reset_durable_end()
         self._update_visible_offsets()
         self._where = str(name)
         self._snapshots = loaded.snapshots
@@ -212,13 +223,22 @@ class Log:
 
     @settings.setter
     def settings(self, settings: TopicSettings) -> None:
-        self._settings = settings
-        self._wait_for_flush = settings.visible_when_durable
-        self.commits = self._wait_for_flush or settings.flush_messages is not None
-        self.waits_for_bucket = settings.waits_for_bucket
+        self._apply_settings(settings)
         self._update_visible_offsets()
-        if not self.waits_for_bucket and self.recovery_point >= self.log_end:  # no flush would expose the records
+        if not self.waits_for_bucket and self.durable_end >= self.log_end:  # no commit would expose the records
             self.high_watermark, self.last_stable = self.log_end, self._stable
+
+    def _apply_settings(self, settings: TopicSettings) -> None:
+        self._settings = settings
+        self._wait_for_flush = settings.visible_when_durable and self._has_own_files
+        self.commits = self._wait_for_flush or settings.flush_messages is not None
+        """Whether a producer may have to wait for a commit after an append."""
+        self.waits_for_bucket = settings.waits_for_bucket
+
+    @property
+    def health(self) -> DirectoryHealth | None:
+        """That of its data directory, or None for a log that is only read."""
+        return self._context.health
 
     def remote_end(self, offset: int, *, committed: bool) -> int:
         """Return the offset at which a remote read from *offset*, which is below `local_start`, must stop."""
@@ -231,7 +251,7 @@ class Log:
 
     @property
     def recovery_point(self) -> int:
-        """The offset below which all batches are durable."""
+        """The offset below which all batches are flushed in their segments."""
         return self._flush_state.point
 
     @property
@@ -241,11 +261,11 @@ class Log:
 
     @property
     def commit_due(self) -> bool:
-        """Whether a waiting producer needs a flush now. Meaningful only if the topic's settings make producers wait for
-        flushes (`commits`)."""
+        """Whether the topic's settings require a commit after an append."""
+        if self._wait_for_flush:
+            return True
         messages = self._settings.flush_messages
-        is_always_due = self._wait_for_flush and not self.waits_for_bucket  # a cut flushes the log itself
-        return is_always_due or (messages is not None and self.log_end - self._flush_state.point >= messages)
+        return messages is not None and self.log_end - self.durable_end >= messages
 
     @property
     def decided_end(self) -> int:
@@ -274,7 +294,7 @@ class Log:
         self._stable = self.log_end if oldest is None else min(max(oldest[0], self.log_start), self.log_end)
 
     def _update_visible_offsets(self) -> None:
-        """Advance the high watermark and last stable offset, unless they advance only in `flushed` or `confirm`."""
+        """Advance the high watermark and last stable offset, unless they advance only with a commit or a cut."""
         if not self._wait_for_flush:
             self.high_watermark = self.log_end
             self.last_stable = self._stable
@@ -676,6 +696,7 @@ class Log:
         self.log_end = self.loaded_end = self.local_start = offset
         self._flush_state.restart(offset)
         self._update_last_stable()
+        self._reset_durable_end()
         self._update_visible_offsets()
 
     # -- appending --
@@ -898,14 +919,16 @@ class Log:
             return None
         job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end if active else None)
         if job is not None and job.upto == self.log_end:
-            job.stable = self._stable
+            job.end = self.mark_end()
+        elif job is not None and job.upto == job.sealed:
+            job.end = LogEnd(job.upto, job.sealed, 0, None)
         if job is not None and job.sealed > self._flush_state.sealed:
             job.also = self._txn_inventory.update(self._segments.closed)
         return job
 
     def flush_due(self, now_monotonic_ms: int) -> bool:
-        """Return whether the topic's flush settings call for `unflushed(active=True)` now."""
-        behind = self.log_end - self.recovery_point
+        """Return whether the topic's flush settings call for a commit now."""
+        behind = self.log_end - self.durable_end if self._has_own_files else 0
         return flush_due(self._settings, behind, now_monotonic_ms - self._flush_state.flushed_ms)
 
     def flushed(self, job: FlushJob) -> None:
@@ -918,10 +941,57 @@ class Log:
             self.failed = "fsync failed, so the state of the log on disk is unknown"
             return
         self._flush_state.done(job, self._context.clock.monotonic_ms())
+        if job.end is not None:
+            self._advance_durable_end(job.end)
+
+    def mark_end(self) -> LogEnd:
+        active = self._segments.active
+        return LogEnd(self.log_end, active.base, active.size_bytes, self._stable)
+
+    def copy_pending(self, pieces: list[bytes], max_bytes: int) -> int | None:
+        """Add journal entries for the batches from `durable_end` on to *pieces*, and return their size.
+
+        Return None if the log must be flushed instead, for example because they would exceed *max_bytes*.
+        """
+        mark, segments = self._durable_mark, self._segments
+        if mark is None or self.failed is not None:
+            return None
+        first = len(segments) - 1 if mark.base == segments.active.base else segments.find(mark.base)
+        if segments[first].base != mark.base:
+            return None
+        added: list[bytes] = []
+        position, total_bytes = mark.position, 0
+        for at, segment in enumerate(segments.since(first), first):
+            if (size_bytes := segment.size_bytes - position) > 0:
+                total_bytes += ENTRY_HEADER_BYTES + size_bytes
+                if total_bytes > max_bytes or (batches := _read_back(segment, position, size_bytes)) is None:
+                    return None
+                place = segment.base, segments.next_base(at) or self.log_end, position, size_bytes
+                added += encode_entry_header(self.topic_id.raw, self.name.partition, *place), batches
+            position = 0
+        if not added and self.durable_end < self.log_end:
+            return None  # Lost offsets were skipped, which only the name of the new segment records.
+        pieces += added
+        return total_bytes
+
+    def journaled(self, end: LogEnd) -> None:
+        """Record that the commit journal has the batches up to *end*."""
+        self._flush_state.flushed_ms = self._context.clock.monotonic_ms()
+        self._advance_durable_end(end)
+
+    def _advance_durable_end(self, end: LogEnd) -> None:
+        if end.offset >= self.durable_end:
+            self.durable_end, self._durable_mark = end.offset, end
         if self._wait_for_flush and not self.waits_for_bucket:
-            self.high_watermark = max(self.high_watermark, min(job.upto, self.log_end))
-            if job.stable is not None:
-                self.last_stable = max(self.last_stable, min(job.stable, self.high_watermark))
+            if end.offset > self.high_watermark:
+                self.high_watermark = end.offset
+            if end.stable is not None and end.stable > self.last_stable:
+                self.last_stable = end.stable
+
+    def _reset_durable_end(self) -> None:
+        """Forget what was journaled, because the flushed offset has been set anew."""
+        self.durable_end = self.recovery_point
+        self._durable_mark = self.mark_end() if self.durable_end == self.log_end else None
 
     def confirm(self, end: int, stable: int | None) -> None:
         """Record that the bucket has all offsets below *end*. *stable* is the `decided_end` there, if it is known."""
@@ -933,7 +1003,7 @@ class Log:
         """Hide the records that may not have reached the bucket before the restart. Call it right after loading."""
         if self.waits_for_bucket:
             self.high_watermark = self.last_stable = self.local_start
-            end = min(checkpointed, self.recovery_point)
+            end = min(checkpointed, self.durable_end)
             self._expose(end, self._stable if end >= self.log_end else None)
 
     def _expose(self, end: int, stable: int | None) -> None:
@@ -1010,7 +1080,7 @@ class Log:
         job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end, closing=has_changed)
         save_inventory = self._txn_inventory.update(self._segments, anew=True)
         if job is not None:
-            job.also = save_inventory
+            job.end, job.also = self.mark_end(), save_inventory
         elif save_inventory is not None:
             save_inventory()
         return job
@@ -1039,6 +1109,7 @@ class Log:
         self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
         self.compaction = self.compaction.rehomed(context)
         self._flush_state.rehome(self.log_end, self._segments.active.base)
+        self._reset_durable_end()
         if not self.waits_for_bucket:
             self.high_watermark, self.last_stable = self.log_end, self._stable
 
@@ -1070,6 +1141,21 @@ class Log:
             segment.gone = True
             self._context.indexes.forget(segment)
             segment.handle.drop()
+
+
+def _read_back(segment: Segment, position: int, size_bytes: int) -> bytes | None:
+    """Return recent appends, which are in the page cache, or None if the file does not have them."""
+    try:
+        fd = segment.handle.acquire()
+    except OSError:
+        return None
+    try:
+        batches = os.pread(fd, size_bytes, position)
+    except OSError:
+        return None
+    finally:
+        segment.handle.release()
+    return batches if len(batches) == size_bytes else None
 
 
 def closed_views(segments: SegmentList) -> tuple[SegmentView, ...]:

@@ -40,6 +40,7 @@ def rewind_log(target: Log, offset: int, seed: SeedFiles | None) -> None:
     target.high_watermark = min(target.high_watermark, offset)
     target._flush_state.rewind(offset)
     target._update_last_stable()
+    target._reset_durable_end()
     target.last_stable = min(target.last_stable, target._stable)
     target._update_visible_offsets()
 

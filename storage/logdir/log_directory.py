@@ -3,6 +3,7 @@
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -10,6 +11,7 @@ from uuid import uuid4
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.config.topic_precedence import is_internal
@@ -27,12 +29,14 @@ from tierd.storage.fs.node_and_topic_ids import (
     write_topic_id,
 )
 from tierd.storage.fs.posix_disk import make_directory
-from tierd.storage.log.flush import flush_all
+from tierd.storage.log.flush import flush_all, flush_to_ends
 from tierd.storage.log.log import Log
+from tierd.storage.logdir.commit_journal import CommitJournal
 from tierd.storage.logdir.offset_checkpoints import LogStartCheckpoint, OffsetCheckpoints
 from tierd.storage.logdir.partition_copy import PartitionCopy
 from tierd.storage.logdir.partition_deletion import PartitionDeleter, PendingDeletion
 from tierd.storage.recovery.directory_inspection import list_log_directory
+from tierd.storage.recovery.journal_replay import read_journal, replay_log
 from tierd.storage.recovery.log_loader import LoadedLog, PartitionCheckpoints, PartitionToLoad, load_log, load_logs
 from tierd.storage.recovery.txn_index_rebuild import rebuild_txn_index
 from tierd.storage.segment.delayed_deletion import DelayedFileDeleter
@@ -71,6 +75,10 @@ def _no_topic_id(_: TopicPartition) -> Uuid | None:
     return None
 
 
+def _as_unclean(partition: PartitionToLoad) -> PartitionToLoad:
+    return replace(partition, given=replace(partition.given, clean=False))
+
+
 class LogDirectory:
     """A locked data directory with its partition logs and checkpoints.
 
@@ -105,6 +113,9 @@ class LogDirectory:
         self.doomed = PartitionDeleter(path, disk, clock)
         """Deletes the directories of deleted partitions."""
         self.repairs = RepairQueue()
+        self.journal = CommitJournal(path, disk, reserve)
+        self.needs_journal = False
+        """Whether clients write to it. Its journal is then open, unless the disk was full."""
         self.context = LogContext(
             disk=disk,
             clock=clock,
@@ -182,8 +193,9 @@ class LogDirectory:
         settings_for: SettingsFor,
         topic_id_for: TopicIdFor = _no_topic_id,
         on_progress: OnProgress = no_progress,
+        needs_journal: bool = True,
     ) -> None:
-        """Load all logs in parallel, recovering them after an unclean shutdown.
+        """Replay the commit journal, and load all logs in parallel, recovering them after an unclean shutdown.
 
         Safe in any thread that has exclusive use of the directory; that thread calls *settings_for* and *topic_id_for*,
         which supplies the id if `partition.metadata` is missing. After DiskFull, OSError or an error from
@@ -211,6 +223,9 @@ class LogDirectory:
         for topic, count in Counter(tp.topic for tp in self.unidentified).items():
             fields = {"topic": topic, "partitions": count}
             log.error("topic has no id and is read-only; see `tierd assign-ids --help`", extra=fields)
+        journal = read_journal(self.path)
+        replayed = {partition.name for partition in to_load if replay_log(self.context, partition, journal)}
+        to_load = [_as_unclean(partition) if partition.name in replayed else partition for partition in to_load]
         meter = LoadProgressMeter(self.path, len(to_load), on_progress)
         for partition, loaded in zip(to_load, load_logs(self.context, to_load, meter), strict=True):
             opened = self._build_log(partition, loaded)
@@ -218,6 +233,10 @@ class LogDirectory:
                 self._register_read_only(opened)
             else:
                 self.logs[partition.name] = opened
+        loaded_logs = (*self.logs.values(), *self.read_only.values())
+        flush_to_ends(one for one in loaded_logs if one.name in replayed or one.high_watermark < one.log_end)
+        self.needs_journal = needs_journal
+        self._renew_journal(journal.next_sequence)
         needs_watermarks = any(opened.waits_for_bucket for opened in self.logs.values())
         watermarks = self._files.read(file_names.REPLICATION_CHECKPOINT) if needs_watermarks else {}
         for tp, opened in self.logs.items():
@@ -238,6 +257,13 @@ class LogDirectory:
         reread = {"segments": meter.segments_read, "bytes": meter.bytes_read}
         took_ms = self._clock.monotonic_ms() - started_ms
         log.info("logs opened", extra={"directory": str(self.path), "logs": len(to_load), **reread, "took_ms": took_ms})
+
+    def _renew_journal(self, sequence: int) -> None:
+        if self.needs_journal:
+            with suppress(DiskFull):  # Each log is flushed by itself until there is space.
+                self.journal.create(sequence)
+        if not self.journal.is_open:
+            self.journal.remove()
 
     def _list_partitions(self) -> dict[TopicPartition, Path]:
         """Return the partition directories, and queue the `-delete` directories for `purge`."""
@@ -270,13 +296,9 @@ class LogDirectory:
         return self.set_aside.gap_file(tp, placeholder_topic_id(tp.topic), directory)
 
     def _register_read_only(self, opened: Log) -> None:
-        """Make *opened* read-only, and flush it if its records are otherwise invisible. Raises TierdError."""
         opened.read_only = f"{opened.name} is read-only: {NO_TOPIC_ID}"
         self.read_only[opened.name] = opened
         opened.log_start = opened.local_start  # without a topic id, its remote segments cannot be read
-        if opened.high_watermark < opened.log_end and (job := opened.unflushed(active=True)) is not None:
-            job.run()
-            opened.flushed(job)
 
     def _build_log(self, partition: PartitionToLoad, loaded: LoadedLog) -> Log:
         for cut in loaded.cuts:
@@ -314,6 +336,10 @@ class LogDirectory:
         self._disk.mkdir(directory)
         if not is_internal(tp.topic) or topic_id != placeholder_topic_id(tp.topic):
             write_topic_id(directory, self._disk, topic_id)
+        if self.needs_journal:  # The replay finds a log by its directory and its topic id.
+            with suppress(FileNotFoundError):
+                self._disk.fsync_file(directory / file_names.PARTITION_METADATA)
+            self._disk.fsync_dir(self.path)
         given = PartitionCheckpoints(clean=True, log_start=0)
         found = PartitionToLoad(name=tp, topic_id=topic_id, directory=directory, settings=settings, given=given)
         return self._build_log(found, load_log(self.context, directory, tp, topic_id, settings, given))
@@ -433,7 +459,9 @@ class LogDirectory:
                 write_atomically(
                     self._disk, self.path / file_names.CLEAN_SHUTDOWN, encode_clean_shutdown(_NO_BROKER_EPOCH)
                 )
+                self.journal.remove()
         finally:
+            self.journal.close()
             for partition_log in (*self.logs.values(), *self.read_only.values()):
                 partition_log.close()
             self._fds.close()

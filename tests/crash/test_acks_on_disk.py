@@ -14,7 +14,7 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.seeds import seeds
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.common.counters import Counters
-from tierd.broker.partitions.group_commit import GroupCommitter
+from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.logdir.log_directory import LogDirectory
 

@@ -24,6 +24,7 @@ class DataDisk:
         """The paths and the inodes that a directory had at an fsync."""
         self._pwrite, self._statvfs, self._fsync = os.pwrite, os.statvfs, os.fsync
         os.pwrite, os.statvfs, os.fsync = self._write, self._measure, self._sync
+        os.fdatasync = self._sync
         PosixDisk.fsync_files = fsync_each  # the C module would bypass `os.fsync`
 
     def cut_power(self, rng):

@@ -28,6 +28,9 @@ class DiskFile(Protocol):
 
     def fsync(self) -> None: ...
 
+    def fdatasync(self) -> None:
+        """Like `fsync`, without the modification time."""
+
     def close(self) -> None: ...
 
 

@@ -173,7 +173,6 @@ class Broker:
         if parts.authorizer is not None:
             await parts.authorizer.close()
         await parts.quotas.close()
-        await self.commits.close()
         await parts.delete_records.close()
         await self._cancel(self.unreadable_monitor)
         if parts.remote_reads is not None:

@@ -31,7 +31,6 @@ from tierd.broker.maintenance.space_keeper import SpaceKeeper
 from tierd.broker.network.sasl.credential_store import CredentialStore
 from tierd.broker.partitions.bucket_commit import BucketCommitter
 from tierd.broker.partitions.disk_throttle import DiskThrottle
-from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.partitions.segment_repair import SegmentRepairer
@@ -83,7 +82,7 @@ class BrokerComponents:
         self.housekeeping = self._housekeeping()
         self.wal = self._create_wal_cutter()
         self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
-        self.commits = GroupCommitter(self.counters, self.housekeeping.appended, self.housekeeping.fail)
+        self.commits = self.housekeeping.commits
         self.bucket_commits = self._create_bucket_committer()
         self.read_threads = ThreadPoolExecutor(4, "reads")
         self.lookup_threads = ThreadPoolExecutor(2, "lookups")
@@ -94,7 +93,7 @@ class BrokerComponents:
         self.mirrored_logs = MirroredLogs(
             partitions, self.topics, tier, appended=self.housekeeping.appended, flush=self.housekeeping.flush
         )
-        self.moves = LogDirMover(partitions, tier)
+        self.moves = LogDirMover(partitions, tier, self.commits)
         self.delete_records = DeleteRecords(partitions, tier, uploader)
         self.log_cleaner = None if worker is None else self._create_log_cleaner(worker)
 
@@ -147,6 +146,7 @@ class BrokerComponents:
             self._clock,
             self.clock_guard,
             self.space_keeper,
+            self.counters,
             retention_check_ms=self.settings.retention_check_ms,
             producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
         )

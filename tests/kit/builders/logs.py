@@ -27,9 +27,13 @@ T0 = 1_700_000_000_000
 TP = TopicPartition("t", 0)
 TOPIC_ID = Uuid(bytes(range(16)))
 SMALL = TopicSettings(
-    internal_segment_bytes=4096, index_interval_bytes=256, segment_index_bytes=2048, remote_storage_enable=False
+    internal_segment_bytes=4096,
+    index_interval_bytes=256,
+    segment_index_bytes=2048,
+    remote_storage_enable=False,
+    tierd_acks_durability="cache",
 )
-"""Segments of a few batches each."""
+"""Segments of a few batches each, which are readable without a broker to commit them."""
 
 _KEYS = {
     "internal.segment.bytes": "internal_segment_bytes",
@@ -52,7 +56,7 @@ def golden_settings(topic: str) -> TopicSettings:
     policy = frozenset(given.get("cleanup.policy", "delete").split(","))
     if topic.startswith("logappend"):
         given["message.timestamp.type"] = "LogAppendTime"  # the recording leaves it out for logappend-plain
-    settings = TopicSettings(cleanup_policy=policy, remote_storage_enable=False)
+    settings = TopicSettings(cleanup_policy=policy, remote_storage_enable=False, tierd_acks_durability="cache")
     return replace(settings, **{_KEYS[key]: value for key, value in given.items() if key in _KEYS})
 
 

@@ -17,6 +17,8 @@ class _BlockingFile(PosixFile):
         self.before()
         super().fsync()
 
+    fdatasync = fsync
+
 
 class BlockingDisk(PosixDisk):
     """Every fsync of a path blocks while `gate` is cleared."""

@@ -120,5 +120,7 @@ class FailingFile:
         self._disk.check("fsync", self._path)
         self._file.fsync()
 
+    fdatasync = fsync
+
     def close(self) -> None:
         self._file.close()

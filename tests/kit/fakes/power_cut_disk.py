@@ -144,6 +144,8 @@ class PowerCutFile:
         with self._disk.lock:
             self._node.synced(os.fstat(self.fd).st_size)
 
+    fdatasync = fsync
+
     def close(self) -> None:
         self._file.close()
 

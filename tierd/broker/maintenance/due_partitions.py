@@ -82,7 +82,7 @@ def roll_deadline_ms(partition: Partition, clock: Clock, *, has_tier: bool) -> i
     """Return the earliest time at which the active segment may have to be rolled or flushed because of its age."""
     local_log, settings = partition.log, partition.log.settings
     if local_log.flush_due(clock.monotonic_ms()) or (
-        settings.flush_ms is not None and local_log.recovery_point < local_log.log_end
+        settings.flush_ms is not None and local_log.durable_end < local_log.log_end
     ):
         return clock.now_ms()
     first_ms = local_log.active_first_append_ms

@@ -14,9 +14,11 @@ from tierd.base.clock_guard import ClockGuard
 from tierd.base.clock_verdict import ClockVerdict
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
+from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.due_partitions import DuePartitions, retention_deadline_ms, roll_deadline_ms
+from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.maintenance.log_flusher import LogFlusher
 from tierd.broker.maintenance.space_keeper import SpaceKeeper
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
@@ -33,6 +35,8 @@ _LOW_SPACE_TICK_S = 1.0
 """Refused and throttled writes wait for the removal of evicted files."""
 FREQUENT_MS, RARE_MS = 5_000, 60_000
 """Kafka checkpoints high watermarks every 5 s, and recovery points and log start offsets every 60 s."""
+JOURNAL_MS = 60_000
+"""A commit journal that does not fill is emptied at this interval, so that it does not keep deleted records."""
 ROLL_CHECK_MS = 10_000
 """Segments roll at their deadline. At this interval, postponed rolls are retried and changed settings are applied."""
 EXPIRY_CHECK_MS = 600_000
@@ -54,6 +58,7 @@ class Housekeeping:
         clock: Clock,
         clock_guard: ClockGuard,
         space_keeper: SpaceKeeper,
+        counters: Counters,
         *,
         retention_check_ms: int = 30_000,
         producer_expiry_ms: int = PRODUCER_EXPIRY_MS,
@@ -66,7 +71,8 @@ class Housekeeping:
         self._retention_check_ms = retention_check_ms
         self._producer_expiry_ms = producer_expiry_ms
         self._thread = ThreadPoolExecutor(1, "flush")
-        self.flusher = LogFlusher(tier, clock, lambda partition: self._dirty.setdefault(partition))
+        self.flusher = LogFlusher(tier, lambda partition: self._dirty.setdefault(partition))
+        self.commits = GroupCommitter(partitions.directories, self.flusher, counters, self.appended, self.fail)
         self._dirty: dict[Partition, None] = {}
         self._grown: dict[Partition, None] = {}
         """The partitions that have been dirty since the last retention check."""
@@ -74,7 +80,7 @@ class Housekeeping:
         self._wakeup = asyncio.Event()
         self._stale_checkpoints: set[tuple[str, ...]] = set()
         """Groups of checkpoint files that may have to be written."""
-        self._due: dict[str, int] = {}
+        self._due = {"journal": clock.monotonic_ms() + JOURNAL_MS}
         self._rolls = DuePartitions(partitions, clock, partial(roll_deadline_ms, has_tier=tier is not None))
         self._expiries = DuePartitions(partitions, clock, partial(retention_deadline_ms, has_tier=tier is not None))
         self._fatal: BaseException | None = None
@@ -114,6 +120,7 @@ class Housekeeping:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
             await self._partitions.log_starts.drain()
+            await self.commits.close()
             self.space_keeper.close()
             self.flusher.close()
             self._thread.shutdown(wait=True)
@@ -147,6 +154,8 @@ class Housekeeping:
             await self._roll_expired(expiring)
             await self._apply_retention(expiring)
             await self._report_growth()
+        if self._is_due("journal", JOURNAL_MS):
+            self.commits.empty_quiet_journals()
         await self._checkpoint()
         for directory in self._partitions.directories:
             await self._in_thread(directory.purge)
@@ -190,8 +199,17 @@ class Housekeeping:
                 partition.notify_tierer(self._tier)
 
     async def flush(self, partitions: Iterable[Partition]) -> None:
-        """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
-        await self.flusher.flush(list(partitions))
+        """Flush closed segments and notify the tierer. Then commit the rest, if the topic's settings require that."""
+        partitions = list(partitions)
+        await self.flusher.flush(partitions)
+        now_ms, due = self._clock.monotonic_ms(), []
+        for partition in partitions:
+            local_log = partition.log
+            if local_log.flush_due(now_ms):
+                due.append((partition, local_log.log_end))
+            elif local_log.settings.flush_ms is not None and local_log.durable_end < local_log.log_end:
+                self._dirty[partition] = None  # flush.ms can expire without another append.
+        await self.commits.commit(due)
 
     async def _roll_old(self, partitions: Iterable[Partition]) -> list[Partition]:
         """Roll the active segments that are too old, and return the partitions that need a flush."""

@@ -25,6 +25,7 @@ from tierd.remote.status.views import ClaimState, RemotePartition
 from tierd.storage.compaction.job import CleanedGroup
 from tierd.storage.compaction.planner import CleanPlan
 from tierd.storage.errors import RepairInProgress, StorageFailed
+from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT
 
 log = logging.getLogger(__name__)
 
@@ -195,6 +196,10 @@ class LogCleaner:
             return
         if not is_durable:
             raise StorageFailed(f"cannot flush {partition.log.directory} before compacting it")
+        directory = self._partitions.data_dirs.of(partition.log).directory
+        assert directory is not None
+        # The replay of the commit journal skips only what is below the checkpointed recovery point.
+        await asyncio.to_thread(directory.checkpoint_job([RECOVERY_POINT_CHECKPOINT]))
         rejected: list[CleanedGroup] = []
 
         def on_group(group: CleanedGroup) -> bool:

@@ -18,10 +18,12 @@ from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import PartitionId
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks
+from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import MoveRow
+from tierd.storage.errors import StorageFailed
 from tierd.storage.format import file_names
 from tierd.storage.logdir.partition_copy import CopyStopped, PartitionCopy
 
@@ -52,7 +54,15 @@ class Move:
 class LogDirMover:
     """Queues and runs partition moves between data directories. Event loop thread only; copying runs in a thread."""
 
-    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, *, swap_bytes: int = SWAP_BYTES) -> None:
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        tier: RemoteTier | None,
+        commits: GroupCommitter,
+        *,
+        swap_bytes: int = SWAP_BYTES,
+    ) -> None:
+        self._commits = commits
         self._partitions = partitions
         self._tier = tier
         self._swap_bytes = swap_bytes
@@ -159,13 +169,14 @@ class LogDirMover:
         log.info("move started", extra=fields)
         try:
             await self._save(move, row)
+            await self._commits.empty_journal(move.target.directory)  # It has entries of a log that was there before.
             await self._catch_up(move, copy)
             if self._should_abort(move):
                 raise CopyStopped(f"move of {partition} aborted")
             self._swap(move, copy, source, row)
         except CopyStopped:
             await self._abort(move, row)
-        except (DiskFull, CorruptFile, OSError) as error:
+        except (DiskFull, CorruptFile, StorageFailed, OSError) as error:
             log.error("move failed", extra={**fields, "why": str(error)})
             await self._abort(move, row)
         else:

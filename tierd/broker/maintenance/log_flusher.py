@@ -5,7 +5,6 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
-from tierd.base.clock import Clock
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_slices, iter_yielding
 from tierd.broker.partitions.partition import Partition
@@ -28,16 +27,15 @@ class LogFlusher:
     *on_unflushed* receives each partition that needs another flush later.
     """
 
-    def __init__(self, tier: RemoteTier | None, clock: Clock, on_unflushed: Callable[[Partition], None]) -> None:
+    def __init__(self, tier: RemoteTier | None, on_unflushed: Callable[[Partition], None]) -> None:
         self._tier = tier
-        self._clock = clock
         self._on_unflushed = on_unflushed
         self._threads = ThreadPoolExecutor(_MAX_THREADS, "flush-log")
         self._is_closed = False
         self._running: dict[Partition, asyncio.Task[None]] = {}
 
     async def flush(self, partitions: Collection[Partition]) -> None:
-        """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
+        """Flush the closed segments, and notify the tierer."""
         remaining = iter(partitions)
 
         async def work() -> None:
@@ -53,7 +51,7 @@ class LogFlusher:
         return partition.log.recovery_point >= end
 
     async def flush_together(self, ends: Mapping[Partition, int]) -> None:
-        """Flush the logs of a cut at least up to *ends*, in few tasks. Their recovery points show the outcome."""
+        """Flush the logs at least up to *ends*, in few tasks. Their recovery points show the outcome."""
         partitions = [partition for partition, end in ends.items() if partition.log.recovery_point < end]
         group_size = min(1 + len(partitions) // _MAX_THREADS, _MAX_GROUP_SIZE)
         tasks: list[asyncio.Task[None]] = []
@@ -72,15 +70,12 @@ class LogFlusher:
             await asyncio.wait([running])
         if partition.is_gone:
             return
-        local_log = partition.log
-        job = local_log.unflushed(active=force_active or local_log.flush_due(self._clock.monotonic_ms()))
+        job = partition.log.unflushed(active=force_active)
         if job is not None:
             task = self._running[partition] = asyncio.create_task(self._run(partition, job))
             await asyncio.shield(task)  # a cancelled caller must not lose the outcome of an fsync
         elif partition.needs_notification:
             partition.notify_tierer(self._tier)
-        if local_log.settings.flush_ms is not None and local_log.recovery_point < local_log.log_end:
-            self._on_unflushed(partition)  # flush.ms can expire without another append.
 
     async def _run(self, partition: Partition, job: FlushJob) -> None:
         try:

@@ -3,8 +3,8 @@
 Backpressure: nothing more is read from a client while its request is in progress, its response is not fully sent, or
 the request memory pool is exhausted. An idle connection costs a table entry and a few KiB, and has no timer or task.
 
-A request that only waits for the bucket is *pipelined*: later requests are handled meanwhile, so that they share its
-upload, and their responses queue behind it.
+A request that only waits for the disk or the bucket is *pipelined*: later requests are handled meanwhile, so that they
+share its commit or upload, and their responses queue behind it.
 """
 
 import asyncio

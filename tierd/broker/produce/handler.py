@@ -1,7 +1,7 @@
 """The Produce handler: appends one batch per partition on the event loop.
 
-It normally responds as soon as the batches are in the page cache, like a single Kafka broker. The response waits only
-for a transaction check, a group commit that the topic's settings require, or the validation of a large batch.
+The response waits for the durability that the topic's settings require, while the connection's next requests are
+appended. They are held back only by a transaction check or the validation of a large batch.
 """
 
 import asyncio
@@ -15,9 +15,9 @@ from tierd.base.ids import TopicPartition
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.error_codes import error_code_for, produce_error_row
 from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.maintenance.group_commit import GroupCommitter, find_commit_error
 from tierd.broker.network.connection import CloseQuietly, Connection, HandlerResult
 from tierd.broker.partitions.bucket_commit import BucketCommitter
-from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.produce.deferred_validation import AppendQueueFull, DeferredAppendQueue
@@ -25,7 +25,7 @@ from tierd.broker.produce.transaction_check import PartitionErrors, TransactionC
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.security.produce_checks import denied_partitions, may_write, without_denied
 from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
-from tierd.storage.errors import AppendRefused, StorageFailed, TransactionRefused
+from tierd.storage.errors import AppendRefused, TransactionRefused
 from tierd.storage.log.record_validation import (
     RecordChecks,
     RecordValidator,
@@ -47,10 +47,8 @@ from tierd.wire.produce import (
 from tierd.wire.produce_fast_path import ProduceTemplateCache
 
 TopicResponses = Sequence[tuple[TopicKey, list[PartitionProduced]]]
-Committed = asyncio.Future[None]
-"""Completes when the append is durable."""
-PendingUpload = tuple[PartitionProduced, Partition, int]
-"""A response entry, its partition, and the offset up to which that must be confirmed in the bucket."""
+PendingRow = tuple[PartitionProduced, Partition, int]
+"""A response entry, its partition, and the offset up to which that must be durable, or confirmed in the bucket."""
 DeferredResult = tuple[PartitionProduced, "ProduceContext | None"]
 """The response entry of a deferred append, and what it still waits for."""
 
@@ -62,7 +60,7 @@ _TIMEOUT_SHARE = 0.9
 class ProduceContext:
     """The parameters of one Produce request and what its response waits for. Created per request, on the hot path."""
 
-    __slots__ = ("acks", "deferred", "now_ms", "pending_flushes", "pending_uploads", "transactional_id", "version")
+    __slots__ = ("acks", "deferred", "now_ms", "pending_commits", "pending_uploads", "transactional_id", "version")
 
     def __init__(self, version: int, acks: int, transactional_id: str | None, now_ms: int) -> None:
         self.version = version
@@ -70,26 +68,15 @@ class ProduceContext:
         self.transactional_id = transactional_id
         self.now_ms = now_ms
         """Wall clock."""
-        self.pending_flushes: Sequence[tuple[PartitionProduced, Committed]] = ()
-        """Response entries whose batches must be durable before the response is sent."""
-        self.pending_uploads: list[PendingUpload] | None = None
+        self.pending_commits: list[PendingRow] = []
+        self.pending_uploads: list[PendingRow] = []
         self.deferred: Sequence[tuple[PartitionProduced, asyncio.Future[DeferredResult]]] = ()
         """Placeholder entries, with the deferred appends that will replace them."""
 
     @property
     def fork(self) -> "ProduceContext":
-        """A copy for a deferred append, which collects its own pending flushes."""
+        """A copy for a deferred append, which collects its own pending rows."""
         return ProduceContext(self.version, self.acks, self.transactional_id, self.now_ms)
-
-    def add_flush(self, row: PartitionProduced, committed: Committed, *, always: bool) -> None:
-        """Make the response wait for the fsync *committed* if acks=all, or if acks=1 and *always* is set."""
-        if self.acks == _ACKS_ALL or (self.acks and always):
-            self.pending_flushes = [*self.pending_flushes, (row, committed)]
-
-    def add_upload(self, row: PartitionProduced, partition: Partition, end: int) -> None:
-        if self.pending_uploads is None:
-            self.pending_uploads = []
-        self.pending_uploads.append((row, partition, end))
 
     def add_deferred(self, row: PartitionProduced, result: asyncio.Future[DeferredResult]) -> None:
         self.deferred = [*self.deferred, (row, result)]
@@ -99,31 +86,29 @@ class ProduceContext:
         correlation_id: int,
         topics: TopicResponses,
         connection: Connection,
+        commits: GroupCommitter,
         bucket: BucketCommitter | None,
         timeout_ms: int,
     ) -> bytes | None:
-        """Respond after all appends, flushes and uploads. A batch for which one of them failed gets an error entry."""
+        """Respond after all appends, commits and uploads. A batch for which one of them failed gets an error entry."""
         final: dict[int, PartitionProduced] = {}
-        waits = [*self.pending_flushes]
         for row, future in self.deferred:
             try:
                 final[id(row)], forked = await future
                 if forked is not None:
-                    waits += [(row, committed) for _, committed in forked.pending_flushes]
-                    for _, partition, end in forked.pending_uploads or ():
-                        self.add_upload(row, partition, end)
+                    self.pending_commits += [(row, partition, end) for _, partition, end in forked.pending_commits]
+                    self.pending_uploads += [(row, partition, end) for _, partition, end in forked.pending_uploads]
             except (TierdError, OSError) as error:
                 final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
-        for row, committed in waits:
-            try:
-                await committed
-            except StorageFailed as error:
-                final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
+        if self.deferred and (self.pending_commits or self.pending_uploads):
+            connection.pipeline_request(_count_rows(topics))  # Other requests were pipelined right after their appends.
+        await commits.wait_for([(partition, end) for _, partition, end in self.pending_commits])
         if self.pending_uploads:
             assert bucket is not None
-            if self.deferred:  # Other requests were pipelined right after their appends.
-                connection.pipeline_request(_count_rows(topics))
             final |= await _wait_for_uploads(bucket, self.pending_uploads, timeout_ms)
+        for row, partition, end in self.pending_commits:
+            if (failure := find_commit_error(partition, end)) is not None:
+                final[id(row)] = PartitionProduced(row.partition, error_code_for(failure), message=str(failure))
         if final:
             topics = [(name, [final.get(id(row), row) for row in rows]) for name, rows in topics]
         return self.respond(correlation_id, topics)
@@ -251,10 +236,12 @@ class ProduceHandler:
         connection: Connection,
         timeout_ms: int,
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
-        if context.pending_flushes or context.deferred or context.pending_uploads:
-            if context.pending_uploads and not context.deferred:
+        if context.pending_commits or context.deferred or context.pending_uploads:
+            if not context.deferred:
                 connection.pipeline_request(_count_rows(responses))
-            return context.respond_when_done(correlation_id, responses, connection, self._bucket, timeout_ms)
+            return context.respond_when_done(
+                correlation_id, responses, connection, self._commits, self._bucket, timeout_ms
+            )
         return context.respond(correlation_id, responses)
 
     def try_fast_path(
@@ -274,7 +261,7 @@ class ProduceHandler:
             return None
         context = ProduceContext(frame[3], template.acks, name, self._clock.now_ms())
         row = self._append(context, topic, template.partition, records)
-        must_wait = context.pending_flushes or context.pending_uploads
+        must_wait = context.pending_commits or context.pending_uploads
         if row.error or row.base_offset is None or row.log_start is None or must_wait:
             header, _ = parse_request_header(frame)
             responses = [(template.topic_id or topic, [row])]
@@ -366,7 +353,9 @@ class ProduceHandler:
         self._appended(partition)
         row = PartitionProduced(index, 0, done.first_offset, done.log_append_time_ms, local_log.log_start)
         if local_log.commits and local_log.commit_due:
-            context.add_flush(row, self._commits.wait(partition), always=local_log.settings.flush_messages is not None)
+            self._commits.request(partition)
+            if context.acks == _ACKS_ALL or (context.acks and local_log.settings.flush_messages is not None):
+                context.pending_commits.append((row, partition, done.next_offset))
         if local_log.waits_for_bucket:
             self._request_upload(context, row, partition, done.next_offset)
         return row
@@ -387,11 +376,11 @@ class ProduceHandler:
         must_wait = context.acks == _ACKS_ALL and partition.log.confirmed_end < end
         self._bucket.request(partition, is_required=must_wait and not self._bucket.is_behind(partition))
         if must_wait:
-            context.add_upload(row, partition, end)
+            context.pending_uploads.append((row, partition, end))
 
 
 async def _wait_for_uploads(
-    bucket: BucketCommitter, uploads: Sequence[PendingUpload], timeout_ms: int
+    bucket: BucketCommitter, uploads: Sequence[PendingRow], timeout_ms: int
 ) -> dict[int, PartitionProduced]:
     """Return error entries for the uploads that are not confirmed, by the `id` of the entry that each replaces."""
     ends = {partition: end for _, partition, end in uploads}

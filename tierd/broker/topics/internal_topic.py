@@ -7,7 +7,7 @@ from concurrent.futures import Executor
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
-from tierd.broker.partitions.group_commit import GroupCommitter
+from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.topics.internal_topic_loader import CorruptRecords
@@ -72,7 +72,7 @@ class InternalTopic:
         target = self._get(partition)
         target.log.append(memoryview(bytearray(batch)), now_ms=self._clock.now_ms(), internal=True)
         self._appended(target)
-        if not durable and not (target.log.commits and target.log.commit_due):
+        if not durable and not target.log.commit_due:
             return None
         committed = self._commits.wait(target)
         self._pending_flushes.add(committed)

@@ -28,8 +28,8 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span
 from tierd.broker.common.cut_listener import CutDemands, CutListener
 from tierd.broker.common.ports import RemoteTier
+from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.partitions.bucket_commit import BucketCommitter
-from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.ports import BUCKET_WAIT_S
@@ -166,7 +166,7 @@ class BucketTransactions:
 
     async def _flush(self, participants: Iterable[Partition]) -> None:
         """The decision is fsynced, so a power failure must not leave it without some of the records."""
-        unflushed = (partition for partition in participants if partition.log.recovery_point < partition.log.log_end)
+        unflushed = (partition for partition in participants if partition.log.durable_end < partition.log.log_end)
         try:
             await asyncio.gather(*map(self._commits.wait, unflushed))
         except StorageFailed as error:

@@ -10,7 +10,7 @@ from tierd.base.ids import TopicPartition
 from tierd.broker.common.error_codes import error_code_for
 from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.partitions.group_commit import GroupCommitter
+from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.cut_rules import CommitMarkerTracker
@@ -127,4 +127,4 @@ class MarkerWriter:
             self._offsets.ended(name.partition, marker.producer_id, commit=marker.commit)
         if wrote:
             self._appended(partition)
-        return ErrorCode.NONE, self._commits.wait(partition) if local_log.commits and local_log.commit_due else None
+        return ErrorCode.NONE, self._commits.wait(partition) if local_log.commit_due else None

@@ -1,11 +1,11 @@
-"""Takes the cuts of the write-ahead log (WAL), flushes them, and has the tierer upload them. Event loop thread only.
+"""Takes the cuts of the write-ahead log (WAL), commits them, and has the tierer upload them. Event loop thread only.
 
 `tiering/wal/writer.py` explains the whole rule and its terms. This module keeps three invariants:
 
 - A cut is one instant. The log ends and the contributions of all `CutListener`s are read without an `await` between
   them. Otherwise a cut could have a group's offset without the records that were produced before it. All other
   work per partition runs in slices, so that thousands of partitions do not delay the clients.
-- The tierer gets only flushed batches, so a power failure cannot free an offset that the WAL has.
+- The tierer gets only durable batches, so a power failure cannot free an offset that the WAL has.
 - Progress is recorded only when the tierer has confirmed the cut. Each cut is planned from the last confirmed one, so
   the cut after a failure starts at the same offsets as the failed one.
 
@@ -67,7 +67,7 @@ class WalCutter:
     ) -> None:
         self.listeners: list[CutListener] = []
         self._partitions = partitions
-        self._flusher = housekeeping.flusher
+        self._commits = housekeeping.commits
         self._space_keeper = housekeeping.space_keeper
         self._tier = tier
         self._wal_tier = tier.connect_wal(self.log_again, self.set_barrier)
@@ -284,8 +284,8 @@ class WalCutter:
         A log that can no longer be flushed loses its ranges in the plan, so that it does not stop the others. If a
         healthy log is not flushed, raise FlushDeferred, which fails the whole cut.
         """
-        await self._flusher.flush_together(plan.flush_ends)
-        unflushed = {partition for partition, end in plan.flush_ends.items() if partition.log.recovery_point < end}
+        await self._commits.commit(plan.flush_ends.items())
+        unflushed = {partition for partition, end in plan.flush_ends.items() if partition.log.durable_end < end}
         for partition in unflushed:
             if not (partition.log.failed or partition.is_gone):
                 raise FlushDeferred(f"the flush of {partition.log.directory} is deferred")

@@ -117,6 +117,7 @@ class LocalLogs:
         by_number = {partition.name.partition: stop for partition, stop in stops.items()}
         async with manager.changes.lock:  # a topic that is being deleted has its directories renamed by then
             for directory in manager.directories:
+                await self.broker.commits.empty_journal(directory)
                 await asyncio.to_thread(directory.doomed.purge_topic, target.topic, partial(may_belong_to, target))
                 found += await asyncio.to_thread(list, find_unserved_directories(directory.path, target, by_number))
         found += await asyncio.to_thread(

@@ -158,7 +158,12 @@ class LocalStorage:
         topic_ids = self._topic_ids()
 
         def load(directory: LogDirectory) -> None:
-            directory.load(settings_for=settings_of, topic_id_for=topic_ids, on_progress=self.on_progress)
+            directory.load(
+                settings_for=settings_of,
+                topic_id_for=topic_ids,
+                on_progress=self.on_progress,
+                needs_journal=mode_of(self.settings).accepts_writes,
+            )
 
         self.is_clean = all((directory.path / CLEAN_SHUTDOWN).exists() for directory in self.directories)
         if mode_of(self.settings).owns_logs:

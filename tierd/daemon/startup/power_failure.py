@@ -3,6 +3,7 @@
 Any reboot without a clean shutdown of tierd counts: also a kernel panic, or the rollback of a virtual machine.
 """
 
+import json
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,10 +12,13 @@ from tierd.base.ids import PartitionId
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN
+from tierd.storage.recovery.journal_replay import read_journal
 
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _BOOT_ID = "boot.id"
 _PENDING = "recovery.power_failure"
+_WITHOUT_JOURNAL = "recovery.without_journal"
+"""The data directories whose commit journal was missing or damaged after that power failure."""
 
 
 def read_boot_id() -> str | None:
@@ -35,7 +39,9 @@ def record_boot(registry: Registry, data_dirs: Iterable[Path]) -> None:
     current = read_boot_id()
     if current is None or current == previous:
         return
-    if previous is not None and any(map(_has_unclosed_logs, data_dirs)):
+    if previous is not None and (unclosed := list(filter(_has_unclosed_logs, data_dirs))):
+        incomplete = [str(path) for path in unclosed if not _has_complete_journal(path)]
+        registry.put(_WITHOUT_JOURNAL, json.dumps([*_list_without_journal(registry), *incomplete]))
         registry.put(_PENDING, "1")
     registry.put(_BOOT_ID, current)
 
@@ -44,15 +50,33 @@ def _has_unclosed_logs(data_dir: Path) -> bool:
     return not (data_dir / CLEAN_SHUTDOWN).exists() and any(data_dir.glob("*/*.log"))
 
 
+def _has_complete_journal(data_dir: Path) -> bool:
+    try:
+        return read_journal(data_dir).is_complete
+    except OSError:
+        return True  # The directory goes offline, and keeps its journal.
+
+
+def _list_without_journal(registry: Registry) -> list[str]:
+    return list(json.loads(registry.get(_WITHOUT_JOURNAL) or "[]"))
+
+
 def list_affected_logs(partitions: PartitionManager) -> tuple[PartitionId, ...]:
     """Return the logs that may have lost acknowledged records in a power failure, including offline ones."""
     if not partitions.registry.get(_PENDING):
         return ()
-    cached = (topic for topic in partitions.topics() if not (topic.internal or topic.settings.visible_when_durable))
-    return tuple(PartitionId(topic.id, number) for topic in cached for number in (*topic.partitions, *topic.offline))
+    without_journal = _list_without_journal(partitions.registry)
+    affected: list[PartitionId] = []
+    for topic in (topic for topic in partitions.topics() if not topic.internal):
+        numbers = [*topic.partitions, *topic.offline]
+        if topic.settings.visible_when_durable:
+            numbers = [n for n, one in topic.partitions.items() if str(one.log.directory.parent) in without_journal]
+        affected += (PartitionId(topic.id, number) for number in numbers)
+    return tuple(affected)
 
 
 def clear(registry: Registry) -> None:
     """Call this once the recovery journal has the resulting repairs."""
     if registry.get(_PENDING):
+        registry.put(_WITHOUT_JOURNAL, "")
         registry.put(_PENDING, "")

@@ -41,7 +41,7 @@ _NOTES = {
     ),
     RepairKind.REPORT_POWER_FAILURE: (
         "the host restarted without a clean shutdown of tierd, as after a power failure: the last records of {} may be "
-        "lost, and their offsets reused. tierd.acks.durability=disk prevents this"
+        "lost, and their offsets reused, because of tierd.acks.durability=cache, or a missing or damaged commit journal"
     ),
     RepairKind.REPORT_ROLLBACK: (
         "this host was rolled back: the bucket shows a later run, so the last records of {} may be lost, and their "

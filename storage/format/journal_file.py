@@ -1,0 +1,91 @@
+"""Encodes and parses the files of the commit journal (FORMAT.md, "Commit journal")."""
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from crc32c import crc32c
+
+from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.ids import PartitionId, Uuid
+
+SALT_BYTES = 8
+_MAGIC = b"tierdjnl"
+_VERSION = 1
+_FILE_HEADER = struct.Struct(f">8sI{SALT_BYTES}s")
+"""The magic, the version and the salt."""
+_CRC = struct.Struct(">I")
+_BLOCK_HEADER = struct.Struct(">QQI")
+"""The sequence number, the oldest one that is still needed, and the size of the entries."""
+_ENTRY_HEADER = struct.Struct(">16siqqII")
+"""The topic id, the partition, the segment's base offset, the end offset, the file position and the size."""
+
+FILE_HEADER_BYTES = _FILE_HEADER.size + _CRC.size
+EMPTY_BLOCK_BYTES = SALT_BYTES + _CRC.size + _BLOCK_HEADER.size
+ENTRY_HEADER_BYTES = _ENTRY_HEADER.size
+
+encode_entry_header = _ENTRY_HEADER.pack
+
+
+class JournalEntry(NamedTuple):
+    """Consecutive batches, and their place in the `.log` of the segment at `base`."""
+
+    part: PartitionId
+    base: int
+    next_offset: int
+    position: int
+    batches: memoryview
+
+
+class JournalBlock(NamedTuple):
+    """What one flush has committed."""
+
+    sequence: int
+    oldest_needed: int
+    """The batches of all earlier blocks were flushed in their segments."""
+    payload: memoryview
+
+    def parse_entries(self) -> Iterator[JournalEntry]:
+        at = 0
+        while at < len(self.payload):
+            topic_id, partition, base, next_offset, position, size_bytes = _ENTRY_HEADER.unpack_from(self.payload, at)
+            at += _ENTRY_HEADER.size + size_bytes
+            batches = self.payload[at - size_bytes : at]
+            yield JournalEntry(PartitionId(Uuid(topic_id), partition), base, next_offset, position, batches)
+
+
+def encode_file_header(salt: bytes) -> bytes:
+    header = _FILE_HEADER.pack(_MAGIC, _VERSION, salt)
+    return header + _CRC.pack(crc32c(header))
+
+
+def encode_block(salt: bytes, sequence: int, oldest_needed: int, pieces: Sequence[bytes] = ()) -> bytearray:
+    """*pieces* alternates between the header of an entry and its batches."""
+    header = _BLOCK_HEADER.pack(sequence, oldest_needed, sum(map(len, pieces)))
+    block = bytearray().join([salt, bytes(_CRC.size), header, *pieces])
+    _CRC.pack_into(block, SALT_BYTES, crc32c(memoryview(block)[SALT_BYTES + _CRC.size :]))
+    return block
+
+
+def parse_blocks(raw: bytes, where: str) -> list[JournalBlock]:
+    """Return the intact blocks of a file, including those after damage and those left from its earlier uses.
+
+    Blocks are found by the file's salt. Clients do not know it, so no record can pass for a block. Raises CorruptFile
+    if the file header is damaged, and StartRefused for a later version.
+    """
+    magic, version, salt = _FILE_HEADER.unpack_from(raw.ljust(FILE_HEADER_BYTES, b"\0"))
+    if magic != _MAGIC or raw[_FILE_HEADER.size : FILE_HEADER_BYTES] != _CRC.pack(crc32c(raw[: _FILE_HEADER.size])):
+        raise CorruptFile(where, 0, "the file header is damaged")
+    if version != _VERSION:
+        raise StartRefused(f"{where} is from a later release of tierd; start that release once, and stop it cleanly")
+    blocks, view, at = [], memoryview(raw), FILE_HEADER_BYTES
+    while 0 <= (at := raw.find(salt, at)) <= len(raw) - EMPTY_BLOCK_BYTES:
+        checked_at = at + SALT_BYTES + _CRC.size
+        sequence, oldest_needed, size_bytes = _BLOCK_HEADER.unpack_from(raw, checked_at)
+        stop = at + EMPTY_BLOCK_BYTES + size_bytes
+        if stop <= len(raw) and raw[at + SALT_BYTES : checked_at] == _CRC.pack(crc32c(view[checked_at:stop])):
+            blocks.append(JournalBlock(sequence, oldest_needed, view[stop - size_bytes : stop]))
+            at = stop
+        else:
+            at += 1
+    return blocks

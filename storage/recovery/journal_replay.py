@@ -1,0 +1,136 @@
+"""Writes the batches of the commit journal back into their segments. `logdir/commit_journal.py` has the rules.
+
+It runs before a log is loaded, and changes only `.log` files. The ordinary recovery then derives everything else. It
+flushes nothing and can be repeated, because the journal is kept until the loaded logs are flushed.
+"""
+
+import logging
+import os
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
+from pathlib import Path
+
+from tierd.base.disk import DiskFile
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId
+from tierd.storage.format.batch_header import parse_header
+from tierd.storage.format.file_names import COMMIT_JOURNAL, Suffix, segment_file
+from tierd.storage.format.journal_file import JournalBlock, JournalEntry, parse_blocks
+from tierd.storage.format.segment_scan import SegmentScan, pread, scan_segment
+from tierd.storage.recovery.log_loader import PartitionToLoad
+from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
+from tierd.storage.state.log_context import LogContext
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class JournalContents:
+    entries: dict[PartitionId, list[JournalEntry]] = field(default_factory=dict)
+    """The needed entries of each log, oldest first."""
+    next_sequence: int = 0
+    is_complete: bool = False
+    """Whether the journal exists and has all needed blocks, except perhaps a torn last one."""
+
+
+def read_journal(directory: Path) -> JournalContents:
+    """Raises OSError, and StartRefused for the journal of a later release."""
+    blocks: dict[int, JournalBlock] = {}
+    has_both_files = True
+    for path in (directory / name for name in COMMIT_JOURNAL):
+        try:
+            blocks.update((block.sequence, block) for block in parse_blocks(path.read_bytes(), str(path)))
+        except (FileNotFoundError, CorruptFile):
+            has_both_files = False
+    if not blocks:
+        return JournalContents()
+    newest = blocks[max(blocks)]
+    needed = [blocks[sequence] for sequence in sorted(blocks) if sequence >= newest.oldest_needed]
+    is_complete = has_both_files and len(needed) == newest.sequence + 1 - newest.oldest_needed
+    contents = JournalContents(next_sequence=newest.sequence + 1, is_complete=is_complete)
+    for block in needed:
+        for entry in block.parse_entries():
+            contents.entries.setdefault(entry.part, []).append(entry)
+    return contents
+
+
+def replay_log(context: LogContext, partition: PartitionToLoad, journal: JournalContents) -> bool:
+    """Apply the log's entries, and return whether any was not obsolete. Raises DiskFull, OSError."""
+    entries = journal.entries.get(PartitionId(partition.topic_id, partition.name.partition))
+    if not entries:
+        return False
+    directory, checkpoints = partition.directory, partition.given
+    gap_file = context.set_aside.gap_file(partition.name, partition.topic_id, directory)
+    gaps = gap_file.load()
+    lost = (*gaps.found, *gaps.lost)
+    first_log = min((path.name for path in directory.glob(f"*{Suffix.LOG}")), default="")
+    needed = [
+        entry
+        for entry in entries
+        if entry.next_offset > max(checkpoints.recovery_point, checkpoints.log_start or 0)
+        and segment_file(entry.base, Suffix.LOG) >= first_log  # an earlier segment was deleted
+        and not any(start < entry.next_offset <= stop for start, stop in lost)
+    ]
+    epochs = LeaderEpochCache.load(directory, context.disk)
+    own: list[JournalEntry] = []
+    refused: list[JournalEntry] = []
+    for entry in needed:
+        is_own = epochs is None or epochs.epoch_at(entry.next_offset - 1) == parse_header(entry.batches).leader_epoch
+        (own if is_own else refused).append(entry)
+    for base, of_segment in groupby(own, attrgetter("base")):
+        refused += _replay_segment(context, directory / segment_file(base, Suffix.LOG), base, list(of_segment))
+    if refused:
+        _quarantine(context, partition, sorted(refused, key=attrgetter("next_offset")))
+    if refused or (needed and not journal.is_complete):  # What the loaded log lacks below this becomes a gap.
+        gap_file.reserve(needed[-1].next_offset)
+    return bool(needed)
+
+
+def _replay_segment(context: LogContext, path: Path, base: int, entries: list[JournalEntry]) -> list[JournalEntry]:
+    """Return the entries that do not continue the segment."""
+    before = path.stat() if path.exists() else None
+    if before is None and entries[0].position:
+        return entries
+    refused = []
+    with closing(context.disk.open(path, create=True)) as file:
+        valid = scan_segment(file.fd, 0, base)
+        for entry in entries:
+            if pread(file.fd)(entry.position, len(entry.batches)) != entry.batches:
+                valid = _scan_further(file, base, valid)
+                if not _continues(file, valid, entry):
+                    refused.append(entry)
+                    continue
+            # Equal bytes are written too: after a failed fsync, the page cache has them although the disk does not.
+            file.pwrite(entry.batches, entry.position)
+    if before is not None:
+        context.disk.set_mtime(path, before.st_mtime_ns // 1_000_000)  # retention takes it for the last append
+    return refused
+
+
+def _scan_further(file: DiskFile, base: int, earlier: SegmentScan) -> SegmentScan:
+    """Return a finished scan of the file as it is now. The batches that *earlier* has found are not read again."""
+    scan = scan_segment(file.fd, os.fstat(file.fd).st_size, base, start=earlier.good_bytes)
+    scan.next_offset = earlier.next_offset
+    for _ in scan:
+        pass
+    return scan
+
+
+def _continues(file: DiskFile, valid: SegmentScan, entry: JournalEntry) -> bool:
+    """Return whether the valid batches of the segment end with those of *entry* before the first that it lacks."""
+    present_bytes = valid.good_bytes - entry.position
+    return (
+        0 <= present_bytes < len(entry.batches)
+        and pread(file.fd)(entry.position, present_bytes) == entry.batches[:present_bytes]
+        and parse_header(entry.batches, present_bytes).base_offset == valid.next_offset
+    )
+
+
+def _quarantine(context: LogContext, partition: PartitionToLoad, entries: Iterable[JournalEntry]) -> None:
+    raw = b"".join(entry.batches for entry in entries)
+    path = context.set_aside.keep(partition.name, segment_file(parse_header(raw).base_offset, Suffix.LOG), raw)
+    fields = {"partition": str(partition.name), "file": str(path)}
+    log.error("set aside batches of the commit journal that do not continue the log", extra=fields)

@@ -132,3 +132,11 @@ def test_local_retention_never_exceeds_total_retention(
         assert settings.local_retention_ms is not None
         assert settings.local_retention_ms <= settings.retention_ms
     assert settings.local_retention_ms is None or settings.local_retention_ms >= 0
+
+
+def test_durability_defaults_to_disk_except_in_a_mirror() -> None:
+    for topic in ("t", "__consumer_offsets", "__transaction_state"):
+        assert PLAIN.resolve(topic).tierd_acks_durability == "disk"
+    assert TopicDefaults(tiering=True, mirrored=True).resolve("t").tierd_acks_durability == "cache"
+    configured = TopicDefaults(tiering=True, mirrored=True, defaults={"tierd.acks.durability": "disk"})
+    assert configured.resolve("t").tierd_acks_durability == "disk"

@@ -13,6 +13,7 @@ from broker.client import T0, Client, batch, offsets_of
 from broker.file_tier import FileTier
 from broker.running import running
 from kit.fakes.clock import FakeClock
+from kit.harnesses.compaction import flush
 from kit.harnesses.daemon_ops import until
 from kit.seeds import seeds
 from tierd.broker.common.acl_operations import Operation
@@ -102,7 +103,7 @@ class Model:
         partition, commits = self.choose(), self.rng.random() < 0.5
         producer_id = self.open_transactions.pop(partition, None)
 
-        def write():
+        async def write():
             if producer_id is None:
                 self.open_transactions[partition] = self.next_producer_id = self.next_producer_id + 1
                 raw = batch(
@@ -112,8 +113,9 @@ class Model:
             else:
                 partition.log.end_transaction(producer_id, 0, 0, commit=commits, now_ms=T0)
             self.broker.broker.housekeeping.appended(partition)
+            await self.broker.broker.commits.wait(partition)
 
-        self.broker.call(write)
+        self.broker.run(write())
 
     def apply_retention(self):
         partition, housekeeping = self.choose("local"), self.broker.broker.housekeeping
@@ -303,7 +305,9 @@ def test_request_visits_only_the_changed_partitions(broker, idle_consumer, monke
 
 
 def test_change_without_a_wake_is_found_by_the_revalidation(broker, idle_consumer):
-    broker.call(lambda: broker.log("wide", 7).append(memoryview(bytearray(batch(1))), now_ms=T0))
+    log = broker.log("wide", 7)
+    broker.call(lambda: log.append(memoryview(bytearray(batch(1))), now_ms=T0))
+    broker.call(lambda: flush(log, active=True))
     broker.clock.advance(REVALIDATE_MS)
     idle_consumer.send()
     assert list(idle_consumer.receive()) == [("wide", 7)]

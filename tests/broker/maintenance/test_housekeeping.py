@@ -28,7 +28,8 @@ UNKNOWN_PARTITION = PartitionId(Uuid(b"0123456789abcdef"), 0)
 
 @pytest.fixture(autouse=True)
 def manual_housekeeping(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Housekeeping runs only when a test calls `step`."""
+    """Housekeeping runs only when a test calls `step`, and starts no background flush to empty the journal."""
+    monkeypatch.setattr(housekeeping, "JOURNAL_MS", 1 << 60)
     monkeypatch.setattr(housekeeping, "BUSY_TICK_S", 3600.0)
     monkeypatch.setattr(housekeeping, "IDLE_TICK_S", 3600.0)
 
@@ -191,13 +192,13 @@ def test_idle_producers_expire_unless_in_a_transaction(plain: RunningBroker, clo
             assert [found.producer_id for found in producers] == left
 
 
-def test_flush_ms_moves_the_recovery_point_without_a_roll(plain: RunningBroker, clock: FakeClock) -> None:
-    fill(plain, batches=1, flush_ms="5000", segment_bytes="1048576", internal_segment_bytes="1000000")
+def test_flush_ms_makes_records_durable_without_a_roll(plain: RunningBroker, clock: FakeClock) -> None:
+    fill(plain, batches=1, flush_ms="5000", tierd_acks_durability="cache", internal_segment_bytes="1000000")
     step(plain)
-    assert plain.log("t").recovery_point == 0
+    assert plain.log("t").durable_end == 0
     clock.advance(5_001)
     step(plain)
-    assert plain.log("t").recovery_point == 3
+    assert plain.log("t").durable_end == 3
 
 
 def test_high_watermarks_are_checkpointed_every_5_s(plain: RunningBroker, clock: FakeClock, tmp_path: Path) -> None:

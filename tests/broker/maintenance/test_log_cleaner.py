@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -89,6 +90,7 @@ class Harness:
         data_dir = DataDirectory(root, disk=disk or PosixDisk())
         self.clock = FakeClock()
         self.directory: LogDirectory = data_dir.open()
+        self.data_dirs = Mock(of=lambda _: Mock(directory=self.directory))
         self.partitions: list[Partition] = []
         self.waiting: set[PartitionId] = set()
         self.histories: list[KeyedWorkload] = []
@@ -102,7 +104,7 @@ class Harness:
             self.partitions.append(Partition(log, PartitionId(TOPIC, number), internal=False))
             self.histories.append(history)
         self.worker, self.counters, self.tier = ThreadWorker(data_dir.disk), Counters(), tier
-        self.flusher = LogFlusher(None, self.clock, lambda _: None)
+        self.flusher = LogFlusher(None, lambda _: None)
         self.generations: Iterator[int] = itertools.count()
         self.changed: list[Partition] = []
         self._until: Callable[[], bool] = lambda: False

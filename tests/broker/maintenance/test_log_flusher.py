@@ -6,7 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
 
-from kit.fakes.clock import FakeClock
 from tierd.broker.maintenance.log_flusher import FLUSH_THREADS, LogFlusher
 from tierd.storage.log.flush import FlushJob
 
@@ -16,7 +15,6 @@ WAIT_S = 30
 def unflushed_partition(fsync: Callable[[], object]) -> Mock:
     partition = Mock(is_gone=False, needs_notification=False)
     log = partition.log
-    log.settings.flush_ms = None
     disk = Mock(fsync_files=lambda paths: (fsync(), {})[1])
     job = FlushJob(1, 0, Path("t-0"), disk, (Path("t-0/0.log"),), names=False, parent=None)
     log.unflushed.side_effect = lambda active: None if log.flushed.called else job
@@ -26,7 +24,7 @@ def unflushed_partition(fsync: Callable[[], object]) -> Mock:
 def test_logs_are_flushed_concurrently_and_once_despite_two_callers() -> None:
     barrier = threading.Barrier(FLUSH_THREADS, timeout=WAIT_S)
     partitions = [unflushed_partition(barrier.wait) for _ in range(2 * FLUSH_THREADS)]
-    flusher = LogFlusher(None, FakeClock(), lambda _: None)
+    flusher = LogFlusher(None, lambda _: None)
 
     async def flush_twice() -> None:
         await asyncio.gather(flusher.flush(partitions), flusher.flush(partitions))
@@ -41,7 +39,7 @@ def test_logs_are_flushed_concurrently_and_once_despite_two_callers() -> None:
 def test_outcome_of_an_fsync_is_recorded_although_the_caller_is_cancelled() -> None:
     started, release = threading.Event(), threading.Event()
     fsync = Mock(side_effect=lambda: (started.set(), release.wait(WAIT_S)))
-    partition, flusher = unflushed_partition(fsync), LogFlusher(None, FakeClock(), lambda _: None)
+    partition, flusher = unflushed_partition(fsync), LogFlusher(None, lambda _: None)
 
     async def cancel_and_repeat() -> None:
         caller = asyncio.create_task(flusher.flush([partition]))

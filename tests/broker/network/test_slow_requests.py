@@ -1,7 +1,6 @@
 """Slow requests are logged with the place where they wait, except for those that wait by design."""
 
 import logging
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from broker.client import Client, batch
 from broker.running import RunningBroker, settings
 from kit.fakes.blocking_disk import BlockingDisk
 from kit.fakes.clock import FakeClock
+from kit.harnesses.daemon_ops import until
 from tierd.broker.network.slow_requests import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -26,7 +26,7 @@ def logged_lines(caplog: pytest.LogCaptureFixture) -> list[tuple[str, int, int]]
 
 @pytest.fixture
 def disk() -> BlockingDisk:
-    return BlockingDisk("commit")
+    return BlockingDisk("commit", open_files=True)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_produce_blocked_on_the_disk_is_logged_at_doubling_intervals(
     broker: RunningBroker, disk: BlockingDisk, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as reader:
-        first.create("t", tierd_acks_durability="disk")
+        first.create("t")
         reader.send_fetch([("t", 0, 0, 1 << 20)], max_wait=3_600_000)
         disk.blocked.clear()
         disk.gate.clear()
@@ -57,9 +57,8 @@ def test_produce_blocked_on_the_disk_is_logged_at_doubling_intervals(
             rows = [{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}]
             client.send(0, 9, transactional_id=None, acks=-1, timeout=5000, topic_data=rows)
         assert disk.blocked.wait(60)
-        sleeper = threading.Event()
-        while sum(c.request_task is not None for c in broker.call(lambda: list(broker.broker.server._connections))) < 3:
-            sleeper.wait(0.01)
+        connections = broker.broker.server._connections
+        until("all requests wait", lambda: broker.call(lambda: sum(one.waiting for one in connections)) == 3)
         sweep(broker, after_s=0)
         sweep(broker, after_s=SLOW_REQUEST_S - 1)
         assert logged_lines(caplog) == []

@@ -43,7 +43,7 @@ def test_only_a_confirmed_cut_acknowledges_and_exposes_records(wal):
     until("a cut is requested", lambda: broker.broker.wal.requests == 1)
     broker.take_cut()
     send(client)
-    until("the log is flushed", lambda: broker.log("t").recovery_point == 6)
+    until("the log is durable", lambda: broker.log("t").durable_end == 6)
     assert (broker.log("t").high_watermark, client.has_response(), broker.required) == (0, False, {"t"})
     with Client(broker.address) as consumer:
         consumer.send_fetch([("t", 0, 0, 1 << 20)], max_wait=60_000, isolation_level=1)
@@ -56,7 +56,7 @@ def test_only_a_confirmed_cut_acknowledges_and_exposes_records(wal):
 
 def test_requests_of_one_connection_share_a_cut_and_keep_their_order(wal):
     broker, client = wal
-    client.create("plain")
+    client.create("plain", tierd_acks_durability="cache")  # Its records are visible to the pipelined fetch.
     client.produce("plain", batch(100))
     for topic in ("t", "t", "plain", "t"):
         send(client, topic)
@@ -159,7 +159,7 @@ def test_restart_keeps_unconfirmed_records_hidden(tmp_path):
 def test_changed_setting_neither_lowers_nor_stops_the_high_watermark(wal):
     broker, client = wal
     client.produce("t", batch(), acks=1)
-    until("the log is flushed", lambda: broker.log("t").recovery_point == 3)
+    until("the log is durable", lambda: broker.log("t").durable_end == 3)
     for value in ("disk", "bucket"):
         broker.run(broker.broker.topics.reconfigure(broker.partitions.topic("t"), {"tierd.acks.durability": value}))
         assert client.list_offsets("t", -1).offset == 3

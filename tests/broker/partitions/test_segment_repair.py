@@ -15,6 +15,8 @@ from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
 from tierd.base.clock import SystemClock
 from tierd.broker.maintenance import housekeeping
+from tierd.storage.format.file_names import COMMIT_JOURNAL
+from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
 from tierd.tiering.core.retention_policy import log_start_target
 from tierd.wire.api_versions import ApiKey
@@ -25,9 +27,16 @@ BATCHES = 24
 """Each is 1 MiB, and a segment holds sixteen. The first segment loses its last batch."""
 
 
+class SlowSegmentDisk(BlockingDisk):
+    """Flushes of the commit journal do not block."""
+
+    def open(self, path: Path, *, create: bool = False) -> PosixFile:
+        return (PosixDisk() if path.name in COMMIT_JOURNAL else super()).open(path, create=create)
+
+
 @pytest.fixture
 def disk() -> BlockingDisk:
-    return BlockingDisk("repairs", open_files=True)
+    return SlowSegmentDisk("repairs", open_files=True)
 
 
 @pytest.fixture

@@ -98,14 +98,14 @@ def test_committed_records_are_uploaded_only_after_a_cut_with_their_marker(wal):
 
 def test_commit_succeeds_only_when_every_participant_is_confirmed(wal):
     broker, client = wal
-    transaction = begin(client, a=BUCKET, b={})
+    transaction = begin(client, a=BUCKET, b={"tierd_acks_durability": "cache"})
     broker.cut("b")
     assert commit(client, transaction) == ErrorCode.COORDINATOR_NOT_AVAILABLE
     assert broker.take_cut() == {"a": 2, "b": 2}
     broker.confirm_cut()
 
     assert commit(client, transaction) == ErrorCode.CONCURRENT_TRANSACTIONS
-    assert (broker.log("a").last_stable, broker.log("b").recovery_point) == (0, 2)
+    assert (broker.log("a").last_stable, broker.log("b").durable_end) == (0, 2)
     assert (broker.take_cut(), broker.required) == ({"a": 3, "b": 3}, {"a", "b"})
     broker.confirm_cut("b")
     assert commit(client, transaction) == ErrorCode.CONCURRENT_TRANSACTIONS

@@ -65,15 +65,15 @@ def test_duplicate_marker_is_not_written(broker: RunningBroker, client: Client) 
         assert broker.log("t").log_end == 3
 
 
-def test_marker_waits_for_fsync_if_the_topic_requires_it(broker: RunningBroker, client: Client) -> None:
-    producer = begin(client, tierd_acks_durability="disk")
+def test_marker_waits_for_its_commit(broker: RunningBroker, client: Client) -> None:
+    producer = begin(client)
     log = broker.log("t")
-    assert (log.last_stable, log.recovery_point) == (0, 2)
+    assert (log.last_stable, log.durable_end) == (0, 2)
     row = _status(broker)
     assert (row["last_stable"], row["log_end"]) == (0, 2)
     assert row["open_transaction"] == f"producer {producer[0]} has had a transaction open since offset 0"
     assert marker(client, producer) == 0
-    assert (log.last_stable, log.recovery_point, log.log_end) == (3, 3, 3)
+    assert (log.last_stable, log.durable_end, log.log_end) == (3, 3, 3)
     assert _status(broker)["open_transaction"] is None
 
 

@@ -22,6 +22,7 @@ COMPACTED = TopicSettings(
     min_cleanable_dirty_ratio=0.0,
     file_delete_delay_ms=0,
     remote_storage_enable=False,
+    tierd_acks_durability="cache",
 )
 
 

@@ -9,12 +9,24 @@ from pathlib import Path
 import pytest
 
 from kit.builders.followed_log import FollowedLogPair
-from kit.builders.logs import T0, DataDirectory, OpenLog, batch, by_time, fill, largest_timestamp, slice_bytes
+from kit.builders.logs import (
+    T0,
+    TOPIC_ID,
+    TP,
+    DataDirectory,
+    OpenLog,
+    batch,
+    by_time,
+    fill,
+    largest_timestamp,
+    slice_bytes,
+)
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import PendingGap
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed, ReadOnly
 from tierd.storage.external.followed_log import RemoteLogState
+from tierd.storage.external.remote_only_log import make_remote_only_log
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry
@@ -105,7 +117,8 @@ def test_reads_at_the_tail_are_reported(pair: FollowedLogPair) -> None:
 
 def test_kafkas_index_is_used_to_skip_to_the_tail(opened: OpenLog, tmp_path: Path) -> None:
     writer = opened.log
-    writer.settings = type(writer.settings)(remote_storage_enable=False)  # one large segment, entries every 4 KiB
+    # One large segment, with index entries every 4 KiB.
+    writer.settings = type(writer.settings)(remote_storage_enable=False, tierd_acks_durability="cache")
     reader = DataDirectory(tmp_path / "reader").open()
     pair = FollowedLogPair(writer, reader)
     try:
@@ -437,3 +450,17 @@ def test_least_recently_read_log_closes_its_files(pair: FollowedLogPair) -> None
     slice_bytes(pair.log, 0)
     slice_bytes(other.log, 0)
     assert (len(pair.log._segments), len(other.log._segments)) == (1, len(pair.writer._segments))
+
+
+@pytest.mark.parametrize("durability", ["disk", "bucket"])
+def test_logs_of_watch_and_archive_mode_ignore_the_durability_setting(pair: FollowedLogPair, durability: str) -> None:
+    settings = replace(pair.writer.settings, tierd_acks_durability=durability)
+    pair.log.settings = settings
+    fill(pair.writer, 5)
+    pair.catch_up()
+    offsets = {"log_start": 0, "local_start": 10, "log_end": 10, "last_stable": 10}
+    archived = make_remote_only_log(pair.reader.context, pair.reader.path, TP, TOPIC_ID, settings, **offsets, epochs=())
+    for log in (pair.log, archived):
+        assert (log.high_watermark, log.last_stable) == (10, 10)
+        assert (log.commits, log.commit_due, log.flush_due(1 << 60)) == (False, False, False)
+    must_agree(pair)

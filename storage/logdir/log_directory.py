@@ -223,20 +223,9 @@ class LogDirectory:
         for topic, count in Counter(tp.topic for tp in self.unidentified).items():
             fields = {"topic": topic, "partitions": count}
             log.error("topic has no id and is read-only; see `tierd assign-ids --help`", extra=fields)
-        journal = read_journal(self.path)
-        replayed = {partition.name for partition in to_load if replay_log(self.context, partition, journal)}
-        to_load = [_as_unclean(partition) if partition.name in replayed else partition for partition in to_load]
-        meter = LoadProgressMeter(self.path, len(to_load), on_progress)
-        for partition, loaded in zip(to_load, load_logs(self.context, to_load, meter), strict=True):
-            opened = self._build_log(partition, loaded)
-            if partition.name in self.unidentified:
-                self._register_read_only(opened)
-            else:
-                self.logs[partition.name] = opened
-        loaded_logs = (*self.logs.values(), *self.read_only.values())
-        flush_to_ends(one for one in loaded_logs if one.name in replayed or one.high_watermark < one.log_end)
         self.needs_journal = needs_journal
-        self._renew_journal(journal.next_sequence)
+        meter = LoadProgressMeter(self.path, len(to_load), on_progress)
+        self._replay_and_load(to_load, meter)
         needs_watermarks = any(opened.waits_for_bucket for opened in self.logs.values())
         watermarks = self._files.read(file_names.REPLICATION_CHECKPOINT) if needs_watermarks else {}
         for tp, opened in self.logs.items():
@@ -257,6 +246,22 @@ class LogDirectory:
         reread = {"segments": meter.segments_read, "bytes": meter.bytes_read}
         took_ms = self._clock.monotonic_ms() - started_ms
         log.info("logs opened", extra={"directory": str(self.path), "logs": len(to_load), **reread, "took_ms": took_ms})
+
+    def _replay_and_load(self, to_load: list[PartitionToLoad], meter: LoadProgressMeter) -> None:
+        journal = read_journal(self.path)
+        replayed = {one.name: end for one in to_load if (end := replay_log(self.context, one, journal))}
+        to_load = [_as_unclean(partition) if partition.name in replayed else partition for partition in to_load]
+        for partition, loaded in zip(to_load, load_logs(self.context, to_load, meter), strict=True):
+            if loaded.log_end < (end := replayed.get(partition.name, 0)):  # What the log lacks below it becomes a gap.
+                self.set_aside.gap_file(partition.name, partition.topic_id, partition.directory).reserve(end)
+            opened = self._build_log(partition, loaded)
+            if partition.name in self.unidentified:
+                self._register_read_only(opened)
+            else:
+                self.logs[partition.name] = opened
+        loaded_logs = (*self.logs.values(), *self.read_only.values())
+        flush_to_ends(one for one in loaded_logs if one.name in replayed or one.high_watermark < one.log_end)
+        self._renew_journal(journal.next_sequence)
 
     def _renew_journal(self, sequence: int) -> None:
         if self.needs_journal:

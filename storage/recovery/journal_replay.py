@@ -38,18 +38,21 @@ class JournalContents:
 
 def read_journal(directory: Path) -> JournalContents:
     """Raises OSError, and StartRefused for the journal of a later release."""
-    blocks: dict[int, JournalBlock] = {}
+    blocks: list[JournalBlock] = []
     has_both_files = True
     for path in (directory / name for name in COMMIT_JOURNAL):
         try:
-            blocks.update((block.sequence, block) for block in parse_blocks(path.read_bytes(), str(path)))
+            blocks += parse_blocks(path.read_bytes(), str(path))
         except (FileNotFoundError, CorruptFile):
             has_both_files = False
     if not blocks:
         return JournalContents()
-    newest = blocks[max(blocks)]
-    needed = [blocks[sequence] for sequence in sorted(blocks) if sequence >= newest.oldest_needed]
-    is_complete = has_both_files and len(needed) == newest.sequence + 1 - newest.oldest_needed
+    # A block whose write has failed may be intact, and share its number with the first block in the other file.
+    blocks.sort(key=attrgetter("sequence", "oldest_needed"))
+    newest = blocks[-1]
+    needed = [block for block in blocks if block.sequence >= newest.oldest_needed]
+    sequences = {block.sequence for block in needed}
+    is_complete = has_both_files and len(sequences) == newest.sequence + 1 - newest.oldest_needed
     contents = JournalContents(next_sequence=newest.sequence + 1, is_complete=is_complete)
     for block in needed:
         for entry in block.parse_entries():
@@ -57,14 +60,13 @@ def read_journal(directory: Path) -> JournalContents:
     return contents
 
 
-def replay_log(context: LogContext, partition: PartitionToLoad, journal: JournalContents) -> bool:
-    """Apply the log's entries, and return whether any was not obsolete. Raises DiskFull, OSError."""
+def replay_log(context: LogContext, partition: PartitionToLoad, journal: JournalContents) -> int:
+    """Apply the log's entries, and return their end offset, or 0 if all are obsolete. Raises DiskFull, OSError."""
     entries = journal.entries.get(PartitionId(partition.topic_id, partition.name.partition))
     if not entries:
-        return False
+        return 0
     directory, checkpoints = partition.directory, partition.given
-    gap_file = context.set_aside.gap_file(partition.name, partition.topic_id, directory)
-    gaps = gap_file.load()
+    gaps = context.set_aside.gap_file(partition.name, partition.topic_id, directory).load()
     lost = (*gaps.found, *gaps.lost)
     first_log = min((path.name for path in directory.glob(f"*{Suffix.LOG}")), default="")
     needed = [
@@ -84,9 +86,7 @@ def replay_log(context: LogContext, partition: PartitionToLoad, journal: Journal
         refused += _replay_segment(context, directory / segment_file(base, Suffix.LOG), base, list(of_segment))
     if refused:
         _quarantine(context, partition, sorted(refused, key=attrgetter("next_offset")))
-    if refused or (needed and not journal.is_complete):  # What the loaded log lacks below this becomes a gap.
-        gap_file.reserve(needed[-1].next_offset)
-    return bool(needed)
+    return max((entry.next_offset for entry in needed), default=0)
 
 
 def _replay_segment(context: LogContext, path: Path, base: int, entries: list[JournalEntry]) -> list[JournalEntry]:

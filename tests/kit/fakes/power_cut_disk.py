@@ -23,6 +23,9 @@ from tierd.base.disk import fsync_each
 from tierd.base.errors import DiskFull
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
+_MAX_TORN_BYTES = 1024 * 1024
+"""A larger range is the truncation of a preallocated file."""
+
 
 class PowerCut(Exception):
     """The power is off, so no further step takes effect."""
@@ -63,6 +66,14 @@ class Inode:
                 os.pwrite(fd, old + bytes(length - len(old)), position)
         os.ftruncate(fd, self.durable_bytes)
 
+    def tear(self, fd: int, rng: Random) -> None:
+        """Undo a random part of some overwrites, because a disk writes their sectors in any order."""
+        size = os.fstat(fd).st_size
+        for position, length, old in reversed(self.overwritten):
+            if position + length <= size and length <= _MAX_TORN_BYTES and rng.random() < 0.5:
+                start, stop = sorted(rng.choice([0, length, rng.randrange(length)]) for _ in range(2))
+                os.pwrite(fd, old.ljust(length, b"\0")[start:stop], position + start)
+
     def drop(self, path: Path) -> None:
         """Save the durable content before *path*, the last name, is removed. The file is untouched for open readers."""
         with path.open("rb") as file:
@@ -96,9 +107,6 @@ class _Change:
 
     removed: tuple[Path, ...]
     added: tuple[tuple[Path, Inode], ...]
-
-    def touches(self, folder: Path) -> bool:
-        return folder in self.folders
 
     @property
     def folders(self) -> set[Path]:
@@ -245,8 +253,14 @@ class PowerCutDisk:
     def fsync_dir(self, path: Path) -> None:
         with self.lock:
             self.step(f"fsync_dir {path.name}")
-            done = [change for change in self._journal if change.touches(path)]
-            self._journal = [change for change in self._journal if not change.touches(path)]
+            folders, done, pending = {path}, list[_Change](), list[_Change]()
+            for change in reversed(self._journal):
+                if change.folders.isdisjoint(folders):
+                    pending.append(change)
+                else:  # Earlier changes in a renamed directory must not apply to a new one with its name.
+                    done.append(change)
+                    folders.update(change.removed)
+            self._journal, done = pending[::-1], done[::-1]
             for change in done:
                 _apply(change, self._durable)
             if any(removed not in self._names for change in done for removed in change.removed):
@@ -332,7 +346,8 @@ class PowerCutDisk:
         """Revert the directory to what survives a power cut. This disk must not be used afterwards.
 
         Without *rng*, nothing unsynced survives. With it, a random part does: a prefix of the directory changes
-        (journaling file systems keep their order), and for each file a prefix of the written data, followed by zeros.
+        (journaling file systems keep their order), and for each file a prefix of the appended data, followed by zeros,
+        and parts of the overwrites.
         """
         names = dict(self._durable)
         if rng is not None:
@@ -388,7 +403,9 @@ def _cut(node: Inode, path: Path, rng: Random | None) -> None:
         size = os.fstat(file.fileno()).st_size
         if rng is None or (size <= node.durable_bytes and rng.random() < 0.5):
             node.restore(file.fileno())
-        elif size > node.durable_bytes:
+            return
+        node.tear(file.fileno(), rng)
+        if size > node.durable_bytes:
             kept = rng.randint(node.durable_bytes, size)
             file.truncate(kept)
             file.truncate(rng.randint(kept, size))

@@ -13,7 +13,9 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses import bucket
 from kit.harnesses.power_cut_machine import HANG_S, Machine, MachineRun, hang_up
 from tierd.base.ids import Uuid
+from tierd.storage.format.file_names import CLEAN_SHUTDOWN
 from tierd.storage.log.log import Log
+from tierd.storage.recovery.journal_replay import read_journal
 from tierd.wire.errors import ErrorCode
 
 SMALL = {"internal.segment.bytes": "4000", "index.interval.bytes": "500", "file.delete.delay.ms": "1000"}
@@ -68,7 +70,7 @@ class PowerCutScenario:
     unsynced_disk: PowerCutDisk | None = None
     """After a `kill -9`, the disk model with its unsynced writes."""
     holes: bool = False
-    """Whether the last cut may have left gaps above the durable offsets that no boot has checked yet."""
+    """Whether an older data directory may have left gaps that no boot has checked yet."""
     recover: bool = False
     """Whether this is a new machine that starts from the bucket alone."""
     crashes: list[str] = field(default_factory=list)
@@ -105,7 +107,7 @@ class PowerCutScenario:
         if self.unsynced_disk is None:
             boot.disk.lose_unsynced(self.rng if loss is DataLoss.SOME else None)
             self.machine.corrupt_cache(self.rng)
-            self.holes = True  # a directory fsync can make a later segment's name durable before this one's data
+            assert has_complete_journal(self.machine.data)
 
     def check(self, boot: MachineRun, client: PowerCutClient) -> None:
         """Check the invariants of a boot."""
@@ -172,6 +174,7 @@ class PowerCutScenario:
             answer = client.produce(topic, raw)
             succeeded(answer.error_code)
             history.acknowledged(answer.base_offset)
+            history.floor = history.end
             history.log_start = max(history.log_start, answer.log_start_offset)
 
     def copy(self, boot: MachineRun, *, roll: bool) -> None:
@@ -213,6 +216,7 @@ class PowerCutScenario:
     def restore_old_data(self) -> None:
         """Restore an older data directory. Of the newer records, only the uploaded ones must survive."""
         self.machine.restore_data(self.backup_path)
+        self.holes = True
         for history in self.histories.values():
             history.floor = 0
 
@@ -235,6 +239,11 @@ class PowerCutScenario:
             boot.end(clean=True)
         if owned:
             assert bucket.find_orphans(bucket.in_folder(self.machine.bucket), self.machine.state) == []
+
+
+def has_complete_journal(data: Path) -> bool:
+    """Return whether a startup after a power cut finds the commit journal intact, or does not need it."""
+    return read_journal(data).is_complete or (data / CLEAN_SHUTDOWN).exists() or not any(data.glob("*/*.log"))
 
 
 @contextmanager

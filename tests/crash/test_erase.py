@@ -16,7 +16,7 @@ from tierd.config.state_files import ERASURES
 pytestmark = pytest.mark.slow
 
 MARKER = b"v" * 50
-SETTINGS = {"retention.ms": "-1", "tierd.acks.durability": "disk"}
+SETTINGS = {"retention.ms": "-1"}
 
 
 def populate(boot, client):

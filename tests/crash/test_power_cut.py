@@ -1,6 +1,6 @@
 """Repeated power cuts of a whole daemon, each losing what was not fsynced and followed by more writes.
 
-After every boot, nothing that was uploaded, flushed or found by an earlier boot is lost or changed, no uploaded offset
+After every boot, nothing that was acknowledged or found by an earlier boot is lost or changed, no uploaded offset
 is reassigned, and the bucket and the local log form one history without a gap.
 """
 

@@ -10,6 +10,7 @@
 | `progress`, `watch_progress` | Whether a daemon uploads everything and becomes healthy once the faults stop |
 | `kafka`, `kafka_hosts`, `watch_ledger` | A model of Kafka that writes log directories, connected to tierd |
 | `source_client`, `data_disk`, `mirror_ledger` | A mirror's connection to that model, its disk and its ledger |
+| `power_cuts` | Interrupted replays, false reports of power failures, and what the commit journal has |
 | `hosts`, `cluster_hosts`, `*_scenario` | The actors. A scenario is a function `run(rng, root)` |
 | `operations`, `reads`, `group_commits` | Windowed reads, exports, restores, replays and groups, with their checks |
 | `applications` | Exactly-once applications, and their offsets and results after a recovery |

@@ -1,4 +1,4 @@
-"""A data directory that fills up, and that loses unsynced appends in a power cut."""
+"""A data directory that fills up, and that loses unsynced appends and journal writes in a power cut."""
 
 import errno
 import os
@@ -8,9 +8,14 @@ from simulation.kernel import kernel
 from tierd.base.disk import fsync_each
 from tierd.storage.fs.posix_disk import PosixDisk
 
+JOURNAL_PREFIX = "tierd-journal-"
+
 
 class DataDisk:
-    """Wraps the functions of `os` for the rest of the seed. A power cut undoes no rename, deletion or overwrite."""
+    """Wraps the functions of `os` for the rest of the seed.
+
+    A power cut undoes no rename or deletion, and no overwrite outside the commit journal.
+    """
 
     def __init__(self, path):
         self._path = path
@@ -20,6 +25,8 @@ class DataDisk:
         """The space for the log files of user topics, which deletions free again. `free_bytes` takes precedence."""
         self._synced_bytes = {}
         """By inode. Each has an open descriptor, so that its number is not reused."""
+        self._overwritten = {}
+        """By the inode of a journal file: the position and the earlier bytes of each write since its last fsync."""
         self._synced_entries = set()
         """The paths and the inodes that a directory had at an fsync."""
         self._pwrite, self._statvfs, self._fsync = os.pwrite, os.statvfs, os.fsync
@@ -31,11 +38,24 @@ class DataDisk:
         """Keep a random part of what was appended to each file since its last fsync, sometimes followed by zeros."""
         for path in sorted(filter(os.path.isfile, self._path.rglob("*"))):
             stat = path.stat()
+            if overwritten := self._overwritten.pop(stat.st_ino, None):
+                self._tear(path, overwritten, rng)
             if (synced := self._synced_bytes.get(stat.st_ino, 0)) < stat.st_size:
                 kept = rng.choice([synced, rng.randint(synced, stat.st_size), stat.st_size])
                 os.truncate(path, kept)
                 os.truncate(path, rng.choice([kept, stat.st_size]))
                 kernel.record("", f"{path.relative_to(self._path)} keeps {kept} of {stat.st_size} bytes", "detail")
+
+    def _tear(self, path, overwritten, rng):
+        """Undo all, none or a part of each write."""
+        with path.open("r+b") as file:
+            for position, old in reversed(overwritten):
+                start = rng.choice([0, 0, rng.randint(0, min(len(old), 200))])
+                stop = len(old) - rng.choice([0, 0, len(old), rng.randint(0, len(old))])
+                file.seek(position + start)
+                file.write(old[start:stop])
+                kernel.count("power failure during a journal write")
+                kernel.record("", f"{path.name} loses [{start}, {stop}) of the write at {position}", "detail")
 
     def lose_new_segments(self):
         """Remove the segments that were created after the last fsync of their directory."""
@@ -52,9 +72,15 @@ class DataDisk:
     def _holds(self, fd):
         return os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._path}/")
 
+    def _is_journal(self, fd):
+        return os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._path}/{JOURNAL_PREFIX}")
+
     def _sync(self, fd):
+        if self._is_journal(fd):
+            kernel.step()
         if self._holds(fd):
             stat = os.fstat(fd)
+            self._overwritten.pop(stat.st_ino, None)
             if stat.st_ino not in self._synced_bytes:
                 os.dup(fd)
             self._synced_bytes[stat.st_ino] = stat.st_size
@@ -67,6 +93,8 @@ class DataDisk:
             if not (data := raw[: self.free_bytes]):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             self.free_bytes -= len(data)
+        if self._is_journal(fd) and (inode := os.fstat(fd).st_ino) in self._synced_bytes:
+            self._overwritten.setdefault(inode, []).append((position, os.pread(fd, len(data), position)))
         return self._pwrite(fd, data, position)
 
     def _measure(self, path):

@@ -4,7 +4,7 @@ import shutil
 from collections import Counter
 from itertools import count, pairwise
 
-from simulation import kafka_client, readers
+from simulation import kafka_client, power_cuts, readers
 from simulation.bucket import Bucket
 from simulation.checker import Checker
 from simulation.clients.connection import Connection
@@ -25,7 +25,6 @@ _INTERNAL_TOPIC = """[topics."{name}"]
 segment.index.bytes = 4096
 internal.segment.bytes = 1500
 min.cleanable.dirty.ratio = 0.01
-tierd.acks.durability = "{durability}"
 """
 _OBJECT_SUFFIXES = (".log", ".indexes", ".rsm-manifest")
 _DERIVED_FILES = ("*.index", "*.timeindex", "*.txnindex")
@@ -42,14 +41,14 @@ class Scenario:
         self.ledger = ExactLedger()
         self.ledger.delete_retention_ms = rng.choice([0, 3_000])
         self.checker = Checker(self.ledger, self.bucket)
-        self._durability = rng.choice(["cache", "disk"])
+        self._is_cached = rng.random() < 0.2
+        """Whether the topics have `tierd.acks.durability=cache`, so that the power must not fail."""
         self._delete_delay_ms = rng.choice([0, _HOUR_MS])
         self.node = Node("a", root, self.bucket, self._choose_settings())
         self.nodes = [self.node]
         self.node.config_file = root / "tierd.toml"
         names = "__consumer_offsets", "__transaction_state"
-        tables = (_INTERNAL_TOPIC.format(name=name, durability=self._durability) for name in names)
-        self.node.config_file.write_text("".join(tables))
+        self.node.config_file.write_text("".join(_INTERNAL_TOPIC.format(name=name) for name in names))
         self._disk = DataDisk(self.node.data)
         self._operations = Operations(self)
         self._connection = Connection(self.node, self._supervise)
@@ -73,7 +72,7 @@ class Scenario:
             "defaults.segment.index.bytes": 4096,
             "defaults.index.interval.bytes": rng.choice([1, 150, 4096]),
             "defaults.file.delete.delay.ms": 1_000,
-            "defaults.tierd.acks.durability": self._durability,
+            **({"defaults.tierd.acks.durability": "cache"} if self._is_cached else {}),
             "defaults.tierd.delete.delay.ms": self._delete_delay_ms,
         }
 
@@ -126,12 +125,19 @@ class Scenario:
         if self.node.is_running:
             return
         self.node.crash()
-        if self._durability == "disk" and self.rng.random() < 0.7:
+        self._maybe_cut_power()
+        while self.rng.random() < 0.4:
+            power_cuts.interrupt_startup(self.node, self.rng)
+            self._maybe_cut_power()
+        self._start()
+        power_cuts.require_no_report(self.node)
+
+    def _maybe_cut_power(self):
+        if not self._is_cached and self.rng.random() < 0.7:
             kernel.record(self.node.name, "loses power")
             self.node.reboot()
             self._disk.cut_power(self.rng)
             self._disk.lose_new_segments()
-        self._start()
 
     def _start(self, *flags):
         self.node.start(*flags)

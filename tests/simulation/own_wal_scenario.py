@@ -4,7 +4,7 @@ import shutil
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from simulation import kafka_client, readers
+from simulation import kafka_client, power_cuts, readers
 from simulation.bucket import MAX_DELAY_S
 from simulation.data_disk import DataDisk
 from simulation.hosts import Hosts
@@ -45,6 +45,7 @@ class Scenario(Hosts):
         self.owner = self.nodes[0]
         self._disks = {node: DataDisk(node.data) for node in self.nodes}
         self._durable_share = rng.choice([0, 0.5, 1])
+        self._cached_share = rng.choice([0, 0, 0.5])
         self._is_paused = False
         self._deletions = []
         """The daemon and the entries of each acknowledged deletion."""
@@ -150,6 +151,8 @@ class Scenario(Hosts):
 
     def add_topic(self, name, partitions, settings):
         words = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
+        if settings.get("tierd.acks.durability") == "cache":  # A failed command may have created it.
+            self.ledger.cached_topics.add(name)
         if self.owner.command("topics", "create", name, "--partitions", partitions, *words)[0] != 0:
             return
         if name not in (INPUT[0], _NOT_ARCHIVED):
@@ -237,11 +240,31 @@ class Scenario(Hosts):
         process.kill()
 
     def cut_power(self, node):
+        """It may fail in the middle of a write, and again during the next startup."""
+        ledger, rng = self.ledger, self.rng
+        if rng.random() < 0.7:
+            node.daemon.interrupt(rng.randrange(20), node.crash)
+            node.daemon.wait(5)
+        node.crash()
+        durable = (entry for entry in self.clients.acknowledged if entry.topic not in ledger.cached_topics)
+        values = {entry.value for entry in durable if not ledger.is_removable(entry)}
+        acknowledged = {record: path for record, path in checks.read_disk(node).items() if record.value in values}
+        self.lose_unflushed(node)
+        if rng.random() < 0.3:
+            power_cuts.interrupt_startup(node, rng)
+            self.lose_unflushed(node)
+        if rng.random() < 0.3:
+            self.disconnect(node)
+        node.start()
+        if node.wait_until_ready(20):
+            checks.require_replayed(node, acknowledged)
+            power_cuts.require_no_report(node, ledger.cached_topics)
+
+    def lose_unflushed(self, node):
+        kernel.record(node.name, "loses power")
         node.reboot()
         self.ledger.waive_atomicity()
         checks.require_flushed(node, lambda: self._disks[node].cut_power(self.rng))
-        if self.rng.random() < 0.3:
-            self.disconnect(node)
 
     def stop_writing_in_an_outage(self, node):
         """The last records of a partition are in a cut that fails, and no later append brings it into another."""
@@ -276,9 +299,12 @@ class Scenario(Hosts):
             "internal.segment.bytes": rng.choice([600, 2_000, 100_000]),
             "tierd.archive.max.age.ms": rng.choice([8_000, _HOUR_MS, _HOUR_MS]),
             "tierd.delete.delay.ms": rng.choice([0, 5_000]),
-            "tierd.acks.durability": "bucket" if rng.random() < self._durable_share else rng.choice(["cache", "disk"]),
             "local.retention.ms": rng.choice([1, 10_000]),
         }
+        if rng.random() < self._durable_share:
+            settings["tierd.acks.durability"] = "bucket"
+        elif rng.random() < self._cached_share:
+            settings["tierd.acks.durability"] = "cache"
         if rng.random() < 0.2:
             settings["retention.ms"] = self.ledger.retention_ms[name] = 20_000
         self.add_topic(name, rng.randint(1, 2), settings)

@@ -75,7 +75,7 @@ _MISHAPS = {
     "the_disk_with_the_groups": partial(_lose_disk, partition="__consumer_offsets-0"),
     "the_disk_with_the_coordinator": partial(_lose_disk, partition="__transaction_state-0"),
 }
-_DURABILITIES = {"without_wal": None, "with_wal": "cache", "with_bucket_acks": "bucket"}
+_DURABILITIES = {"without_wal": None, "with_wal": "disk", "with_bucket_acks": "bucket"}
 
 CASES = {
     f"producers_outlive_{name}_{suffix}": partial(_run, mishap, durability)

@@ -59,6 +59,15 @@ _SMALL_KEY_SCAN_VALUES = {
     "archive.records.key_table._CHUNK_OFFSETS": (1, 3),
     "archive.records.offset_file._MEMORY_BYTES": (1, 40),
 }
+_SMALL_JOURNAL_VALUES = {
+    "broker.maintenance.group_commit.MAX_ENTRY_BYTES": (250, 600),
+    "broker.maintenance.group_commit._MAX_LOGS_PER_ROUND": (1, 1024),
+    "broker.maintenance.housekeeping.JOURNAL_MS": (2_000, 60_000),
+    "storage.logdir.commit_journal.RESERVED_BYTES": (1_024,),
+    "storage.logdir.commit_journal.MAX_FILE_BYTES": (1_024, 4_096, 16_384),
+    "storage.logdir.commit_journal._GROWTH_BYTES": (512,),
+    "storage.logdir.commit_journal._SLACK_BYTES": (128,),
+}
 _SMALL_WAL_VALUES = {
     "archive.wal.conversion.SEGMENT_BYTES": (200, 1_000),
     "archive.wal.conversion._BUFFER_BYTES": (1, 500),
@@ -101,7 +110,7 @@ def lower(rng):
     for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
-    for path, values in _SMALL_KEY_SCAN_VALUES.items():
+    for path, values in (_SMALL_KEY_SCAN_VALUES | _SMALL_JOURNAL_VALUES).items():
         _replace(path, rng.choice(values))
 
 

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 from simulation import readers, thresholds
 from simulation.kernel import kernel
@@ -15,6 +15,7 @@ from simulation.wal.setup import INTERVAL
 from tierd.base.errors import RemoteUnavailable
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable
+from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.daemon.startup import discarded_transactions
 
 _PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
@@ -77,11 +78,36 @@ def wal_object_with_a_transaction_arrives_after_a_takeover(case):
 
 
 def wal_host_loses_power_after_a_cut(case):
-    for _ in range(3):
-        case.clients.produce(case.a, _PLAIN)
+    case.add_topic("t-cached", 1, {"tierd.acks.durability": "cache"})
+    for place in [_PLAIN, ("t-cached", 0)] * 3:
+        case.clients.produce(case.a, place)
     kernel.sleep(3)
     case.rng.choice = min  # the disk keeps only what was flushed
-    case.cut_power(case.a)
+    case.lose_unflushed(case.a)
+
+
+def wal_host_loses_power_after_discarding_a_longer_log(case):
+    """Its new records are below the recovery point of the discarded log."""
+    case.bucket.unreachable.add("a")
+    for _ in range(10):
+        case.clients.produce(case.a, _PLAIN)
+    case.a.stop()
+    case.bucket.unreachable.clear()
+    case.replace(case.b)
+    case.clients.produce(case.b, _PLAIN)
+    case.upload_segments(case.b)
+    with patch.object(Housekeeping, "_checkpoint", AsyncMock()):  # With many logs, its first step takes a while.
+        case.take_over(case.a)
+        case.a.wait_until_ready()
+        case.clients.produce(case.a, _PLAIN)
+        case.a.crash()
+    acknowledged = checks.read_disk(case.a)
+    case.rng.choice = min
+    case.lose_unflushed(case.a)
+    case.a.start()
+    assert case.a.wait_until_ready(), case.a.daemon.err
+    checks.require_replayed(case.a, acknowledged)
+    assert not case.a.command("gaps", "list")[1]
 
 
 def wal_has_the_only_copy_when_the_host_is_lost(case):

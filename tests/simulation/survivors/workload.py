@@ -27,8 +27,8 @@ class Workload:
     def create_topics(self):
         """The input is deleted at once, because the groups need only its offsets."""
         node = self._scenario.owner
-        durability = f"tierd.acks.durability={'bucket' if self.waits_for_bucket else 'cache'}"
-        settings = "--set", durability, "--set", "internal.segment.bytes=1000"
+        durability = ("--set", "tierd.acks.durability=bucket") if self.waits_for_bucket else ()
+        settings = *durability, "--set", "internal.segment.bytes=1000"
         assert node.command("topics", "create", RESULTS, "--partitions", len(_PARTITIONS), *settings)[0] == 0
         self._scenario.ledger.topics[RESULTS] = len(_PARTITIONS)
         assert node.command("topics", "create", INPUT[0])[0] == 0

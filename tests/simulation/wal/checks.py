@@ -1,10 +1,11 @@
 """The checks of the WAL's objects that own and mirror mode share."""
 
 import struct
+from base64 import urlsafe_b64encode
 from contextlib import suppress
 
 from kit.checkers.compressed_objects import expand
-from simulation import readers
+from simulation import power_cuts, readers
 from simulation.hosts import SKIPPED_S
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import Violation, kernel
@@ -23,14 +24,20 @@ def read_disk(node):
     for metadata in sorted(node.data.glob("[a-z]*-[0-9]/partition.metadata")):
         place = metadata.read_text().strip()[-22:], int(metadata.parent.name[-1])
         for path in sorted(metadata.parent.glob("*.log")):
-            found |= {objects.Logged(*place, *record): path for record in _read_intact(path)}
+            found |= {objects.Logged(*place, *record): path for record in _read_intact(path.read_bytes())}
     return found
 
 
-def _read_intact(path):
+def _read_journal(node):
+    for topic_id, partition, raw in power_cuts.read_journal(node.data):
+        name = urlsafe_b64encode(topic_id).decode().rstrip("=")
+        yield from (objects.Logged(name, partition, *record) for record in _read_intact(raw))
+
+
+def _read_intact(raw):
     """Yield the offsets and values up to the first batch that a power failure or a full disk has torn."""
     with suppress(AssertionError, struct.error):
-        for batch in decode_batches(path.read_bytes()):
+        for batch in decode_batches(raw):
             yield from ((one.offset, one.value) for one in batch.records if one.value and not batch.is_control)
 
 
@@ -56,10 +63,18 @@ def require_flushed(node, cut_power):
     """Call *cut_power*, which must not take a record from the host that the WAL has."""
     before = read_disk(node)
     cut_power()
-    after = read_disk(node)
+    after = {*read_disk(node), *_read_journal(node)}
     for record, key in objects.read_records(node.bucket, objects.list_needed_keys(node.bucket)).items():
         if record in before and record not in after:
             raise Violation(f"21: {key} has {record}, which {node.name} has lost in a power failure")
+
+
+def require_replayed(node, acknowledged):
+    """*acknowledged* is a part of what `read_disk` returned before a power failure. Segments may have been deleted."""
+    found = read_disk(node)
+    for record, path in acknowledged.items():
+        if record not in found and path.exists():
+            raise Violation(f"1: {node.name} has acknowledged {record}, but lost it in a power failure")
 
 
 def require_absent(bucket, is_forbidden, reason):

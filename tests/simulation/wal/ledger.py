@@ -12,6 +12,8 @@ class WalLedger(Ledger):
         super().__init__()
         self.durable_topics = set()
         """Those with `tierd.acks.durability=bucket`."""
+        self.cached_topics = set()
+        """Those with `tierd.acks.durability=cache`."""
         self.promised = {}
         """The committed entries that must survive the loss of the host, each with the reason."""
         self.removed = {}
@@ -37,10 +39,10 @@ class WalLedger(Ledger):
         return is_deleted or entry.removed_by is not None or self.has_expired(entry)
 
     def waive_atomicity(self):
-        """A power failure may split the transactions for which nothing is promised yet."""
+        """A power failure may split the transactions with a cached topic for which nothing is promised yet."""
         for transaction in (one for transactions in self.transactions.values() for one in transactions):
             is_safe = any(entry in self.promised or entry.topic in self.durable_topics for entry in transaction.entries)
-            transaction.is_atomic &= is_safe
+            transaction.is_atomic &= is_safe or not any(one.topic in self.cached_topics for one in transaction.entries)
 
     def check(self, recover, *, may_fail=False, is_damaged=False):
         """Call *recover*, and check its `Recovery` against what was known before."""

@@ -985,6 +985,8 @@ class Log:
         if self._wait_for_flush and not self.waits_for_bucket:
             if end.offset > self.high_watermark:
                 self.high_watermark = end.offset
+                if end.base == (active := self._segments.active).base:
+                    active.hint(end.offset, end.position)  # where reads stop
             if end.stable is not None and end.stable > self.last_stable:
                 self.last_stable = end.stable
 

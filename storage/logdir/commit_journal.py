@@ -59,7 +59,7 @@ _SLACK_BYTES = 4096
 class _JournalFile:
     path: Path
     salt: bytes = field(default_factory=lambda: os.urandom(SALT_BYTES))
-    size_bytes: int = RESERVED_BYTES
+    size_bytes: int = field(default_factory=lambda: RESERVED_BYTES)
     has_records: bool = False
     """Whether it may contain batches, including released ones."""
 

@@ -70,9 +70,9 @@ class LogReader:
         active = self._segments.active
         start = active.hints.get(offset)
         if start is not None and offset >= active.base and active is not self.misnumbered:
-            reaches_log_end = stop >= log_end and 0 < active.size_bytes - start <= max_bytes
-            if reaches_log_end:
-                return self._read_tail(active, offset, start, log_end, committed=committed)
+            end = active.size_bytes if stop >= log_end else active.hints.get(stop, start)
+            if 0 < end - start <= max_bytes:
+                return self._read_tail(active, offset, start, min(stop, log_end), end, committed=committed)
         at = self._segments.find(offset)
         segment = self._segments[at]
         start = segment.hints.get(offset)
@@ -83,11 +83,11 @@ class LogReader:
                 return self._read_sequential(segment, at, offset, start, max_bytes, log_end, committed=committed)
         return self._read_general(offset, max_bytes, stop, log_end, committed=committed)
 
-    def _read_tail(self, active: Segment, offset: int, start: int, log_end: int, *, committed: bool) -> LogSlice:
-        """The fast path of a consumer that follows the log: everything after its previous read."""
-        aborted = self.aborted(offset, log_end) if committed else ()
-        length = active.size_bytes - start
-        active.hint(log_end, active.size_bytes)
+    def _read_tail(self, active: Segment, offset: int, start: int, stop: int, end: int, *, committed: bool) -> LogSlice:
+        """The fast path of a consumer that follows the log: everything visible after its previous read."""
+        aborted = self.aborted(offset, stop) if committed else ()
+        length = end - start
+        active.hint(stop, end)
         span = tuple.__new__(FileSpan, (active.handle.acquire(), start, length))
         return LogSlice((span,), length, aborted, None, active.handle.release)
 

@@ -296,7 +296,7 @@ class BrokerComponents:
             self.deferred_appends,
             verifier=self.transactions,
             bucket=self.bucket_commits,
-            appended=self.disk_throttle.wrap_append_callback(self.housekeeping.appended),
+            appended=self.disk_throttle.wrap_append_callback(self.housekeeping.produced),
             authorizer=self.authorizer,
             is_mirror=mode_of(self.settings).mirrors_cluster,
         )

@@ -58,7 +58,7 @@ class ReadPass:
     local: list[Partition] = field(default_factory=list)
     """The partitions whose next records do not depend on a remote read."""
     local_ends: int = 0
-    """The sum of their log end offsets at the time of the pass."""
+    """The sum of their high watermarks at the time of the pass."""
     probes: int = 0
     """Reads started although the bucket is unavailable, to detect its recovery."""
     read_bytes: int = 0
@@ -80,11 +80,11 @@ class ReadPass:
 
     @property
     def has_missed_appends(self) -> bool:
-        return self.local_ends != sum([partition.log.log_end for partition in self.local])
+        return self.local_ends != sum([partition.log.high_watermark for partition in self.local])
 
     def add_local(self, partition: Partition) -> None:
         self.local.append(partition)
-        self.local_ends += partition.log.log_end
+        self.local_ends += partition.log.high_watermark
 
     def put(self, slot: tuple[int, int], row: PartitionFetched, records: LogSlice) -> None:
         topic, index = slot

@@ -142,9 +142,10 @@ class GroupCommitter:
 
     def _on_commit(self, partitions: Iterable[Partition]) -> None:
         self._counters.commits += 1
+        # Producers are scheduled before consumers, because each may have only a few requests in flight.
+        self._waiters = [waiter for waiter in self._waiters if self._is_waiting(waiter)]
         for partition in partitions:
             self._committed(partition)
-        self._waiters = [waiter for waiter in self._waiters if self._is_waiting(waiter)]
 
     def _is_waiting(self, waiter: _Waiter) -> bool:
         """Drop the logs whose commit has ended from *waiter*, and complete it if none remains."""
@@ -242,7 +243,8 @@ class _DirectoryCommitter:
         if not ends:
             return
         try:
-            await self._in_thread(self._journal.write, pieces)
+            if pieces:  # Otherwise the logs are durable already, and there may be no journal.
+                await self._in_thread(self._journal.write, pieces)
         except (DiskFull, OSError) as error:
             log.debug("cannot write the commit journal: %s", error, extra={"directory": str(self._directory.path)})
         else:

@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 
 BUSY_TICK_S = 0.25
 """Interval while there are appends. It bounds how soon a closed segment is flushed and reported to the tierer."""
+_TICK_PER_PARTITION_S = 0.002
+"""A step visits each partition with appends, so many of them lengthen that interval, up to `_LOW_SPACE_TICK_S`."""
 IDLE_TICK_S = 5.0
 _LOW_SPACE_TICK_S = 1.0
 """Refused and throttled writes wait for the removal of evicted files."""
@@ -94,6 +96,13 @@ class Housekeeping:
         self._dirty[partition] = None
         partition.wake()
 
+    def produced(self, partition: Partition) -> None:
+        """Like `appended`, but wake no fetch for records that it cannot see yet. Their commit does that."""
+        if partition.log.high_watermark == partition.log.log_end:
+            self.appended(partition)
+        else:
+            partition.mark_changed()
+
     def _mark_checkpoints_stale(self) -> None:
         self._stale_checkpoints |= {FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS}
 
@@ -112,12 +121,13 @@ class Housekeeping:
         self._dirty.update(dict.fromkeys(self._partitions))  # A crash may have left closed segments unflushed.
         try:
             while not self._stopped.is_set():
+                tick_s = min(len(self._dirty) * _TICK_PER_PARTITION_S, _LOW_SPACE_TICK_S)
                 await self.step()
                 if not self._dirty and not self._stopped.is_set():
                     self._wakeup.clear()
                     await _wait(self._wakeup, self._choose_idle_s())
                 if self._dirty:
-                    await _wait(self._stopped, BUSY_TICK_S)
+                    await _wait(self._stopped, max(tick_s, BUSY_TICK_S))
         finally:
             await self._partitions.log_starts.drain()
             await self.commits.close()

@@ -32,6 +32,7 @@ RECEIVES_PER_YIELD = 4
 MAX_PIPELINED_ROWS = 4096
 """Limits the memory of a connection's queued responses. A row is one partition's entry, or as many bytes as one has."""
 _ROW_BYTES = 64
+_LIMITED_BUFFER_BYTES = 100 * 1024
 
 
 class Sock(Protocol):
@@ -39,6 +40,7 @@ class Sock(Protocol):
 
     def fileno(self) -> int: ...
     def recv(self, size: int, flags: int, /) -> bytes: ...
+    def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
     def close(self) -> None: ...
 
 
@@ -239,6 +241,14 @@ class Connection:
                 self._poll_read(True)
                 self._schedule_buffered_read()
 
+    def limit_read_ahead(self) -> None:
+        """Fix the socket's receive buffer at Kafka's default size, for a producer whose requests have many partitions.
+
+        Java's producer sends its batches as soon as the socket takes them, and each occupies a full buffer until the
+        response. With a large socket buffer, nearly empty batches use up its memory, and it can never fill them.
+        """
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _LIMITED_BUFFER_BYTES)
+
     def pipeline_request(self, rows: int) -> None:
         """Go on to the next request, unless too many responses are queued.
 
@@ -420,10 +430,16 @@ class Connection:
 
     def _on_request_done(self, task: "asyncio.Future[Reply | None]") -> None:
         """Send the responses that are ready and not behind a pipelined one, then continue."""
+        ready: list[bytes] = []
         while self._pipeline and self._pipeline[0][0].done():
             response, rows = self._pipeline.popleft()
             self._pipelined_rows -= rows
-            self._send_result(response)
+            if response.cancelled() or response.exception() is not None:
+                self._send(b"".join(ready) or None)  # before the failure closes the connection
+                ready.clear()
+            if isinstance(reply := self._take_result(response), bytes):
+                ready.append(reply)
+        self._send(b"".join(ready) or None)
         current = self._task
         if current is not None and current.done():
             if self._pipeline:
@@ -432,7 +448,7 @@ class Connection:
             self._task, self._throttled = None, False
             if self._frame_held:
                 self.release_frame()
-            self._send_result(current)
+            self._send(self._take_result(current))
         self._continue_if_idle()
 
     def _queue_result(self, task: "asyncio.Future[Reply | None]") -> None:
@@ -440,16 +456,18 @@ class Connection:
         if not task.cancelled() and task.exception() is None and not isinstance(reply := task.result(), list):
             self.pipeline_request(1 + len(reply or b"") // _ROW_BYTES)
 
-    def _send_result(self, task: "asyncio.Future[Reply | None]") -> None:
-        reply = None
+    def _take_result(self, task: "asyncio.Future[Reply | None]") -> Reply | None:
+        """Return the response of a finished request, or close the connection if it has failed."""
         if not task.cancelled():
             error = task.exception()
             if error is None:
-                reply = task.result()
-            else:
-                self._on_request_error(error)
+                return task.result()
+            self._on_request_error(error)
         elif self.open:  # Not cancelled by `close`. No response will come, so the client must not wait for one.
             self._on_request_error(asyncio.CancelledError())
+        return None
+
+    def _send(self, reply: Reply | None) -> None:
         if not self.open:
             release(reply)
             return

@@ -331,6 +331,8 @@ class PartitionManager:
                 if partition.id in self.waiting:
                     await defer_startup(partition, self._corrections.get(partition.id, UNCORRECTED))
                     partition.notify_tierer(tier)
+            for directory in self.directories if diverged else ():
+                directory.write_checkpoints()  # A journal's replay would skip new batches below the old recovery point.
 
     async def _prefetch_seeds(
         self, remotes: Mapping[PartitionId, RemotePartition], tier: RemoteTier | None

@@ -143,10 +143,14 @@ class Partition:
         finally:
             self.remove_waiter(event.set)
 
-    def wake(self) -> None:
-        """Notify the waiters and idle readers after an append, a change of an offset or the epoch, or a deletion."""
+    def mark_changed(self) -> None:
+        """Have the next cut of the write-ahead log consider the partition."""
         if self.changes is not None:
             self.changes[self] = None
+
+    def wake(self) -> None:
+        """Notify the waiters and idle readers after an append, a change of an offset or the epoch, or a deletion."""
+        self.mark_changed()
         if self._idle_readers:
             for reader in list(self._idle_readers):
                 reader.on_change()
@@ -188,8 +192,7 @@ class Partition:
         """Send the partition's state to the tierer. An unreadable partition is not sent, so it stays unchanged."""
         if tier is None or self.is_gone:
             return
-        if self.changes is not None:
-            self.changes[self] = None
+        self.mark_changed()
         try:
             self._reported = self.log.view()
         except (CorruptFile, OSError) as error:

@@ -129,6 +129,8 @@ _CODEC_BITS = 0x07
 _ZSTD = 4
 _ZSTD_FROM = 7
 _ACKS = (-1, 0, 1)
+_WIDE_REQUEST_ROWS = 256
+"""Java's producer has memory for 2,048 batches by default, and up to five requests in flight."""
 
 _ERROR_MESSAGES = {
     ErrorCode.INVALID_TXN_STATE: "Partition was not added to the transaction",
@@ -225,6 +227,8 @@ class ProduceHandler:
                     row = self._append(context, name, index, records)
                 rows.append(row)
             topics.append((name, rows))
+        if _count_rows(topics) > _WIDE_REQUEST_ROWS:
+            connection.limit_read_ahead()
         responses = topics if request.ids is None else key_by_topic_id(request, topics)
         return self._respond(context, header.correlation_id, responses, connection, request.timeout_ms)
 

@@ -34,6 +34,9 @@ class TlsSocket:
     def fileno(self) -> int:
         return self.tls.fileno()
 
+    def setsockopt(self, level: int, option: int, value: int) -> None:
+        self.tls.setsockopt(level, option, value)
+
     def recv(self, size: int, flags: int) -> bytes:
         """Receive encrypted bytes from the underlying socket. Use this only to peek."""
         return socket.socket.recv(self.tls, size, flags)

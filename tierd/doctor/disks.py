@@ -97,7 +97,7 @@ def measure_fsync_ms(path: Path) -> list[float]:
 def judge_fsync(path: Path, samples_ms: Sequence[float]) -> Result:
     median_ms = statistics.median(samples_ms)
     found = f"median {median_ms:.1f} ms, maximum {max(samples_ms):.1f} ms on the file system of {path}"
-    remedy = "use a faster or less busy disk; uploads and writes with tierd.acks.durability=disk wait for fsync"
+    remedy = "use a faster or less busy disk; uploads and acknowledged writes wait for fsync"
     if median_ms > UNUSABLE_FSYNC_MS:
         return failed(found, remedy)
     return warned(found, remedy) if median_ms > SLOW_FSYNC_MS else passed(found)

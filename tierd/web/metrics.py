@@ -154,7 +154,7 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_throttled_requests", _COUNTER, "Requests that were throttled because of a client quota."),
     MetricRule("tierd_throttle_seconds", _COUNTER, "Total throttle time imposed by client quotas."),
     MetricRule("tierd_produced_bytes", _COUNTER, "Bytes of record batches appended."),
-    MetricRule("tierd_commits", _COUNTER, "Flushes that Produce requests waited for (tierd.acks.durability=disk)."),
+    MetricRule("tierd_commits", _COUNTER, "Flushes that have committed appends to the disk."),
     MetricRule("tierd_committed_requests", _COUNTER, "Appends acknowledged after a flush that they waited for."),
     MetricRule("tierd_cleanings", _COUNTER, "Completed compaction runs, each of one partition."),
     MetricRule("tierd_cleaning_failures", _COUNTER, "Failed compaction runs. The log has the reasons."),

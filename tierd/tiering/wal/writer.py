@@ -34,7 +34,7 @@ steps, in this order:
 
 1. Cut. The broker reads all log ends in one turn of its event loop (`broker/wal/cutter.py`), so a cut is consistent
    across partitions. `broker/transactions/cut_rules.py` keeps transactions atomic in it.
-2. Flush. The broker fsyncs the logs up to the cut. Otherwise a power failure could shorten a log, which would then
+2. Flush. The broker commits the logs up to the cut. Otherwise a power failure could shorten a log, which would then
    assign offsets that the WAL has to other records.
 3. Write. This module uploads the object.
 4. Claim check. This module lists the claims, with a request that begins after the upload has ended.

@@ -430,6 +430,10 @@ class LogDirectory:
 
         return write
 
+    def recovery_points_job(self) -> Callable[[], None]:
+        """Return a `checkpoint_job` for the recovery points, below which the replay of the journal changes nothing."""
+        return self.checkpoint_job([file_names.RECOVERY_POINT_CHECKPOINT] if self.needs_journal else [])
+
     def _list_checkpoint_rows(self, name: str) -> Mapping[TopicPartition, int]:
         logs = self.logs.items()
         if name == file_names.LOG_START_CHECKPOINT:

@@ -25,7 +25,6 @@ from tierd.remote.status.views import ClaimState, RemotePartition
 from tierd.storage.compaction.job import CleanedGroup
 from tierd.storage.compaction.planner import CleanPlan
 from tierd.storage.errors import RepairInProgress, StorageFailed
-from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT
 
 log = logging.getLogger(__name__)
 
@@ -198,8 +197,7 @@ class LogCleaner:
             raise StorageFailed(f"cannot flush {partition.log.directory} before compacting it")
         directory = self._partitions.data_dirs.of(partition.log).directory
         assert directory is not None
-        # The replay of the commit journal skips only what is below the checkpointed recovery point.
-        await asyncio.to_thread(directory.checkpoint_job([RECOVERY_POINT_CHECKPOINT]))
+        await asyncio.to_thread(directory.recovery_points_job())  # A replay must not bring the removed batches back.
         rejected: list[CleanedGroup] = []
 
         def on_group(group: CleanedGroup) -> bool:

@@ -331,8 +331,8 @@ class PartitionManager:
                 if partition.id in self.waiting:
                     await defer_startup(partition, self._corrections.get(partition.id, UNCORRECTED))
                     partition.notify_tierer(tier)
-            for directory in self.directories if diverged else ():
-                directory.write_checkpoints()  # A journal's replay would skip new batches below the old recovery point.
+            for directory in self.directories:  # A log may continue below its old recovery point.
+                await asyncio.to_thread(directory.recovery_points_job())
 
     async def _prefetch_seeds(
         self, remotes: Mapping[PartitionId, RemotePartition], tier: RemoteTier | None

@@ -6,6 +6,7 @@ import pytest
 
 from broker.client import T0, Client, batch, offsets_of
 from broker.running import RunningBroker
+from kit.harnesses.daemon_ops import until
 from tierd.wire.errors import ErrorCode
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
@@ -91,7 +92,7 @@ def test_acks_0_has_no_response_and_failure_closes_the_connection(broker: Runnin
     client.create("t")
     data = [{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}]
     client.send(0, 9, transactional_id=None, acks=0, timeout=100, topic_data=data)
-    assert client.list_offsets("t", -1).offset == 3
+    until("the records are visible", lambda: client.list_offsets("t", -1).offset == 3)
     client.send(0, 9, transactional_id=None, acks=0, timeout=100, topic_data=[{**data[0], "name": "nope"}])
     assert client.closed()
 

@@ -28,7 +28,7 @@ _NO_TIMESTAMP: Final = -1
 _MAX_RECORD_ERRORS: Final = 100
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Freezing would slow down every append.
 class RecordChecks:
     """What each record of a batch must satisfy, besides being well-formed and at the next offset."""
 
@@ -40,7 +40,7 @@ class RecordChecks:
     """Whether every record must have a key."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ValidationResult:
     """The violations found in a batch. `check` raises the first kind that is present."""
 

@@ -137,7 +137,7 @@ class ProducerStateManager:
                 raise OutOfOrderSequence(
                     f"producer {header.producer_id} started epoch {header.producer_epoch} at sequence {first}, not 0"
                 )
-        else:
+        elif first != producer.next_sequence or is_resuming:
             duplicate = producer.find(first, last_sequence(header))
             if duplicate is None and is_resuming and _precedes(last_sequence(header), producer.next_sequence):
                 raise DuplicateSequence(f"producer {header.producer_id} has already written sequence {first}")

@@ -139,6 +139,11 @@ _DATA_ROWS = (
         "host/*/tierd-mirror",
         {name: Target(f"host/{name}/tierd-mirror", _EMPTY, (MIRROR,)) for name in ("data1", "state")},
     ),
+    Row(
+        "commit-journal",
+        f"{_DATA}/tierd-journal-?",
+        {"": Target("host/data1/tierd-journal-a", _IMMUTABLE, times=(RUNNING,))},  # a clean stop removes it
+    ),
     Row("clock-copy", f"{_DATA}/tierd-clock.json"),  # only a slow clock creates one
     Row("lost-directories", f"{_DATA}/tierd-lost-directories.json"),  # only until a recovery has reached the bucket
     _single("cleaner-offsets", f"{_DATA}/cleaner-offset-checkpoint", _IMMUTABLE),

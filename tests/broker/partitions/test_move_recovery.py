@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,7 +22,10 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.broker.common.counters import Counters
+from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
+from tierd.broker.maintenance.log_flusher import LogFlusher
 from tierd.broker.partitions.data_dirs import unusable_data_dir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -42,6 +46,10 @@ NAME = TopicPartition("t", 0)
 class InlineMover(LogDirMover):
     """Copies on the event loop and appends after each round, so that the steps are deterministic."""
 
+    def __init__(self, partitions, tier, **options):
+        commits = GroupCommitter(partitions.directories, LogFlusher(tier, Mock()), Counters(), Mock(), Mock())
+        super().__init__(partitions, tier, commits, **options)
+
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
         done = work()
         for move in self:
@@ -56,7 +64,7 @@ class TwoDirectories:
         self.root = root
         self.registry = Registry.open(root.parent / "registry.sqlite")
         if not self.registry.topics():
-            config = {"segment.bytes": "1048576", "internal.segment.bytes": "4096"}
+            config = {"segment.bytes": "1048576", "internal.segment.bytes": "4096", "tierd.acks.durability": "cache"}
             self.registry.add(TopicRow(id=TOPIC, name="t", partitions=1, created_ms=1, config=config))
         self.directories = [self._open(root / name, disk) for name in ("a", "b") if name != away]
         ids = {self.registry.get(name): name for name in ("a", "b")}

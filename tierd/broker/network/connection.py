@@ -20,6 +20,7 @@ from tierd.base.session import Session
 from tierd.broker.network.receiver import Receiver, ReceiveResult
 from tierd.broker.network.request_memory import RequestMemoryPool
 from tierd.broker.network.sender import ReadFailed, Reply, Sender, SendResult, release
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import BadFrame
 from tierd.wire.produce_fast_path import ProduceTemplateCache
 
@@ -196,8 +197,14 @@ class Connection:
 
     @property
     def request_task(self) -> "asyncio.Task[Reply | None] | None":
-        """The task that computes the response; None if there is none or the connection is only throttled."""
-        return self._task if isinstance(self._task, asyncio.Task) and not self._throttled else None
+        """The task that computes the next response; None if there is none or the connection is only throttled."""
+        task = self._pipeline[0][0] if self._pipeline else None if self._throttled else self._task
+        return task if isinstance(task, asyncio.Task) else None
+
+    @property
+    def request_api_key(self) -> int | None:
+        """The API of `request_task`. Only a Produce request can hold up the pipeline."""
+        return ApiKey.PRODUCE if self._pipeline else self.sweep_state.api_key
 
     @property
     def transferred_bytes(self) -> int:

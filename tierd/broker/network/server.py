@@ -307,4 +307,4 @@ def _pending_requests(connection: Connection, now_ms: int) -> Iterator[PendingRe
     if state.request_task is not task:
         state.request_task, state.request_seen_ms = task, now_ms
     if task is not None:
-        yield PendingRequest(state.api_key, (now_ms - state.request_seen_ms) / 1000, task.get_coro())
+        yield PendingRequest(connection.request_api_key, (now_ms - state.request_seen_ms) / 1000, task.get_coro())

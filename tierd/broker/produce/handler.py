@@ -130,7 +130,8 @@ _ZSTD = 4
 _ZSTD_FROM = 7
 _ACKS = (-1, 0, 1)
 _WIDE_REQUEST_ROWS = 256
-"""Java's producer has memory for 2,048 batches by default, and up to five requests in flight."""
+"""Java's producer has memory for 2,048 batches by default, and up to five requests in flight. A request with more rows
+than this shares no commit with the next one, whose appends would delay its response far longer than the flush does."""
 
 _ERROR_MESSAGES = {
     ErrorCode.INVALID_TXN_STATE: "Partition was not added to the transaction",
@@ -227,8 +228,6 @@ class ProduceHandler:
                     row = self._append(context, name, index, records)
                 rows.append(row)
             topics.append((name, rows))
-        if _count_rows(topics) > _WIDE_REQUEST_ROWS:
-            connection.limit_read_ahead()
         responses = topics if request.ids is None else key_by_topic_id(request, topics)
         return self._respond(context, header.correlation_id, responses, connection, request.timeout_ms)
 
@@ -240,9 +239,12 @@ class ProduceHandler:
         connection: Connection,
         timeout_ms: int,
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
+        rows = _count_rows(responses)
+        if is_wide := rows > _WIDE_REQUEST_ROWS:
+            connection.limit_read_ahead()
         if context.pending_commits or context.deferred or context.pending_uploads:
-            if not context.deferred:
-                connection.pipeline_request(_count_rows(responses))
+            if not context.deferred and (context.pending_uploads or not is_wide):
+                connection.pipeline_request(rows)
             return context.respond_when_done(
                 correlation_id, responses, connection, self._commits, self._bucket, timeout_ms
             )

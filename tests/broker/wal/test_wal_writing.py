@@ -401,13 +401,12 @@ def test_disk_keeps_what_the_wal_has_and_the_next_run_continues(host, loses_obje
     host.boot.cut()
     host.boot.end()
     host.boot.disk.lose_unsynced()
-    assert [path.read_bytes() for path in partition.log.directory.glob("*.log")] == [
-        b"".join(host.read(partition).values())
-    ]
+    logged = b"".join(host.read(partition).values())
     if loses_object:
         host.bucket.store.delete([list(host.tail.objects.values())[-2].key])
     host.start()
     partition = host.broker.partitions.by_id(partition.id)
+    assert [path.read_bytes() for path in partition.log.directory.glob("*.log")] == [logged]
     assert host.check_logged(partition) == ([(0, 4)] if loses_object else [(0, 2), (2, 4)])
 
 

@@ -374,6 +374,7 @@ class Scenario:
     def _lose_segment(self, key, place, lost):
         """That may affect only its records, and the transactions that are open at its start."""
         kernel.record("", f"{key} is lost")
+        self.ledger.damaged_objects.add(key)  # The WAL may still have its records.
         suffixes = self.rng.choice([[".log"], _OBJECT_SUFFIXES])
         self.bucket.store.delete([key.removesuffix(".log") + suffix for suffix in suffixes])
         for entry in self.ledger.logs[place].entries:

@@ -13,9 +13,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.s3, pytest.mark.kafka, pytest.mark.ru
 
 @pytest.fixture
 def check_mishaps(tmp_path, minio_server, minio_bucket):
-    def check(mishaps, seed):
+    def check(mishaps, seed, **options):
         with s3_fault_proxy(minio_server.endpoint) as proxy:
-            anomalies = MishapRun(tmp_path, minio_bucket.with_prefix(tmp_path.name), proxy, seed).run(mishaps)
+            run = MishapRun(tmp_path, minio_bucket.with_prefix(tmp_path.name), proxy, seed)
+            anomalies = run.run(mishaps, **options)
         for anomaly in anomalies:
             print(*anomaly, sep=": ")
         counts = Counter(str(anomaly.kind) for anomaly in anomalies)
@@ -27,6 +28,11 @@ def check_mishaps(tmp_path, minio_server, minio_bucket):
 @pytest.mark.timeout(600)
 def test_clients_continue_through_each_mishap(check_mishaps):
     check_mishaps(MISHAPS, seed=0)
+
+
+@pytest.mark.timeout(300)
+def test_power_failures_lose_nothing_with_the_default_durability(check_mishaps):
+    check_mishaps(2 * [MishapRun.cut_power], seed=0, volatile=())
 
 
 @pytest.mark.chaos

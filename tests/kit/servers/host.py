@@ -6,6 +6,7 @@ import shlex
 import shutil
 import signal
 import sys
+import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -13,6 +14,12 @@ from pathlib import Path
 from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.daemon_ops import until
 from kit.servers.daemon import Daemon, StartupFailed
+from tierd.base.ids import PartitionId
+from tierd.storage.format.checkpoint_files import read_checkpoint
+from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.fs.node_and_topic_ids import read_topic_id
+from tierd.storage.recovery.directory_inspection import list_log_directory
+from tierd.storage.recovery.journal_replay import read_journal
 
 _REFUSED = 4
 _MAX_REFUSALS = 3
@@ -55,6 +62,20 @@ class Host(Daemon):
             os.kill(pid, signal.SIGKILL)
         self.kill()
         until("the processes have ended", lambda: _list_thread_states(pids) <= set("ZX"))
+
+    def lose_page_cache(self) -> int:
+        """After a crash, zero the batches that only the commit journal keeps, and reboot. Return their size."""
+        lost_bytes = 0
+        for disk in self.disks:
+            entries, flushed = read_journal(disk).entries, read_checkpoint(disk / RECOVERY_POINT_CHECKPOINT)
+            for name, directory in list_log_directory(disk).partitions.items():
+                for entry in entries.get(PartitionId(read_topic_id(directory), name.partition), ()):
+                    path = directory / segment_file(entry.base, Suffix.LOG)
+                    if entry.next_offset > flushed.get(name, 0) and path.exists():
+                        with path.open("r+b") as file:
+                            lost_bytes += os.pwrite(file.fileno(), bytes(len(entry.batches)), entry.position)
+        self.env["BOOT_ID"] = uuid.uuid4().hex
+        return lost_bytes
 
     @property
     def has_snapshot(self) -> bool:

@@ -51,7 +51,7 @@ _TOPICS = {
     "metrics": (2, {}),
 }
 """The number of partitions and the settings."""
-_VOLATILE = ("metrics-0", "metrics-1")
+VOLATILE = ("metrics-0", "metrics-1")
 _INPUT_RECORDS = 30_000
 _WAIT_S = 90
 _REST_OF_COMMIT_MARKER = rb"..\xff{4}\0\0\0\x01.\0\0\0\x08\0\0\0\x01"
@@ -75,7 +75,8 @@ class MishapRun:
         self._operator = HistoryFile(root, OPERATOR)
         self._clients = {name: HistoryFile(root, name) for name in recording_clients.CLIENTS}
 
-    def run(self, mishaps: Iterable[Callable[["MishapRun"], None]]) -> list[Anomaly]:
+    def run(self, mishaps: Iterable[Callable[["MishapRun"], None]], volatile=VOLATILE) -> list[Anomaly]:
+        """The *volatile* partitions may lose acknowledged records."""
         try:
             self._host.serve()
             self._create_topics()
@@ -86,7 +87,7 @@ class MishapRun:
                         self._host.take_snapshot()
                     mishap(self)
             files = [self._operator, self._read_everything(), *self._clients.values()]
-            anomalies = find_anomalies({file.client: file.read() for file in files}, _VOLATILE)
+            anomalies = find_anomalies({file.client: file.read() for file in files}, volatile)
             if not anomalies:
                 self._host.run_command("verify", "--deep")
             return anomalies
@@ -97,6 +98,14 @@ class MishapRun:
     def kill_daemon(self) -> None:
         self._crash("a kill", may_fence=False)
         self._serve()
+
+    def cut_power(self) -> None:
+        self._crash("a power failure", may_fence=False)
+        assert self._host.lose_page_cache() > 0
+        self._serve()
+        status = self._host.status()
+        assert not status["unverified"]
+        assert "power failure" not in str(status["warnings"])
 
     def kill_tierer(self) -> None:
         self._announce("a kill of the tierer", may_fence=False)

@@ -229,7 +229,7 @@ def test_reboot_records_a_directory_without_its_journal(
         for boot_id in ("1", "2"):
             monkeypatch.setenv("BOOT_ID", boot_id)
             power_failure.record_boot(registry, [host.data])
-        assert power_failure._list_without_journal(registry) == [str(host.data)] * is_damaged
+        assert power_failure._list_intact(registry) == (set() if is_damaged else {str(host.data)})
 
 
 def test_block_of_a_failed_write_does_not_hide_the_one_with_its_number(

@@ -325,7 +325,8 @@ def test_power_cut_while_a_partition_is_deleted(how: str, tmp_path: Path) -> Non
     whole.mkdir()
     disk = PowerCutDisk(whole)
     create_and_delete(DataDirectory(whole, TIERED, disk=disk))
-    removed = disk.trace.index("fsync_dir data", disk.trace.index("mkdir t-0"))
+    renamed = next(at for at, step in enumerate(disk.trace) if step.startswith("replace t-0 "))
+    removed = disk.trace.index("fsync_dir data", renamed)
     for dies_at in range(1, disk.steps + 1):
         root = tmp_path / "life"
         root.mkdir()

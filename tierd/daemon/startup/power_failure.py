@@ -5,7 +5,7 @@ Any reboot without a clean shutdown of tierd counts: also a kernel panic, or the
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 from tierd.base.ids import PartitionId
@@ -17,8 +17,8 @@ from tierd.storage.recovery.journal_replay import read_journal
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _BOOT_ID = "boot.id"
 _PENDING = "recovery.power_failure"
-_WITHOUT_JOURNAL = "recovery.without_journal"
-"""The data directories whose commit journal was missing or damaged after that power failure."""
+_INTACT = "recovery.intact_directories"
+"""The data directories that have lost no durable batch in that power failure."""
 
 
 def read_boot_id() -> str | None:
@@ -30,7 +30,7 @@ def read_boot_id() -> str | None:
     return text.strip().replace("-", "")
 
 
-def record_boot(registry: Registry, data_dirs: Iterable[Path]) -> None:
+def record_boot(registry: Registry, data_dirs: Collection[Path]) -> None:
     """Record this boot, and a power failure if there was one. Call it before the logs are loaded.
 
     That record stays until `clear`, because even a refused startup closes the logs cleanly.
@@ -39,9 +39,11 @@ def record_boot(registry: Registry, data_dirs: Iterable[Path]) -> None:
     current = read_boot_id()
     if current is None or current == previous:
         return
-    if previous is not None and (unclosed := list(filter(_has_unclosed_logs, data_dirs))):
-        incomplete = [str(path) for path in unclosed if not _has_complete_journal(path)]
-        registry.put(_WITHOUT_JOURNAL, json.dumps([*_list_without_journal(registry), *incomplete]))
+    if previous is not None and any(map(_has_unclosed_logs, data_dirs)):
+        intact = {str(path) for path in data_dirs if not _has_unclosed_logs(path) or _has_complete_journal(path)}
+        if registry.get(_PENDING):
+            intact &= _list_intact(registry)
+        registry.put(_INTACT, json.dumps(sorted(intact)))
         registry.put(_PENDING, "1")
     registry.put(_BOOT_ID, current)
 
@@ -57,20 +59,20 @@ def _has_complete_journal(data_dir: Path) -> bool:
         return True  # The directory goes offline, and keeps its journal.
 
 
-def _list_without_journal(registry: Registry) -> list[str]:
-    return list(json.loads(registry.get(_WITHOUT_JOURNAL) or "[]"))
+def _list_intact(registry: Registry) -> set[str]:
+    return set(json.loads(registry.get(_INTACT) or "[]"))
 
 
 def list_affected_logs(partitions: PartitionManager) -> tuple[PartitionId, ...]:
     """Return the logs that may have lost acknowledged records in a power failure, including offline ones."""
     if not partitions.registry.get(_PENDING):
         return ()
-    without_journal = _list_without_journal(partitions.registry)
+    intact = _list_intact(partitions.registry)
     affected: list[PartitionId] = []
     for topic in (topic for topic in partitions.topics() if not topic.internal):
         numbers = [*topic.partitions, *topic.offline]
         if topic.settings.visible_when_durable:
-            numbers = [n for n, one in topic.partitions.items() if str(one.log.directory.parent) in without_journal]
+            numbers = [n for n, one in topic.partitions.items() if str(one.log.directory.parent) not in intact]
         affected += (PartitionId(topic.id, number) for number in numbers)
     return tuple(affected)
 
@@ -78,5 +80,4 @@ def list_affected_logs(partitions: PartitionManager) -> tuple[PartitionId, ...]:
 def clear(registry: Registry) -> None:
     """Call this once the recovery journal has the resulting repairs."""
     if registry.get(_PENDING):
-        registry.put(_WITHOUT_JOURNAL, "")
         registry.put(_PENDING, "")

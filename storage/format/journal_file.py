@@ -1,7 +1,8 @@
 """Encodes and parses the files of the commit journal (FORMAT.md, "Commit journal")."""
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from crc32c import crc32c
@@ -27,14 +28,14 @@ ENTRY_HEADER_BYTES = _ENTRY_HEADER.size
 encode_entry_header = _ENTRY_HEADER.pack
 
 
-class JournalEntry(NamedTuple):
-    """Consecutive batches, and their place in the `.log` of the segment at `base`."""
+@dataclass(slots=True)
+class JournalEntry:
+    """Consecutive batches of a log, and their place in the `.log` of the segment at `base`."""
 
-    part: PartitionId
     base: int
     next_offset: int
     position: int
-    batches: memoryview
+    batches: bytearray
 
 
 class JournalBlock(NamedTuple):
@@ -44,14 +45,6 @@ class JournalBlock(NamedTuple):
     oldest_needed: int
     """The batches of all earlier blocks were flushed in their segments."""
     payload: memoryview
-
-    def parse_entries(self) -> Iterator[JournalEntry]:
-        at = 0
-        while at < len(self.payload):
-            topic_id, partition, base, next_offset, position, size_bytes = _ENTRY_HEADER.unpack_from(self.payload, at)
-            at += _ENTRY_HEADER.size + size_bytes
-            batches = self.payload[at - size_bytes : at]
-            yield JournalEntry(PartitionId(Uuid(topic_id), partition), base, next_offset, position, batches)
 
 
 def encode_file_header(salt: bytes) -> bytes:
@@ -89,3 +82,19 @@ def parse_blocks(raw: bytes, where: str) -> list[JournalBlock]:
         else:
             at += 1
     return blocks
+
+
+def parse_entries(blocks: Iterable[JournalBlock]) -> dict[PartitionId, list[JournalEntry]]:
+    """Return the entries of each log in order. Adjacent ones are joined, because there may be millions."""
+    by_log: dict[tuple[bytes, int], list[JournalEntry]] = {}
+    for *_, payload in blocks:
+        at = 0
+        while at < len(payload):
+            topic_id, partition, base, next_offset, position, size_bytes = _ENTRY_HEADER.unpack_from(payload, at)
+            at += ENTRY_HEADER_BYTES + size_bytes
+            entries = by_log.setdefault((topic_id, partition), [])
+            if not entries or (entries[-1].base, entries[-1].position + len(entries[-1].batches)) != (base, position):
+                entries.append(JournalEntry(base, next_offset, position, bytearray()))
+            entries[-1].next_offset = next_offset
+            entries[-1].batches += payload[at - size_bytes : at]
+    return {PartitionId(Uuid(topic_id), partition): entries for (topic_id, partition), entries in by_log.items()}

@@ -18,7 +18,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.file_names import COMMIT_JOURNAL, Suffix, segment_file
-from tierd.storage.format.journal_file import JournalBlock, JournalEntry, parse_blocks
+from tierd.storage.format.journal_file import JournalBlock, JournalEntry, parse_blocks, parse_entries
 from tierd.storage.format.segment_scan import SegmentScan, pread, scan_segment
 from tierd.storage.recovery.log_loader import PartitionToLoad
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
@@ -53,11 +53,7 @@ def read_journal(directory: Path) -> JournalContents:
     needed = [block for block in blocks if block.sequence >= newest.oldest_needed]
     sequences = {block.sequence for block in needed}
     is_complete = has_both_files and len(sequences) == newest.sequence + 1 - newest.oldest_needed
-    contents = JournalContents(next_sequence=newest.sequence + 1, is_complete=is_complete)
-    for block in needed:
-        for entry in block.parse_entries():
-            contents.entries.setdefault(entry.part, []).append(entry)
-    return contents
+    return JournalContents(parse_entries(needed), newest.sequence + 1, is_complete)
 
 
 def replay_log(context: LogContext, partition: PartitionToLoad, journal: JournalContents) -> int:

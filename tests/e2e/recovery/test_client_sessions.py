@@ -104,6 +104,7 @@ def test_consumers_reach_the_end_of_a_log_that_ends_with_a_gap(host, is_evicted)
 
 def test_groups_do_not_wait_for_the_members_of_a_snapshot(host):
     """After the reboot, nothing shows which logs are outdated."""
+    host.add_cached_topic()
     protocols = "classic", "consumer"
     with ExitStack() as members:
         for protocol in protocols:

@@ -164,6 +164,8 @@ def test_later_commit_that_one_log_has_lost_is_reported(host, outdated):
     commit_input(host, producer, 30)
     wait_for_markers(host)
     host.kill()
+    for path in host.disks[0].glob("tierd-journal-?"):  # it would repair the logs
+        path.unlink()
     for topic in outdated:
         shutil.rmtree(host.disks[0] / f"{topic}-0")
         copy_sparse(host.root.glob(f"snapshot/*/{topic}-0"), host.disks[0])

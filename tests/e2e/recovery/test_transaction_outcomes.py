@@ -67,6 +67,7 @@ def test_transaction_that_spans_a_rollback_cannot_commit(host, is_logged):
 @pytest.mark.parametrize("reboots", [False, True])
 def test_rollback_that_the_bucket_does_not_show_is_a_recovery(host, reboots):
     """With a reboot, it is the same as a power failure."""
+    host.add_cached_topic()
     producer = host.create_producer()
     begin(producer, b"first part", "a")
     host.take_live_snapshot()

@@ -97,6 +97,12 @@ class RecoveryHost:
             for path in directory.iterdir():  # a data directory keeps its inode, like a mount point
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
 
+    def add_cached_topic(self):
+        """A reboot then counts as a loss of records."""
+        with connect(self.daemon) as client:
+            client.create("cached", tierd_acks_durability="cache")
+        self.cut()
+
     def reboot(self):
         self.kill()
         shutil.rmtree(self.runtime, ignore_errors=True)

@@ -37,6 +37,7 @@ class Host:
     """A data directory with one log. Each batch has one record, and a segment has five batches."""
 
     def __init__(self, root: Path, settings: TopicSettings = DISK) -> None:
+        self.committed: dict[int, bytes] = {}
         root.mkdir()
         self.data_dir = DataDirectory(root, settings)
         self.data = self.data_dir.data
@@ -62,6 +63,7 @@ class Host:
             pieces: list[bytes] = []
             assert self.log.copy_pending(pieces, self.directory.journal.free_bytes)
             self.directory.journal.write(pieces)
+            self.committed[self.log.log_end - 1] = pieces[-1]
             self.log.journaled(self.log.mark_end())
 
     def flush(self) -> None:
@@ -77,8 +79,7 @@ class Host:
     def damage_block(self, offset: int) -> None:
         """Change a byte in the block with the batch at *offset*."""
         raw = bytearray(self.journal_file.read_bytes())
-        entry = read_journal(self.data).entries[PartitionId(TOPIC_ID, 0)][offset]
-        raw[raw.index(entry.batches) + 80] ^= 1
+        raw[raw.index(self.committed[offset]) + 80] ^= 1
         self.journal_file.write_bytes(raw)
 
     def expect(self, batches: dict[int, bytes], gaps: tuple[tuple[int, int], ...] = ()) -> None:

@@ -326,7 +326,7 @@ def test_power_cut_while_a_partition_is_deleted(how: str, tmp_path: Path) -> Non
     disk = PowerCutDisk(whole)
     create_and_delete(DataDirectory(whole, TIERED, disk=disk))
     renamed = next(at for at, step in enumerate(disk.trace) if step.startswith("replace t-0 "))
-    removed = disk.trace.index("fsync_dir data", renamed)
+    removed = disk.trace.index("fsync_dir data", renamed) + 1  # steps count from 1
     for dies_at in range(1, disk.steps + 1):
         root = tmp_path / "life"
         root.mkdir()

@@ -152,6 +152,8 @@ class CommitJournal:
     def wipe_spare(self) -> None:
         """Remove all batches from the released spare, and give back the space by which it has grown."""
         spare = self._spare
+        if not spare.has_records and spare.path.exists():
+            return
         with closing(self._disk.open(spare.path, create=True)) as file:
             spare.size_bytes = RESERVED_BYTES
             file.truncate(RESERVED_BYTES)

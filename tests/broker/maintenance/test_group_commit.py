@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -266,6 +267,20 @@ def test_later_requests_of_a_connection_are_appended_meanwhile_and_keep_their_or
     disk.journal.unblock()
     assert [receive_offsets(client) for _ in range(4)] == [[3], [6], [0], [9]]
     assert len(disk.journal.paths) == 3, "the later requests share a flush"
+
+
+def test_next_request_is_not_read_early_after_a_wide_one(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
+    client.create("t", partitions=257)
+    disk.journal.block()
+    rows = [{"index": index, "records": batch()} for index in range(257)]
+    client.send(0, 9, acks=-1, topic_data=[{"name": "t", "partition_data": rows}])
+    send_produce(client, batch())
+    disk.journal.wait_until_reached()
+    (connection,) = broker.broker.server._connections
+    assert broker.call(lambda: (connection.busy, broker.log("t").log_end)) == (True, 3)
+    assert connection._sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * 100 * 1024  # Linux doubles it
+    disk.journal.unblock()
+    assert [receive_offsets(client) for _ in range(2)] == [[0] * 257, [3]]
 
 
 def test_large_batch_is_flushed_in_its_segment_and_delays_no_other_partition(

@@ -74,7 +74,8 @@ class Housekeeping:
         self._producer_expiry_ms = producer_expiry_ms
         self._thread = ThreadPoolExecutor(1, "flush")
         self.flusher = LogFlusher(tier, lambda partition: self._dirty.setdefault(partition))
-        self.commits = GroupCommitter(partitions.directories, self.flusher, counters, self.appended, self.fail)
+        opened = filter(None, (data_dir.directory for data_dir in partitions.data_dirs))
+        self.commits = GroupCommitter(opened, self.flusher, counters, self.appended, self.fail)
         self._dirty: dict[Partition, None] = {}
         self._grown: dict[Partition, None] = {}
         """The partitions that have been dirty since the last retention check."""

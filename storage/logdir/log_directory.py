@@ -264,10 +264,12 @@ class LogDirectory:
         self._renew_journal(journal.next_sequence)
 
     def _renew_journal(self, sequence: int) -> None:
-        if self.needs_journal:
-            with suppress(DiskFull):  # Each log is flushed by itself until there is space.
-                self.journal.create(sequence)
-        if not self.journal.is_open:
+        """On a full disk, the second attempt has the space of the old files. Without a journal, each log is flushed."""
+        for _ in range(2):
+            if self.needs_journal:
+                with suppress(DiskFull):
+                    self.journal.create(sequence)
+                    return
             self.journal.remove()
 
     def _list_partitions(self) -> dict[TopicPartition, Path]:

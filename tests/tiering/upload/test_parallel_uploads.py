@@ -224,6 +224,23 @@ def test_segment_uploaded_ahead_is_discarded_if_it_is_no_longer_eligible(tmp_pat
     run_with_tierer(tmp_path, work)
 
 
+def test_upload_that_fails_before_a_move_is_known_continues_at_once(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        (view,) = add_partitions(harness, 1)
+        harness.local.views[view.id] = replace(view, cleaning=True)
+        await harness.open(run_identity())
+        moved, uploads = view.directory.rename(tmp_path / "t-0"), harness.tierer.scheduler
+        harness.local.set(view.id, cleaning=False)
+        await uploads.wait_until_idle(view.id)
+        assert isinstance(uploads.error(view.id), FileNotFoundError)
+        harness.local.set(view.id, directory=moved)
+        assert uploads.error(view.id) is None
+        await uploads.wait_until_idle(view.id)
+        assert not uploads.uncopied(view.id)
+
+    run_with_tierer(tmp_path, work)
+
+
 def test_nothing_is_uploaded_after_an_empty_segment_until_the_head_has_it(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         (view,) = add_partitions(harness, 1, segments=7)

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 
 from tierd.archive.catalog.lost_segments import LostSegment
 from tierd.archive.catalog.schema import CatalogSegment
@@ -81,6 +82,7 @@ class PartitionUploadState:
     failures: int = 0
     error: TierdError | OSError | None = None
     failed_base: int | None = None
+    failed_directory: Path | None = None
     failed_ms: int = 0
     timer: asyncio.TimerHandle | None = None
     """Set during the backoff after a failure."""
@@ -140,7 +142,7 @@ class UploadScheduler:
     # --- scheduling --------------------------------------------------------------------------------------------------
     def wake(self, part: PartitionId) -> None:
         """Queue the partition for a check whether it has a segment to upload."""
-        self._reset_backoff_if_segment_deleted(part)
+        self._reset_backoff_if_segment_gone(part)
         self._queue[part] = None
         self._start_uploads()
         self._notify_listeners(part)
@@ -149,11 +151,12 @@ class UploadScheduler:
         for listener in self.listeners:
             listener(part)
 
-    def _reset_backoff_if_segment_deleted(self, part: PartitionId) -> None:
+    def _reset_backoff_if_segment_gone(self, part: PartitionId) -> None:
+        """Forget the failure of a segment that has been deleted or moved. The broker reports that only afterwards."""
         attempt, view = self._attempts.get(part), self._context.views.get(part)
         if attempt is None or view is None or attempt.timer is None:
             return
-        if all(segment.base != attempt.failed_base for segment in view.closed):
+        if view.directory != attempt.failed_directory or all(one.base != attempt.failed_base for one in view.closed):
             self._end_backoff(part, attempt)
             attempt.failures, attempt.error, attempt.failed_base = 0, None, None
             self._report_corruption(part, None)
@@ -615,10 +618,11 @@ class UploadScheduler:
             if self._context.ownership.owns(part):  # uploads may have been resumed, or continue in the new directory
                 self._queue[part] = None
         else:
+            attempt.failed_directory = upload.view.directory
             self._schedule_retry(part, attempt, upload.segment, _without_tracebacks(error))
             if isinstance(error, CorruptFile):
                 self._report_corruption(part, CorruptSegment(upload.segment.base, isinstance(error, MisnumberedBatch)))
-            self._reset_backoff_if_segment_deleted(part)
+            self._reset_backoff_if_segment_gone(part)
 
     def _on_commit(
         self, upload: _Upload, attempt: PartitionUploadState, replaced: list[CatalogSegment], stored_bytes: int

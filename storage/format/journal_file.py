@@ -13,11 +13,11 @@ from tierd.base.ids import PartitionId, Uuid
 SALT_BYTES = 8
 _MAGIC = b"tierdjnl"
 _VERSION = 1
-_FILE_HEADER = struct.Struct(f">8sI{SALT_BYTES}s")
-"""The magic, the version and the salt."""
+_FILE_HEADER = struct.Struct(f">8sI{SALT_BYTES}sI")
+"""The magic, the version, the salt and the initial size of the file."""
 _CRC = struct.Struct(">I")
-_BLOCK_HEADER = struct.Struct(">QQI")
-"""The sequence number, the oldest one that is still needed, and the size of the entries."""
+_BLOCK_HEADER = struct.Struct(">QQII")
+"""The sequence number, the oldest one that is still needed, the file's size before it, and the size of the entries."""
 _ENTRY_HEADER = struct.Struct(">16siqqII")
 """The topic id, the partition, the segment's base offset, the end offset, the file position and the size."""
 
@@ -44,29 +44,38 @@ class JournalBlock(NamedTuple):
     sequence: int
     oldest_needed: int
     """The batches of all earlier blocks were flushed in their segments."""
+    has_file_shrunk: bool
     payload: memoryview
 
 
-def encode_file_header(salt: bytes) -> bytes:
-    header = _FILE_HEADER.pack(_MAGIC, _VERSION, salt)
+class JournalFile(NamedTuple):
+    blocks: list[JournalBlock]
+    """The intact blocks, including those after damage and those left from earlier uses of the file."""
+    is_truncated: bool
+    """Whether it is smaller than when it was created."""
+
+
+def encode_file_header(salt: bytes, file_bytes: int) -> bytes:
+    header = _FILE_HEADER.pack(_MAGIC, _VERSION, salt, file_bytes)
     return header + _CRC.pack(crc32c(header))
 
 
-def encode_block(salt: bytes, sequence: int, oldest_needed: int, pieces: Sequence[bytes] = ()) -> bytearray:
+def encode_block(
+    salt: bytes, sequence: int, oldest_needed: int, file_bytes: int, pieces: Sequence[bytes] = ()
+) -> bytearray:
     """*pieces* alternates between the header of an entry and its batches."""
-    header = _BLOCK_HEADER.pack(sequence, oldest_needed, sum(map(len, pieces)))
+    header = _BLOCK_HEADER.pack(sequence, oldest_needed, file_bytes, sum(map(len, pieces)))
     block = bytearray().join([salt, bytes(_CRC.size), header, *pieces])
     _CRC.pack_into(block, SALT_BYTES, crc32c(memoryview(block)[SALT_BYTES + _CRC.size :]))
     return block
 
 
-def parse_blocks(raw: bytes, where: str) -> list[JournalBlock]:
-    """Return the intact blocks of a file, including those after damage and those left from its earlier uses.
+def parse_file(raw: bytes, where: str) -> JournalFile:
+    """Find the blocks by the file's salt. Clients do not know it, so no record can pass for a block.
 
-    Blocks are found by the file's salt. Clients do not know it, so no record can pass for a block. Raises CorruptFile
-    if the file header is damaged, and StartRefused for a later version.
+    Raises CorruptFile if the file header is damaged, and StartRefused for a later version.
     """
-    magic, version, salt = _FILE_HEADER.unpack_from(raw.ljust(FILE_HEADER_BYTES, b"\0"))
+    magic, version, salt, initial_bytes = _FILE_HEADER.unpack_from(raw.ljust(FILE_HEADER_BYTES, b"\0"))
     if magic != _MAGIC or raw[_FILE_HEADER.size : FILE_HEADER_BYTES] != _CRC.pack(crc32c(raw[: _FILE_HEADER.size])):
         raise CorruptFile(where, 0, "the file header is damaged")
     if version != _VERSION:
@@ -74,14 +83,14 @@ def parse_blocks(raw: bytes, where: str) -> list[JournalBlock]:
     blocks, view, at = [], memoryview(raw), FILE_HEADER_BYTES
     while 0 <= (at := raw.find(salt, at)) <= len(raw) - EMPTY_BLOCK_BYTES:
         checked_at = at + SALT_BYTES + _CRC.size
-        sequence, oldest_needed, size_bytes = _BLOCK_HEADER.unpack_from(raw, checked_at)
+        sequence, oldest_needed, file_bytes, size_bytes = _BLOCK_HEADER.unpack_from(raw, checked_at)
         stop = at + EMPTY_BLOCK_BYTES + size_bytes
         if stop <= len(raw) and raw[at + SALT_BYTES : checked_at] == _CRC.pack(crc32c(view[checked_at:stop])):
-            blocks.append(JournalBlock(sequence, oldest_needed, view[stop - size_bytes : stop]))
+            blocks.append(JournalBlock(sequence, oldest_needed, len(raw) < file_bytes, view[stop - size_bytes : stop]))
             at = stop
         else:
             at += 1
-    return blocks
+    return JournalFile(blocks, len(raw) < initial_bytes)
 
 
 def parse_entries(blocks: Iterable[JournalBlock]) -> dict[PartitionId, list[JournalEntry]]:

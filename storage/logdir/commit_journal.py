@@ -56,7 +56,7 @@ _SLACK_BYTES = 4096
 
 
 @dataclass(slots=True)
-class _JournalFile:
+class _FileState:
     path: Path
     salt: bytes = field(default_factory=lambda: os.urandom(SALT_BYTES))
     size_bytes: int = field(default_factory=lambda: RESERVED_BYTES)
@@ -64,7 +64,7 @@ class _JournalFile:
     """Whether it may contain batches, including released ones."""
 
     def encode_empty(self, block: bytes = b"") -> bytes:
-        return (encode_file_header(self.salt) + block).ljust(RESERVED_BYTES, b"\0")
+        return (encode_file_header(self.salt, RESERVED_BYTES) + block).ljust(RESERVED_BYTES, b"\0")
 
 
 class CommitJournal:
@@ -77,7 +77,7 @@ class CommitJournal:
         self._directory = directory
         self._disk = disk
         self._reserve_bytes = reserve_bytes
-        self._active, self._spare = (_JournalFile(directory / name) for name in COMMIT_JOURNAL)
+        self._active, self._spare = (_FileState(directory / name) for name in COMMIT_JOURNAL)
         self._file: DiskFile | None = None
         self._position = self._limit_bytes = 0
         self._sequence = self._oldest_needed = self._first_in_active = 0
@@ -101,7 +101,7 @@ class CommitJournal:
 
     def create(self, sequence: int = 0) -> None:
         """Replace the files, whose blocks must not be needed and have numbers below *sequence*."""
-        block = bytes(encode_block(self._active.salt, sequence, sequence))
+        block = bytes(encode_block(self._active.salt, sequence, sequence, RESERVED_BYTES))
         write_atomically(self._disk, self._active.path, self._active.encode_empty(block))
         write_atomically(self._disk, self._spare.path, self._spare.encode_empty())
         self._open(self._active)
@@ -109,7 +109,7 @@ class CommitJournal:
         self._oldest_needed = self._first_in_active = sequence
         self._sequence = sequence + 1
 
-    def _open(self, file: _JournalFile) -> None:
+    def _open(self, file: _FileState) -> None:
         share_bytes = (self._disk.free_bytes(self._directory) - self._reserve_bytes) // _FREE_SPACE_DIVISOR
         opened = self._disk.open(file.path)
         self.close()
@@ -123,7 +123,7 @@ class CommitJournal:
     def _write(self, pieces: list[bytes], oldest_needed: int) -> None:
         assert self._file is not None
         active = self._active
-        block = encode_block(active.salt, self._sequence, oldest_needed, pieces)
+        block = encode_block(active.salt, self._sequence, oldest_needed, active.size_bytes, pieces)
         stop = self._position + len(block)
         if pieces and stop + _SLACK_BYTES > active.size_bytes:
             block += bytes(_SLACK_BYTES + -(stop + _SLACK_BYTES) % _GROWTH_BYTES)

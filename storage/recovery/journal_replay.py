@@ -7,7 +7,7 @@ flushes nothing and can be repeated, because the journal is kept until the loade
 import logging
 import os
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
@@ -18,7 +18,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.file_names import COMMIT_JOURNAL, Suffix, segment_file
-from tierd.storage.format.journal_file import JournalBlock, JournalEntry, parse_blocks, parse_entries
+from tierd.storage.format.journal_file import JournalBlock, JournalEntry, parse_entries, parse_file
 from tierd.storage.format.segment_scan import SegmentScan, pread, scan_segment
 from tierd.storage.recovery.log_loader import PartitionToLoad
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
@@ -39,20 +39,23 @@ class JournalContents:
 def read_journal(directory: Path) -> JournalContents:
     """Raises OSError, and StartRefused for the journal of a later release."""
     blocks: list[JournalBlock] = []
-    has_both_files = True
+    intact_files = 0
     for path in (directory / name for name in COMMIT_JOURNAL):
-        try:
-            blocks += parse_blocks(path.read_bytes(), str(path))
-        except (FileNotFoundError, CorruptFile):
-            has_both_files = False
+        with suppress(FileNotFoundError, CorruptFile):
+            file = parse_file(path.read_bytes(), str(path))
+            blocks += file.blocks
+            intact_files += not file.is_truncated
     if not blocks:
         return JournalContents()
     # A block whose write has failed may be intact, and share its number with the first block in the other file.
     blocks.sort(key=attrgetter("sequence", "oldest_needed"))
     newest = blocks[-1]
     needed = [block for block in blocks if block.sequence >= newest.oldest_needed]
-    sequences = {block.sequence for block in needed}
-    is_complete = has_both_files and len(sequences) == newest.sequence + 1 - newest.oldest_needed
+    is_complete = (
+        intact_files == len(COMMIT_JOURNAL)
+        and not any(block.has_file_shrunk for block in needed)
+        and len({block.sequence for block in needed}) == newest.sequence + 1 - newest.oldest_needed
+    )
     return JournalContents(parse_entries(needed), newest.sequence + 1, is_complete)
 
 

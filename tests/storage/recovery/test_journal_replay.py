@@ -1,6 +1,7 @@
 """The replay of the commit journal restores a log's own batches, reports damage, and never changes another log."""
 
 import asyncio
+import os
 import shutil
 import struct
 from collections.abc import Callable, Iterator
@@ -24,8 +25,9 @@ from tierd.broker.partitions.registry import Registry
 from tierd.config.topic_settings import TopicSettings
 from tierd.daemon.startup import power_failure
 from tierd.storage.format.file_names import COMMIT_JOURNAL, RECOVERY_POINT_CHECKPOINT
-from tierd.storage.format.journal_file import FILE_HEADER_BYTES, SALT_BYTES, encode_block
+from tierd.storage.format.journal_file import FILE_HEADER_BYTES, SALT_BYTES, encode_block, encode_entry_header
 from tierd.storage.log.log import Log
+from tierd.storage.logdir.commit_journal import RESERVED_BYTES
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.recovery.journal_replay import read_journal
 
@@ -201,6 +203,8 @@ def test_damage_before_the_journaled_batches_does_not_reuse_their_offsets(host: 
 FILE_DAMAGE: dict[str, Callable[[Path], object]] = {
     "missing": Path.unlink,
     "empty": lambda path: path.write_bytes(b""),
+    "only the header": lambda path: os.truncate(path, FILE_HEADER_BYTES),
+    "truncated": lambda path: os.truncate(path, 300),
     "header": lambda path: path.write_bytes(path.read_bytes()[:14] + bytes(6) + path.read_bytes()[20:]),
 }
 
@@ -216,6 +220,16 @@ def test_damaged_file_makes_the_journal_incomplete(host: Host, name: str, damage
     host.expect(written)
     assert not host.was_complete
     assert read_journal(host.data).is_complete
+
+
+def test_truncated_file_that_had_grown_makes_the_journal_incomplete(host: Host) -> None:
+    journal = host.directory.journal
+    for _ in range(20):
+        journal.write([encode_entry_header(bytes(16), 0, 0, 1, 0, 100_000), bytes(100_000)])
+    host.cut_power()
+    assert read_journal(host.data).is_complete
+    os.truncate(host.journal_file, RESERVED_BYTES + 250_000)
+    assert not read_journal(host.data).is_complete
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
@@ -261,7 +275,7 @@ def test_record_cannot_pass_for_a_block(host: Host) -> None:
     """This one would release all others. It is in a torn block, so the search for the next block reads it."""
     host.commit(2)
     written = host.read()
-    host.commit(fill=bytes(encode_block(bytes(SALT_BYTES), 1000, 1000)))
+    host.commit(fill=bytes(encode_block(bytes(SALT_BYTES), 1000, 1000, 0)))
     host.cut_power()
     host.damage_block(2)
     host.expect(written)

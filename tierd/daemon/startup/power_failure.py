@@ -4,6 +4,7 @@ Any reboot without a clean shutdown of tierd counts: also a kernel panic, or the
 """
 
 import json
+import logging
 import os
 from collections.abc import Collection
 from pathlib import Path
@@ -13,6 +14,8 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN
 from tierd.storage.recovery.journal_replay import read_journal
+
+log = logging.getLogger(__name__)
 
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _BOOT_ID = "boot.id"
@@ -69,11 +72,15 @@ def list_affected_logs(partitions: PartitionManager) -> tuple[PartitionId, ...]:
         return ()
     intact = _list_intact(partitions.registry)
     affected: list[PartitionId] = []
+    damaged: set[Path] = set()
     for topic in (topic for topic in partitions.topics() if not topic.internal):
         numbers = [*topic.partitions, *topic.offline]
         if topic.settings.visible_when_durable:
             numbers = [n for n, one in topic.partitions.items() if str(one.log.directory.parent) not in intact]
+            damaged.update(topic.partitions[number].log.directory.parent for number in numbers)
         affected += (PartitionId(topic.id, number) for number in numbers)
+    for directory in sorted(damaged):
+        log.error("the commit journal is missing or damaged after a power failure", extra={"directory": str(directory)})
     return tuple(affected)
 
 

@@ -23,8 +23,8 @@ SECTIONS = {
         "Startup, recovery and compaction",
         ["bench start --rounds 1", "bench recovery compaction-100 compaction-1k", "bench.restart"],
     ),
-    "live": ("Live clients", ["bench.live wal transfers session java", "bench.live busy saturated core --runs 1"]),
-    "durable": ("Durable writes", ["bench.live durable slow-flush --scale 2", "bench.live large"]),
+    "live": ("Live clients", ["bench.live transfers session", "bench.live saturated core --runs 1"]),
+    "durable": ("Durable writes", ["bench.live durable slow-flush large wal", "bench.live busy --runs 1"]),
     "sizing": ("Sizing", ["bench.mirror idle", "bench.archive idle watch-idle", "bench.catalog_scale"]),
     "transfers": (
         "Transfers at cloud latency",

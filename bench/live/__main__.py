@@ -21,7 +21,6 @@ _ROWS: dict[str, Callable[..., Iterator[Figure]]] = {
     "busy": partition_rows.measure_busy,
     "transfers": transfer_row.measure_transfers,
     "session": session_rows.measure_session,
-    "java": session_rows.measure_java,
     "saturated": saturated_row.measure_saturated,
     "core": core_job_row.measure_core_job,
     "durable": durable_rows.measure_durable,

@@ -88,7 +88,7 @@ def _run_durable(brokers: Brokers, jvm: JavaClients, name: str, partitions: int,
 @contextmanager
 def _run_warm_jvm(testbed: Testbed, scale: float) -> Iterator[JavaClients]:
     """The warm-up has a daemon of its own, because a measured one would still be uploading these records."""
-    with java_clients.run_jvm(*java_clients.OPTIMIZING_JVM) as jvm:
+    with java_clients.run_jvm() as jvm:
         with testbed.serve("warm-up", "--set=tierd.acks.durability=cache", remote=False) as daemon:
             clients.create_topic(daemon.address, 10)
             with jvm.connect(daemon.address, clients.TOPIC):

@@ -9,8 +9,8 @@ import click
 
 from kit.servers import kafka
 
-STEADY_RECORDS_PER_S = 5_000
-OPTIMIZING_JVM = "-Xms1g", "-Xmx1g", "-XX:TieredStopAtLevel=4"
+_STEADY_RECORDS_PER_S = 5_000
+_OPTIMIZING_JVM = "-Xms1g", "-Xmx1g", "-XX:TieredStopAtLevel=4"
 """With the test kit's flags alone, the clients would limit the rate."""
 _QUIET = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
 
@@ -35,7 +35,7 @@ class JavaClients:
         self._run_command("close")
 
     def send_steadily(self, duration_s: float) -> Delivery:
-        return self._send(round(STEADY_RECORDS_PER_S * duration_s), STEADY_RECORDS_PER_S, duration_s)
+        return self._send(round(_STEADY_RECORDS_PER_S * duration_s), _STEADY_RECORDS_PER_S, duration_s)
 
     def send_unthrottled(self, records: int, limit_s: float) -> Delivery:
         """A slow broker gets fewer *records*, because the producer stops after *limit_s*."""
@@ -56,9 +56,8 @@ class JavaClients:
 
 
 @contextmanager
-def run_jvm(*flags: str) -> Iterator[JavaClients]:
-    """*flags* override those of the test kit."""
-    command = ["java", *kafka.FLAGS, _QUIET, *flags, *kafka.prepare_program("FollowProducer")]
+def run_jvm() -> Iterator[JavaClients]:
+    command = ["java", *kafka.FLAGS, _QUIET, *_OPTIMIZING_JVM, *kafka.prepare_program("FollowProducer")]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield JavaClients(process)

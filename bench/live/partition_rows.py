@@ -13,7 +13,8 @@ from bench.mirror import source
 from bench.wal import clients
 from bench.wal.write_rows import INTERVAL_S
 
-_DURATION_S = 20
+_DURATION_S = 60
+"""The period at which the commit journal is emptied, which flushes every busy partition."""
 
 
 class _Load(NamedTuple):
@@ -46,6 +47,7 @@ def measure_wal(brokers: Brokers, scale: float) -> Iterator[Figure]:
     load = _Load(round(3_000 * scale), 5, 1_000)
     runs = _compare(brokers, "wal", load, scale)
     yield brokers.report_ratio("wal", "p99 ms / without", *runs.select("p99_ms"), 1.5)
+    yield brokers.report_ratio("wal", "longest ms / without", *runs.select("longest_ms"))
     yield brokers.report_ratio("wal", "cores / without", *runs.select("cores"), 1.3)
     if brokers.with_kafka:
         run = _run(brokers, "wal", KAFKA, load, scale)

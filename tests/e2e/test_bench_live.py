@@ -27,7 +27,6 @@ def test_all_rows_run(tmp_path):
         "busy",
         "transfers",
         "session",
-        "java",
         "saturated",
         "core",
         "durable",

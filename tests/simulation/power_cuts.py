@@ -11,8 +11,8 @@ from simulation.kernel import Violation, kernel
 _STARTUP_STEPS = 40
 """The replay, the recovery of the logs and the creation of the next journal take about this many."""
 _SALT = slice(12, 20)
-_FILE_HEADER_BYTES = 24
-_BLOCK_HEADER = struct.Struct(">8sIQQI")
+_FILE_HEADER_BYTES = 28
+_BLOCK_HEADER = struct.Struct(">8sIQQII")
 _ENTRY_HEADER = struct.Struct(">16siqqII")
 
 
@@ -36,7 +36,7 @@ def read_journal(data: Path):
     for path in sorted(data.glob(f"{JOURNAL_PREFIX}?")):
         raw, at = path.read_bytes(), _FILE_HEADER_BYTES
         while raw[at : at + 8] == raw[_SALT] and at + _BLOCK_HEADER.size <= len(raw):
-            _, crc, _, _, size_bytes = _BLOCK_HEADER.unpack_from(raw, at)
+            _, crc, *_, size_bytes = _BLOCK_HEADER.unpack_from(raw, at)
             stop = at + _BLOCK_HEADER.size + size_bytes
             if crc32c(raw[at + 12 : stop]) != crc:
                 break

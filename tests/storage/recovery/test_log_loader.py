@@ -37,6 +37,7 @@ def many(root: Path, count: int) -> DataDirectory:
     log.append(batch(1, size=300), now_ms=T0)
     directory.write_checkpoints()
     directory.close(clean=False)
+    directory.journal.remove()  # A startup reads all of it, whatever the logs have.
     folder, raw = data_dir.data / f"{TP}", batch(1, size=300)
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
         (folder / segment_file(0, suffix)).unlink()

@@ -618,8 +618,7 @@ class UploadScheduler:
             if self._context.ownership.owns(part):  # uploads may have been resumed, or continue in the new directory
                 self._queue[part] = None
         else:
-            attempt.failed_directory = upload.view.directory
-            self._schedule_retry(part, attempt, upload.segment, _without_tracebacks(error))
+            self._schedule_retry(upload, attempt, _without_tracebacks(error))
             if isinstance(error, CorruptFile):
                 self._report_corruption(part, CorruptSegment(upload.segment.base, isinstance(error, MisnumberedBatch)))
             self._reset_backoff_if_segment_gone(part)
@@ -658,13 +657,13 @@ class UploadScheduler:
         with self._totals_lock:
             self.totals.sent_bytes += length
 
-    def _schedule_retry(
-        self, part: PartitionId, attempt: PartitionUploadState, segment: SegmentView, error: TierdError | OSError
-    ) -> None:
+    def _schedule_retry(self, upload: _Upload, attempt: PartitionUploadState, error: TierdError | OSError) -> None:
         """Retry with exponential backoff, or after the maximum delay if the error is unlikely to be transient."""
+        part, segment = upload.view.id, upload.segment
         attempt.failures += 1
         self._context.failures.failed_uploads += 1
-        attempt.error, attempt.failed_base, attempt.failed_ms = error, segment.base, self._context.clock.monotonic_ms()
+        attempt.error, attempt.failed_ms = error, self._context.clock.monotonic_ms()
+        attempt.failed_base, attempt.failed_directory = segment.base, upload.view.directory
         backoff = Backoff(self._context.options.retry_ms, self._context.options.remote.retry_max_ms)
         is_transient = isinstance(error, RemoteUnavailable | DiskFull)
         pause_ms = backoff.delay_ms(attempt.failures) if is_transient else backoff.max_ms

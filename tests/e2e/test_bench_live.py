@@ -1,12 +1,13 @@
 """`python -m bench.live` runs its rows at a small scale."""
 
 import json
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from kit.clients.franz_go import require_go
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -15,8 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.kafka
 @pytest.mark.full
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not (shutil.which("go") and shutil.which("gcc")), reason="needs Go and gcc")
 def test_all_rows_run(tmp_path):
+    require_go()
     figures = tmp_path / "figures.json"
     command = [sys.executable, "-m", "bench.live", "--scale", "0.05", "--runs", "1", "--json", figures]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -107,7 +107,7 @@ def _cleaned_to(server: Server) -> int | None:
         path = server.data / CLEANER_CHECKPOINT
         try:
             return parse_checkpoint(path.read_bytes(), str(path)).get(_TP)
-        except (FileNotFoundError, CorruptFile):
+        except FileNotFoundError, CorruptFile:
             return None
     document = send_request(Path(f"{server.data}.tierd") / "control.sock", "status").result
     row = next(row for row in document["partitions"] if row["topic"] == _TP.topic)

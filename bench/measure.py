@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 import click
 
@@ -18,8 +17,6 @@ MIB = 1 << 20
 GIB = 1 << 30
 _CPU_CLOCK = 2
 """Combined with a pid, this gives the id of that process's CPU clock (clock_getcpuclockid(3))."""
-
-_Run = TypeVar("_Run")
 
 
 def sleep_until(time_s: float) -> None:
@@ -148,9 +145,9 @@ def interleaved(
     return samples
 
 
-def alternate(steps: Mapping[str, Callable[[], _Run]], runs: int) -> dict[str, list[_Run]]:
+def alternate[Run](steps: Mapping[str, Callable[[], Run]], runs: int) -> dict[str, list[Run]]:
     """Call the *steps* in turns, *runs* times each, and return their results by name. There is no warm-up."""
-    results: dict[str, list[_Run]] = {name: [] for name in steps}
+    results: dict[str, list[Run]] = {name: [] for name in steps}
     for _ in range(runs):
         for name, step in steps.items():
             results[name].append(step())

@@ -17,14 +17,14 @@ class CleanupPolicy(Enum):
     UNKNOWN = None
 
     @classmethod
-    def parse(cls, text: str | None) -> "CleanupPolicy":
+    def parse(cls, text: str | None) -> CleanupPolicy:
         if text is None:
             return cls.UNKNOWN
         words = {word.strip() for word in text.split(",")}
         return cls(",".join(word for word in ("compact", "delete") if word in words))
 
     @classmethod
-    def of(cls, settings: Mapping[str, str | None]) -> "CleanupPolicy":
+    def of(cls, settings: Mapping[str, str | None]) -> CleanupPolicy:
         return cls.parse(settings.get(NAME))
 
     @property

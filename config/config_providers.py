@@ -75,7 +75,7 @@ class ConfigProviders:
         pattern = self._entries.get(f"{PROVIDERS}.{provider}.param.allowlist.pattern", ".*")
         try:
             is_allowed = re.fullmatch(pattern, name)
-        except (re.error, OverflowError, RecursionError):
+        except re.error, OverflowError, RecursionError:
             raise UnresolvedVariable("tierd cannot read the allowlist.pattern of its config provider") from None
         if not is_allowed:
             raise UnresolvedVariable(

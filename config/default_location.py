@@ -47,7 +47,7 @@ def _find_default_config(variables: Mapping[str, str]) -> Path | None:
         return None
     try:
         DEFAULT_CONFIG.lstat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError:
         pass  # The file may exist, so it must not be skipped. Reading it reports the error.

@@ -74,7 +74,7 @@ class SettingsReport:
             raise SettingsError(list(self.problems))
         return self.settings
 
-    def reject_refusals(self) -> "SettingsReport":
+    def reject_refusals(self) -> SettingsReport:
         """Return the report with the refusals among its problems, for a command that accepts or rejects settings."""
         return replace(self, problems=(*self.problems, *(refusal.problem for refusal in self.refusals)))
 

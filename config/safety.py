@@ -24,7 +24,7 @@ class Protection:
     source_has_acls: bool = False
     source_needs_login: bool = False
 
-    def __or__(self, other: "Protection") -> "Protection":
+    def __or__(self, other: Protection) -> Protection:
         return Protection(
             has_stored_acls=self.has_stored_acls or other.has_stored_acls,
             source_has_acls=self.source_has_acls or other.source_has_acls,

@@ -126,7 +126,7 @@ def read_broker_id(log_dirs: Iterable[Path]) -> int | None:
     for log_dir in log_dirs:
         try:
             node_id = ServerProperties(read_properties_text(log_dir / "meta.properties")).read_node_id()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if node_id is not None:
             return node_id

@@ -20,12 +20,12 @@ class RevisedConfig:
     config: Config
     revisions: Revisions
 
-    def revise(self, config: Config, now_ms: int) -> "RevisedConfig":
+    def revise(self, config: Config, now_ms: int) -> RevisedConfig:
         """Return the successor that has the settings *config*."""
         revision = max(now_ms, 1 + max(self.revisions.values(), default=0))
         return RevisedConfig(config, {**self.revisions, **dict.fromkeys(_list_changed(self.config, config), revision)})
 
-    def merge_later(self, other: "RevisedConfig") -> "RevisedConfig":
+    def merge_later(self, other: RevisedConfig) -> RevisedConfig:
         """Take each setting from *other* that has a higher revision there."""
         later = {name: revision for name, revision in other.revisions.items() if revision > self.revisions.get(name, 0)}
         config = self.config
@@ -34,8 +34,8 @@ class RevisedConfig:
         return RevisedConfig(config, {**self.revisions, **later})
 
     def merge(
-        self, other: "RevisedConfig", keeps_more: Callable[[Config, Config], bool], *, is_other_later: bool = False
-    ) -> "RevisedConfig":
+        self, other: RevisedConfig, keeps_more: Callable[[Config, Config], bool], *, is_other_later: bool = False
+    ) -> RevisedConfig:
         """Like `merge_later`, but where revisions decide nothing, take the value that keeps more records.
 
         *keeps_more* says whether its first argument keeps records that the second deletes. *is_other_later* means that

@@ -26,13 +26,13 @@ class SourcePolicy(StrEnum):
     UNKNOWN = "unknown"
 
     @classmethod
-    def parse(cls, cleanup_policy: str | None) -> "SourcePolicy":
+    def parse(cls, cleanup_policy: str | None) -> SourcePolicy:
         if (policy := CleanupPolicy.parse(cleanup_policy)) is CleanupPolicy.UNKNOWN:
             return cls.UNKNOWN
         return cls.DELETE if policy.has_retention else cls.COMPACT
 
     @classmethod
-    def of(cls, topic: str, inherited: Mapping[str, str], overrides: Mapping[str, str]) -> "SourcePolicy":
+    def of(cls, topic: str, inherited: Mapping[str, str], overrides: Mapping[str, str]) -> SourcePolicy:
         """Return the policy for a topic's settings.
 
         *overrides* are the topic's own settings in Kafka, and *inherited* those of the brokers.

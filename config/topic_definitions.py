@@ -244,6 +244,6 @@ def json_value(name: str, text: str) -> object:
     """Convert Kafka's format to a JSON number, boolean or string. What tierd cannot parse stays a string."""
     try:
         value = BY_NAME[name].kind.read_kafka(text)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return text
     return int(text) if value is None else text if isinstance(value, frozenset) else value

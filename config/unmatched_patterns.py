@@ -35,5 +35,5 @@ def _describe(setting: str, patterns: Sequence[str], affected: Collection[str], 
 def _match_as_regex(pattern: str, topics: Collection[str]) -> list[str]:
     try:
         return sorted(filter(re.compile(pattern).fullmatch, topics))
-    except (re.error, OverflowError):
+    except re.error, OverflowError:
         return []

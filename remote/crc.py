@@ -6,10 +6,9 @@ The CRC is linear over GF(2), so that of a concatenation follows from the CRCs a
 
 import base64
 import binascii
-from collections.abc import Iterable
+from collections.abc import Buffer, Iterable
 
 import crc32c as _native
-from typing_extensions import Buffer
 
 POLYNOMIAL = 0x82F63B78
 """The Castagnoli polynomial in reversed bit order: the highest bit is the lowest power of x."""

@@ -5,7 +5,6 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.remote import crc
@@ -13,8 +12,6 @@ from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, ch
 from tierd.remote.object_limits import check_object_size
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadData, UploadInfo
 from tierd.remote.upload_data import verified_pieces
-
-T = TypeVar("T")
 
 RequestHook = Callable[[str, str], None]
 """Called with the operation (the name of the store or upload method) and the key. It may raise."""
@@ -30,7 +27,7 @@ class MemoryObject:
 class MemoryUpload:
     """A multipart upload, which holds its parts until `complete`."""
 
-    store: "MemoryStore"
+    store: MemoryStore
     key: str
     upload_id: str
     metadata: Mapping[str, str] | None
@@ -141,7 +138,7 @@ class MemoryStore:
         check_object_size(key, len(range(found.info.size)[start:stop]))
         return found.data[start:stop]
 
-    def pieces(
+    def pieces[T](
         self,
         key: str,
         start: int,

@@ -6,13 +6,9 @@ TransferCorrupted). RequestRefused is final. `get` and `get_with_info` raise Lim
 body, for a metadata object beyond its limit (see `object_limits`).
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Buffer, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
-
-from typing_extensions import Buffer
-
-T = TypeVar("T")
+from typing import Protocol
 
 PART_BYTES = 16 * 1024 * 1024
 """The default size of every part of a multipart upload except the last."""
@@ -131,7 +127,7 @@ class ObjectStore(Protocol):
         is at or beyond the object's size. A truncated body is never returned.
         """
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         """Like `get`, but stream the bytes to *use* in pieces and return its result.

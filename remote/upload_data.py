@@ -1,9 +1,7 @@
 """Reads the data of an upload, which is a buffer or a `FileRange`, and verifies it against the caller's CRC-32C."""
 
 import os
-from collections.abc import Iterator
-
-from typing_extensions import Buffer
+from collections.abc import Buffer, Iterator
 
 from tierd.remote import crc
 from tierd.remote.errors import SourceChanged

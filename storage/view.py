@@ -176,7 +176,7 @@ class LogSlice:
     stop: int | None = None
     """The offset after the last batch. Remote reads set it; local reads need not."""
     on_release: Callable[[], None] | None = field(default=None, repr=False)
-    following: tuple["LogSlice", ...] = ()
+    following: tuple[LogSlice, ...] = ()
     """A remote read may add the responses to the next fetches. They are valid until this slice is released."""
 
     def release(self) -> None:

@@ -150,7 +150,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture(scope="module")
-def weed_server() -> Iterator["SeaweedServer"]:
+def weed_server() -> Iterator[SeaweedServer]:
     """One SeaweedFS per test file, because a long-lived one can start to spin. Each test creates its own buckets."""
     from kit.servers import seaweedfs  # boto3 is slow to import, and most tests do not need it
 
@@ -161,14 +161,14 @@ def weed_server() -> Iterator["SeaweedServer"]:
 
 
 @pytest.fixture(scope="module")
-def weed_bucket(weed_server: "SeaweedServer") -> "BucketFixture":
+def weed_bucket(weed_server: SeaweedServer) -> BucketFixture:
     """A shared bucket. Each test uses its own prefix (`with_prefix`)."""
     from kit.harnesses.bucket import in_s3
 
     return in_s3(weed_server, "prefixes")
 
 
-def _minio(version: str) -> Iterator["S3Server"]:
+def _minio(version: str) -> Iterator[S3Server]:
     from kit.servers import minio
 
     if minio.command(version) is None:
@@ -178,19 +178,19 @@ def _minio(version: str) -> Iterator["S3Server"]:
 
 
 @pytest.fixture(scope="session")
-def minio_server() -> Iterator["S3Server"]:
+def minio_server() -> Iterator[S3Server]:
     """One MinIO 2025.01; each test creates its own buckets."""
     yield from _minio("2025.01")
 
 
 @pytest.fixture(scope="session")
-def old_minio_server() -> Iterator["S3Server"]:
+def old_minio_server() -> Iterator[S3Server]:
     """One MinIO 2024.12."""
     yield from _minio("2024.12")
 
 
 @pytest.fixture(scope="session")
-def minio_bucket(minio_server: "S3Server") -> "BucketFixture":
+def minio_bucket(minio_server: S3Server) -> BucketFixture:
     """A shared bucket. Each test uses its own prefix (`with_prefix`)."""
     from kit.harnesses.bucket import in_s3
 
@@ -198,7 +198,7 @@ def minio_bucket(minio_server: "S3Server") -> "BucketFixture":
 
 
 @pytest.fixture
-def rclone(minio_server: "S3Server", tmp_path: Path) -> "Rclone":
+def rclone(minio_server: S3Server, tmp_path: Path) -> Rclone:
     from kit.clients.rclone import Rclone
 
     return Rclone(tmp_path, minio_server.endpoint)
@@ -212,7 +212,7 @@ def bucket_kind(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def remote_bucket(
     bucket_kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> "BucketFixture":
+) -> BucketFixture:
     """An empty bucket of each kind: the directory `bucket`, or an S3 prefix with credentials in the environment."""
     from kit.harnesses.bucket import in_folder
 
@@ -225,7 +225,7 @@ def remote_bucket(
 
 
 @pytest.fixture(scope="session")
-def azurite_server() -> Iterator["Azurite"]:
+def azurite_server() -> Iterator[Azurite]:
     """One Azurite; each test creates its own containers."""
     from kit.servers import azurite
 

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from itertools import repeat
 from pathlib import Path
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
 
 from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
 from tierd.archive.inventory.temporary_inventory import open_inventory
@@ -54,7 +54,6 @@ __all__ = [
 
 _log = logging.getLogger(__name__)
 
-_Note = TypeVar("_Note")
 
 Time = datetime | timedelta | int | str
 """A datetime with a time zone, an age, epoch milliseconds, or text as `--since` takes it."""
@@ -113,7 +112,7 @@ class Archive:
         on_missing: Callable[[MissingRecords], object] | None = None,
         on_not_covered: Callable[[NotCovered], object] | None = None,
         on_unverified: Callable[[UnverifiedRange], object] | None = None,
-    ) -> Generator[Record, None, None]:
+    ) -> Generator[Record]:
         """Scan the topic and return its selected records, one partition after another, each in offset order.
 
         Ranges are half-open. The call raises UsageError for an unknown topic or an invalid argument. Iteration raises
@@ -166,11 +165,11 @@ class Archive:
     def _iter_records(
         self,
         topic: str,
-        reader: "RecordReader",
+        reader: RecordReader,
         on_missing: Callable[[MissingRecords], object] | None,
         on_not_covered: Callable[[NotCovered], object] | None,
         on_unverified: Callable[[UnverifiedRange], object] | None,
-    ) -> Generator[Record, None, None]:
+    ) -> Generator[Record]:
         """The generator refers to the archive, which therefore stays open even if the caller does not keep it."""
         self._check_open()
         with closing(reader.events(skip_missing=True)) as events:
@@ -208,10 +207,10 @@ def open_archive(
     return Archive(loaded, loaded.remote.url, include_deleted=include_deleted)
 
 
-def _report(
-    notes: Sequence[_Note],
-    on_note: Callable[[_Note], object] | None,
-    summarize: Callable[[Sequence[_Note]], Iterable[str]],
+def _report[Note](
+    notes: Sequence[Note],
+    on_note: Callable[[Note], object] | None,
+    summarize: Callable[[Sequence[Note]], Iterable[str]],
 ) -> None:
     if on_note is None:
         for line in summarize(notes):
@@ -247,7 +246,7 @@ def _to_headers(headers: Any) -> tuple[tuple[bytes, bytes], ...]:
     pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
     try:
         return tuple((encode(name), encode(value)) for name, value in pairs)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise UsageError(f"headers must be a dict or pairs of names and bytes or str, got {headers!r}") from None
 
 

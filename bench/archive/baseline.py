@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import boto3
 from botocore.config import Config
@@ -21,8 +21,6 @@ from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY
 THREADS = 16
 PIECE_BYTES = 8 * MIB
 SMALL_OBJECT_BYTES = 1024
-
-_Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +99,7 @@ def _split(size_bytes: int) -> list[tuple[int, int]]:
     return [(start, min(PIECE_BYTES, size_bytes - start)) for start in range(0, size_bytes, PIECE_BYTES)]
 
 
-def _time_requests(bucket: BucketAddress, send: Callable[[Any, _Item], object], items: Iterable[_Item]) -> float:
+def _time_requests[Item](bucket: BucketAddress, send: Callable[[Any, Item], object], items: Iterable[Item]) -> float:
     with closing(bucket.connect()) as client, ThreadPoolExecutor(THREADS) as threads:
         started_s = time.perf_counter()
         for _ in threads.map(lambda item: send(client, item), items):

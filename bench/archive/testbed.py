@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from multiprocessing.pool import Pool
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -30,8 +30,6 @@ from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY
 
 TARGET_RATIO = 1.3
 STEP_TIMEOUT_S = 1800
-
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,7 +186,7 @@ class Testbed(CommandRunner):
             self.options.launch_s[command] = min(launch.seconds for launch in launches)
         return self.options.launch_s[command]
 
-    def run_client(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
+    def run_client[Result](self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call *function* in the client process."""
         return self._client.apply_async(function, arguments).get(STEP_TIMEOUT_S)
 

@@ -35,7 +35,7 @@ class Shape:
     segment_bytes: int
 
     @classmethod
-    def parse(cls, text: str) -> "Shape":
+    def parse(cls, text: str) -> Shape:
         """Parse `48x16MiB` or `4x100x1MiB`. Raise ValueError for anything else."""
         match = _SHAPE.fullmatch(text)
         if match is None:

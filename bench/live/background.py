@@ -5,33 +5,31 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from bench.archive.testbed import STEP_TIMEOUT_S
-
-_Result = TypeVar("_Result")
 
 IsStopped = Callable[[], bool]
 
 
-class BackgroundClient(Generic[_Result]):
+class BackgroundClient[Result]:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    def finish(self) -> _Result:
+    def finish(self) -> Result:
         """Ask the client to stop, and return its result or raise its error."""
         if not self._connection.poll():
             self._connection.send(None)
         if not self._connection.poll(STEP_TIMEOUT_S):
             raise TimeoutError("a client has not stopped")
-        result: _Result | Exception = self._connection.recv()
+        result: Result | Exception = self._connection.recv()
         if isinstance(result, Exception):
             raise result
         return result
 
 
 @contextmanager
-def run_in_background(function: Callable[..., _Result], *arguments: Any) -> Iterator[BackgroundClient[_Result]]:
+def run_in_background[Result](function: Callable[..., Result], *arguments: Any) -> Iterator[BackgroundClient[Result]]:
     """Call *function* with an `IsStopped` and *arguments*. The block begins when its modules are imported."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()

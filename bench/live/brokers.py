@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from os import kill
 from statistics import median
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from bench import servers
 from bench.archive.results import Figure, Measurement
@@ -26,8 +26,6 @@ FLUSHING_KAFKA = "flushing Kafka"
 """The same broker, with a topic that has `flush.messages=1`."""
 WITHOUT_WAL = "remote.wal.interval.ms=0"
 
-_Run = TypeVar("_Run")
-
 
 class Broker(NamedTuple):
     address: str
@@ -43,7 +41,7 @@ class Brokers:
     runs: int
     stack: ExitStack
 
-    def take_turns(self, step: Callable[[str], _Run]) -> dict[str, list[_Run]]:
+    def take_turns[Run](self, step: Callable[[str], Run]) -> dict[str, list[Run]]:
         """Call *step* with the name of each broker in turn, and return the results by name."""
         names = [TIERD, KAFKA] if self.with_kafka else [TIERD]
         return alternate({name: partial(step, name) for name in names}, self.runs)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bench.archive.proxy import build_go_program
 
@@ -20,8 +20,6 @@ _CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x1001
 
-_Result = TypeVar("_Result")
-
 
 class Namespace:
     """A thread in a new network namespace. The sockets, threads and processes that it creates are in there too."""
@@ -30,7 +28,7 @@ class Namespace:
         self._thread = ThreadPoolExecutor(1)
         self.device_fd = self.run(_enter_namespace, host)
 
-    def run(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
+    def run[Result](self, function: Callable[..., Result], *arguments: Any) -> Result:
         return self._thread.submit(function, *arguments).result()
 
     def close(self) -> None:

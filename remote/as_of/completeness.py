@@ -169,7 +169,7 @@ class CompletenessCheck:
                 previous: FilePosition | None = (epoch, sequence - 1)
             else:
                 previous = parse_follows_metadata(reader.head(version.key, version_id=version.version_id).metadata)
-        except (NotFound, RequestRefused):
+        except NotFound, RequestRefused:
             return False
         has_gap = previous is not None and (last is None or last < previous)
         return magic == _ZSTD_MAGIC and not has_gap

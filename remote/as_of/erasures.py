@@ -29,7 +29,7 @@ class Erasure:
     erased_before_epoch: int = 0
 
     @classmethod
-    def of(cls, head: Head) -> "Erasure":
+    def of(cls, head: Head) -> Erasure:
         return cls(
             erased_to=head.erased_to,
             erased_all=head.erased_all,
@@ -41,7 +41,7 @@ class Erasure:
     def __bool__(self) -> bool:
         return bool(self.erased_to or self.erased_all or self.erased_before_epoch)
 
-    def merge(self, other: "Erasure") -> "Erasure":
+    def merge(self, other: Erasure) -> Erasure:
         """Return the one that reaches further."""
         before_epoch = max(self.erased_before_epoch, other.erased_before_epoch)
         return replace(max(self, other, key=Erasure._rank), erased_before_epoch=before_epoch)

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import compress, groupby
-from typing import TypeVar
 
 from tierd.remote.as_of.completeness import CompletenessCheck
 from tierd.remote.as_of.head_view import HeadView
@@ -23,8 +22,6 @@ from tierd.remote.object_keys import HeadKey, IndexKey, Key, Keys, PageKey
 from tierd.remote.store import ObjectInfo, UploadInfo
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.wrappers.read_only import WriteRefusingStore
-
-T = TypeVar("T")
 
 
 class AsOfStore(WriteRefusingStore):
@@ -63,7 +60,7 @@ class AsOfStore(WriteRefusingStore):
             condition = if_match or _null_condition(version)
             return self.version_reader.get(key, start, stop, if_match=condition, version_id=version.version_id)
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         if self._is_head(key):

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import AccessRefused, HistoryUnavailable, NotFound, ObjectArchived, RequestRefused
@@ -11,8 +10,6 @@ from tierd.remote.metadata.heads import HEAD, Head
 from tierd.remote.metadata.json_document import DocumentCodec, NewerFormat
 from tierd.remote.metadata.version_links import VersionLink, parse_link_metadata
 from tierd.remote.object_keys import Keys
-
-T = TypeVar("T")
 
 READ_PERMISSION = "s3:GetObjectVersion"
 
@@ -28,7 +25,7 @@ def naming_permission(permission: str) -> Iterator[None]:
         raise
 
 
-def read_document(
+def read_document[T](
     reader: VersionReader, codec: DocumentCodec[T], version: ObjectVersion
 ) -> tuple[T | None, VersionLink | None]:
     """Return the document and the link in its user metadata. Both are None if the version is no such document.
@@ -48,7 +45,7 @@ def read_document(
         ) from error
     except NewerFormat as error:
         raise HistoryUnavailable(f"{version.key}: version {version.version_id!r}: {error.reason}") from error
-    except (NotFound, CorruptFile, RequestRefused):  # with SSE-C, the server refuses a version without that key
+    except NotFound, CorruptFile, RequestRefused:  # with SSE-C, the server refuses a version without that key
         return None, None
 
 

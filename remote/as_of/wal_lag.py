@@ -39,6 +39,6 @@ def _is_next_object(reader: VersionReader, version: ObjectVersion, position: Wal
         return False
     try:
         previous = read_preamble_with(get, version.key, version.size, position).header.previous
-    except (NotFound, CorruptFile, RequestRefused):
+    except NotFound, CorruptFile, RequestRefused:
         return False
     return previous is None or previous <= last

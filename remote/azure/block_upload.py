@@ -25,7 +25,7 @@ class BlockUpload:
     Block ids are unique to this upload, so it then fails instead of committing the blocks of another. Thread-safe.
     """
 
-    def __init__(self, store: "AzureStore", key: str, metadata: Mapping[str, str]) -> None:
+    def __init__(self, store: AzureStore, key: str, metadata: Mapping[str, str]) -> None:
         self._store, self._key, self._metadata = store, key, metadata
         self._headers = store.build_blob_headers(key, metadata)
         self._id = secrets.token_hex(8)
@@ -57,7 +57,7 @@ class BlockUpload:
         return base64.b64encode(f"{self._id}{number:05}".encode()).decode()
 
 
-def discard_blocks(store: "AzureStore", key: str) -> None:
+def discard_blocks(store: AzureStore, key: str) -> None:
     """Discard the uncommitted blocks of a key that has no blob.
 
     Azure has no request for that, and a plain delete would also remove a blob that has just been committed. So this
@@ -71,7 +71,7 @@ def discard_blocks(store: "AzureStore", key: str) -> None:
             store.call("DeleteBlob", key, "DELETE", headers={"If-Match": info.etag})
 
 
-def _commit(store: "AzureStore", key: str, ids: list[str], headers: Mapping[str, str]) -> Mapping[str, str]:
+def _commit(store: AzureStore, key: str, ids: list[str], headers: Mapping[str, str]) -> Mapping[str, str]:
     """Commit the blocks *ids* as the blob.
 
     `Latest` also finds committed blocks, so a retry after a lost response succeeds.

@@ -84,7 +84,7 @@ def _parse_connection_string(text: str) -> Account:
             token = "" if client.credential else _parse_sas_token(query, CONNECTION_STRING)
             account = Account(_read_endpoint(url), CONNECTION_STRING, token, client.credential)
         account.authorize("GET", account.url, {})  # fails if the key is not base64
-    except (AzureError, ValueError):  # their messages can quote the string
+    except AzureError, ValueError:  # their messages can quote the string
         raise UsageError(f"{CONNECTION_STRING} is malformed: copy it again, and quote it in a shell") from None
     return account
 

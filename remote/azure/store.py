@@ -11,7 +11,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TypeVar
 from xml.etree.ElementTree import Element
 
 from tierd.base.clock import Clock
@@ -49,7 +48,6 @@ from tierd.remote.upload_data import size_of
 from tierd.remote.wrappers.metering import UsageMeter
 from tierd.remote.wrappers.rate_limits import RateLimits
 
-T = TypeVar("T")
 Fields = Mapping[str, str]
 
 _NONE: Fields = MappingProxyType({})
@@ -137,7 +135,7 @@ class AzureStore:
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         return self._download(key, http_range(start, stop), if_match, _join)[1]
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         return self._download(key, http_range(start, stop), if_match, lambda info, pieces: use(pieces))
@@ -294,7 +292,7 @@ class AzureStore:
 
         return attempt
 
-    def _download(
+    def _download[T](
         self, key: str, byte_range: str | None, etag: str | None, use: Callable[[ObjectInfo, Iterator[bytes]], T]
     ) -> T:
         """Pass the body to *use*, with a description whose size is that of the body."""

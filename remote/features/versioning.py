@@ -2,13 +2,11 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from tierd.remote.backends import backend_of
 from tierd.remote.features.glacier import GlacierStatus
 from tierd.remote.store import DeleteOutcome, ObjectInfo, ObjectStore
-
-T = TypeVar("T")
 
 NULL_VERSION = "null"
 """The id of a version that was written while versioning was off or suspended. The next such write destroys it."""
@@ -78,7 +76,7 @@ class VersionReader(Protocol):
         version_id: str | None = None,
     ) -> bytes: ...
 
-    def pieces(
+    def pieces[T](
         self,
         key: str,
         start: int,

@@ -4,11 +4,9 @@ import errno
 import fcntl
 import os
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Buffer, Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
-
-from typing_extensions import Buffer
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk

@@ -69,7 +69,7 @@ def list_children(folder: str, *, top: bool, prefix: str = "") -> list[tuple[str
                 if entry.name.startswith(prefix) or entry.name.endswith(CONTINUATION_MARK)
                 if not top or entry.name not in _SKIPPED
             ]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     named: list[tuple[str, str]] = []
     for name, is_folder, path in listed:

@@ -28,7 +28,7 @@ def create_upload(
     part_bytes: int,
     *,
     started_ms: int,
-) -> "FileUpload":
+) -> FileUpload:
     folder = folders.uploads / secrets.token_hex(12)
     folders.make_folder(folder)
     info = {"key": key, "started_ms": started_ms}

@@ -65,9 +65,9 @@ def load_meta(path: Path) -> ObjectMeta | None:
             mtime_ns=int(raw["mtime_ns"]),
             metadata={str(name): str(value) for name, value in raw["metadata"].items()},
         )
-    except (FileNotFoundError, NotADirectoryError, CorruptFile):
+    except FileNotFoundError, NotADirectoryError, CorruptFile:
         return None
-    except (ValueError, OverflowError, KeyError, TypeError, AttributeError):
+    except ValueError, OverflowError, KeyError, TypeError, AttributeError:
         return None
 
 

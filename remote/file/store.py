@@ -11,7 +11,6 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
@@ -35,7 +34,6 @@ from tierd.remote.object_limits import check_object_size
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, FileRange, ObjectInfo, UploadData, UploadInfo
 from tierd.remote.upload_data import verified_pieces
 
-T = TypeVar("T")
 _READ_TRIES = 5
 
 
@@ -123,7 +121,7 @@ class FileStore:
             raise TransferCorrupted(f"{key}: read {len(body)} of {length} bytes at position {first}")
         return body
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         path = self._existing_path(key)

@@ -6,9 +6,7 @@ urllib3 reads a body 16 KiB at a time, which is 65,536 calls per GiB. It accepts
 import base64
 import hashlib
 import io
-from collections.abc import Iterator
-
-from typing_extensions import Buffer
+from collections.abc import Buffer, Iterator
 
 from tierd.remote.store import FileRange, UploadData
 from tierd.remote.upload_data import FILE_PIECE_BYTES, verified_pieces

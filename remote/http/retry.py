@@ -4,7 +4,6 @@ import secrets
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
@@ -20,8 +19,6 @@ from tierd.remote.errors import (
 )
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.availability import report_queued
-
-T = TypeVar("T")
 
 
 class CredentialsUnavailable(AccessRefused):
@@ -72,7 +69,7 @@ class Retrier:
         self._closing = closing or threading.Event()
         self._busy_until_ms = clock.monotonic_ms()
 
-    def run(self, request: Callable[[int], T]) -> T:
+    def run[T](self, request: Callable[[int], T]) -> T:
         """Return the result of *request*, which is called with the number of failed attempts so far.
 
         Only RemoteUnavailable is retried. The bucket's AccessRefused and BucketMissing take longer to resolve, and
@@ -87,7 +84,7 @@ class Retrier:
                     if start_ms is None:
                         start_ms = self._clock.monotonic_ms()
                     result = request(failures)
-            except (NotFound, PreconditionFailed, RequestRefused):
+            except NotFound, PreconditionFailed, RequestRefused:
                 self._record_response(was_throttled=was_throttled)
                 raise
             except SourceChanged:

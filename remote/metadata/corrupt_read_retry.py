@@ -2,18 +2,16 @@
 
 import logging
 from collections.abc import Callable
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _READS = 3
 
 
-def retry_if_corrupt(read: Callable[[], T]) -> T:
+def retry_if_corrupt[T](read: Callable[[], T]) -> T:
     """Return the result of *read*. Raise CorruptFile only if every attempt does; raise other errors immediately."""
     for _ in range(_READS - 1):
         try:

@@ -88,7 +88,7 @@ class Expiry:
     def add_superseded(self, segment_ids: Iterable[Uuid]) -> Self:
         return replace(self, superseded=tuple(dict.fromkeys((*self.superseded, *segment_ids)))[-_MAX_SUPERSEDED:])
 
-    def merge(self, other: "Expiry") -> Self:
+    def merge(self, other: Expiry) -> Self:
         """Combine two records of one partition, of which either may be older."""
         merged = self.finalize_below(other.start).extend_to(other.stop)
         return merged._add_spans(other.archived).add_superseded(other.superseded)

@@ -8,7 +8,6 @@ behind the manifests, but is never ahead of them.
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
@@ -21,8 +20,6 @@ from tierd.remote.metadata.version_links import VersionLink, extend_chain, start
 from tierd.remote.object_keys import HeadKey, Keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store import ObjectStore
-
-T = TypeVar("T")
 
 _TRIES = 5
 EXPIRED_BEFORE_UPLOAD = "they expired before they were uploaded"
@@ -206,7 +203,7 @@ def load_head(
     return load_head_as(store, key, add_pages, on_rotten)
 
 
-def load_head_as(
+def load_head_as[T](
     store: ObjectStore, key: str, convert: Callable[[Head], T], on_rotten: OnCorrupt | None = None
 ) -> tuple[T | None, str | None]:
     """Like `load_head`, but return `convert(stored object)`, which may call `read_page` and may run several times."""

@@ -6,7 +6,7 @@ A newer format version is rejected. Unknown fields in a known version are ignore
 from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Generic, TypeVar, cast
+from typing import Annotated, Any, cast
 
 from pydantic import PlainSerializer, PlainValidator, TypeAdapter, ValidationError, WithJsonSchema
 from pydantic_core import SchemaValidator, from_json
@@ -20,7 +20,6 @@ from tierd.remote.metadata.version_links import to_link_metadata
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
 from tierd.remote.store import ObjectInfo, ObjectStore
 
-T = TypeVar("T")
 VERSION = 1
 
 OnCorrupt = Callable[[bytes, str], None]
@@ -51,7 +50,7 @@ Id = Annotated[
 """A Uuid field of a document."""
 
 
-class DocumentCodec(Generic[T]):
+class DocumentCodec[T]:
     """Encodes, parses, reads and writes one type of document, of at most *max_bytes*.
 
     The schema is built on first use, because most processes need only a few types of document.

@@ -6,7 +6,7 @@ The rows have the form of those in `acl_quota_files`. Nothing here is derived fr
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import zstandard
 
@@ -16,8 +16,6 @@ from tierd.remote.metadata.json_document import VERSION, DocumentCodec
 from tierd.remote.metadata.json_lines import describe_parse_error, write_lines
 from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.remote.metadata.row_tables import encode_tables, parse_tables
-
-Row = TypeVar("Row")
 
 UserRow = tuple[str, str]
 """A user name and a mechanism for which it has a password, such as `SCRAM-SHA-512`."""
@@ -31,7 +29,7 @@ _ROW_CODECS: Mapping[str, DocumentCodec[Any]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class AccessTable(Generic[Row]):
+class AccessTable[Row]:
     """All ACLs, all quotas or all users. Empty `rows` mean that there are none only if `is_current`."""
 
     state: ReadState

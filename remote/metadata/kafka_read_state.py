@@ -16,7 +16,7 @@ class ReadState(StrEnum):
     FAILED = "failed"
 
     @classmethod
-    def parse(cls, value: object) -> "ReadState":
+    def parse(cls, value: object) -> ReadState:
         """A value of a later release counts as FAILED."""
         return cls(str(value)) if value in list(cls) else cls.FAILED
 

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.remote import crc
@@ -18,8 +17,6 @@ from tierd.remote.object_keys import KafkaSeries, KafkaSnapshotKey, Keys
 from tierd.remote.store import ObjectStore
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -41,7 +38,7 @@ def list_snapshots(store: ObjectStore, keys: Keys, series: KafkaSeries, first: i
     )
 
 
-def read_snapshots(
+def read_snapshots[T](
     store: ObjectStore, listed: Sequence[ListedSnapshot], parse: Callable[[bytes, str], T]
 ) -> Iterator[T]:
     """Yield the readable files among *listed*, newest first. Corrupt ones are logged. Raises NewerFormat."""

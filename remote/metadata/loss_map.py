@@ -52,7 +52,7 @@ class LossMap:
     expired: tuple[Gap, ...] = ()
 
     @classmethod
-    def of(cls, head: HeadFields | None) -> "LossMap":
+    def of(cls, head: HeadFields | None) -> LossMap:
         return cls() if head is None else cls(head.gaps, head.lost, head.expired_gaps)
 
     @cached_property

@@ -221,7 +221,7 @@ def amend_node(store: ObjectStore, keys: Keys, node: int, change: Callable[[Node
     for _ in range(_AMEND_ATTEMPTS):
         try:
             stored = read_stored_document(store, key, NODE.parse)
-        except (NotFound, CorruptFile):
+        except NotFound, CorruptFile:
             return
         current = _drop_future_times(stored)
         with suppress(PreconditionFailed):
@@ -235,7 +235,7 @@ def read_node(store: ObjectStore, keys: Keys, node: int) -> NodeReport | None:
     """Return the node's report, or None if it has no readable one. Raise RemoteUnavailable."""
     try:
         return get_report(store, keys.node(node))
-    except (NotFound, CorruptFile):
+    except NotFound, CorruptFile:
         return None
 
 

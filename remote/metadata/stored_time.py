@@ -6,19 +6,15 @@ bucket stored its object. The current time would not do, because it eventually p
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.remote.backends import backend_of
 from tierd.remote.file.store import FileStore
 from tierd.remote.store import ObjectInfo, ObjectStore
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
 
 @dataclass(frozen=True, slots=True)
-class StoredDocument(Generic[T_co]):
+class StoredDocument[T_co]:
     """A document as its writer stored it. The times in `content` have not been checked."""
 
     content: T_co
@@ -26,7 +22,7 @@ class StoredDocument(Generic[T_co]):
     stored_ms: int | None
 
 
-def read_stored_document(store: ObjectStore, key: str, parse: Callable[[bytes, str], T]) -> StoredDocument[T]:
+def read_stored_document[T](store: ObjectStore, key: str, parse: Callable[[bytes, str], T]) -> StoredDocument[T]:
     """Raise NotFound, RemoteUnavailable or the errors of *parse*."""
     info, raw = store.get_with_info(key)
     return StoredDocument(parse(raw, key), info.etag, find_stored_ms(store, info))

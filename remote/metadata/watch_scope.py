@@ -35,7 +35,7 @@ class TrimmedTopic(KafkaTopic):
     doubtful: tuple[int, ...] = ()
     """Further partitions, whose start could not be queried, or whose first records may have been due for archiving."""
 
-    def as_doubtful(self) -> "TrimmedTopic":
+    def as_doubtful(self) -> TrimmedTopic:
         return replace(self, partitions=(), doubtful=(*self.partitions, *self.doubtful))
 
 

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -32,7 +32,6 @@ from tierd.remote.transfer.scheduler import TransferScheduler
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _BODY = b"tierd capability probe: version 1\n"
 _SECOND = b"tierd capability probe: version 2\n"
@@ -218,7 +217,7 @@ class Prober:
             self._done.add(name)
 
 
-def _run_together(transfers: TransferScheduler | None, *steps: Callable[[], T]) -> list[T]:
+def _run_together[T](transfers: TransferScheduler | None, *steps: Callable[[], T]) -> list[T]:
     """Run *steps* in parallel and return their results. After an error, do not wait for the others.
 
     This thread runs every step that has not started elsewhere, because all threads may be waiting for the probe.
@@ -292,7 +291,7 @@ def _is_accepted(request: Callable[[], object], control: Callable[[], object]) -
     for is_last in (False, True):
         try:
             request()
-        except (RequestRefused, PreconditionFailed, NotFound, TransferCorrupted):
+        except RequestRefused, PreconditionFailed, NotFound, TransferCorrupted:
             return False
         except RemoteUnavailable as error:
             if type(error) is not RemoteUnavailable:
@@ -310,7 +309,7 @@ def _rejects_corrupt_body(store: S3Store, method: Callable[..., Any], key: str, 
     def attempt(failures: int) -> bool:
         try:
             store.call(key, method, Key=key, Body=bytearray(_BODY), **params)
-        except (TransferCorrupted, RequestRefused):
+        except TransferCorrupted, RequestRefused:
             return True
         return False
 
@@ -390,7 +389,7 @@ def _succeeds(request: Callable[[], object]) -> bool:
     """Run *request*, and return False if the server refuses it permanently. Transient errors are raised."""
     try:
         request()
-    except (PreconditionFailed, RequestRefused):
+    except PreconditionFailed, RequestRefused:
         return False
     return True
 
@@ -400,7 +399,7 @@ def _check_reads(trial: _Trial) -> dict[str, bool]:
     etag = trial.put(key, _BODY).etag or store.head(key).etag
     try:
         ranges = any(store.get(key, 6, 10) == _BODY[6:10] for _ in range(_RANGE_ATTEMPTS))
-    except (RequestRefused, UnexplainedRefusal):
+    except RequestRefused, UnexplainedRefusal:
         store.get(key)  # raises if the range was not the cause
         ranges = False
     stop = 4 if ranges else None

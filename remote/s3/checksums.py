@@ -2,9 +2,8 @@
 
 import base64
 import hashlib
+from collections.abc import Buffer
 from typing import Any
-
-from typing_extensions import Buffer
 
 from tierd.remote import crc
 from tierd.remote.http.request_body import verified_md5

@@ -72,7 +72,7 @@ class S3Options:
     allow_unconditional_writes: bool = False
 
     @classmethod
-    def of(cls, remote: RemoteSettings) -> "S3Options":
+    def of(cls, remote: RemoteSettings) -> S3Options:
         """Build the options from the `[remote]` section."""
         s3 = remote.s3
         return cls(
@@ -97,7 +97,7 @@ class S3Options:
         )
 
 
-def make_client(options: S3Options, _credentials: CredentialCache | None = None) -> "S3Client":
+def make_client(options: S3Options, _credentials: CredentialCache | None = None) -> S3Client:
     """Create a client without sending a request. Raise UsageError for an invalid profile, endpoint or SSE-C key."""
     request_defaults = RequestDefaults(options)
     _check_ca_bundle(options.ca_bundle)

@@ -29,7 +29,7 @@ class _Part:
     failure: TierdError | None = None
 
 
-def read_config(store: "S3Store", *, tags_segments: bool) -> BucketConfig:
+def read_config(store: S3Store, *, tags_segments: bool) -> BucketConfig:
     """Raise AccessRefused if the credentials are not valid."""
     versioning = _read_part(store, store.client.get_bucket_versioning, READ_VERSIONING)
     lock = _read_part(store, store.client.get_object_lock_configuration, READ_LOCK)
@@ -58,7 +58,7 @@ def read_config(store: "S3Store", *, tags_segments: bool) -> BucketConfig:
     )
 
 
-def _read_part(store: "S3Store", method: Callable[..., Any], permission: str) -> _Part:
+def _read_part(store: S3Store, method: Callable[..., Any], permission: str) -> _Part:
     try:
         return _Part(response=store.retried("the bucket", method), is_read=True)
     except AccessRefused as error:
@@ -71,7 +71,7 @@ def _read_part(store: "S3Store", method: Callable[..., Any], permission: str) ->
         return _Part(is_read=error.code in NOT_CONFIGURED)
 
 
-def _hides_versions(store: "S3Store", versioning: str | None) -> bool:
+def _hides_versions(store: S3Store, versioning: str | None) -> bool:
     """Return whether the bucket may have versions that tierd cannot read, judging by the first page of a listing."""
     if versioning == "":
         return False

@@ -31,7 +31,7 @@ MIN_RELOAD_INTERVAL_MS = 60_000
 Signature = tuple[tuple[int, int, int] | None, ...]
 
 
-def find_credential_files(options: "S3Options", environment: Mapping[str, str]) -> list[Path]:
+def find_credential_files(options: S3Options, environment: Mapping[str, str]) -> list[Path]:
     """Return the files that credentials and certificates may be read from, including ones that do not exist yet."""
     files: list[Path] = []
     if options.access_key_id is None and not ("AWS_ACCESS_KEY_ID" in environment and options.profile is None):
@@ -97,11 +97,11 @@ class CredentialReloader:
         except OSError as error:
             log.warning("cannot watch the credential files, so changes may need a restart: %s", error)
 
-    def dispatch(self, event: "FileSystemEvent") -> None:
+    def dispatch(self, event: FileSystemEvent) -> None:
         """The method that watchdog's observer calls on its handlers."""
         self.on_any_event(event)
 
-    def on_any_event(self, event: "FileSystemEvent") -> None:
+    def on_any_event(self, event: FileSystemEvent) -> None:
         """Schedule a check after the debounce delay. Runs in the observer's thread."""
         if event.event_type in ("opened", "closed_no_write"):
             return  # caused by reads, including tierd's own

@@ -2,10 +2,8 @@
 
 import io
 import re
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from contextlib import suppress
-
-from typing_extensions import Buffer
 
 from tierd.remote.http.watchdog import register_socket
 from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, poll_ready

@@ -10,11 +10,9 @@ import socket
 import ssl
 import struct
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Buffer, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-
-from typing_extensions import Buffer
 
 from tierd.base.clock import Clock
 

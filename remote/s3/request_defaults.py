@@ -37,7 +37,7 @@ class _Operation(Protocol):
 class RequestDefaults:
     """A botocore `provide-client-params` handler. Thread-safe. Raises UsageError for an invalid SSE-C key."""
 
-    def __init__(self, options: "S3Options") -> None:
+    def __init__(self, options: S3Options) -> None:
         self._defaults = _encryption_params(options)
         if options.requester_pays:
             self._defaults["RequestPayer"] = "requester"
@@ -70,7 +70,7 @@ def object_kind(key: str) -> str:
     return next((kind for suffix, kind in _KINDS.items() if key.endswith(suffix)), "documents")
 
 
-def _encryption_params(options: "S3Options") -> dict[str, Any]:
+def _encryption_params(options: S3Options) -> dict[str, Any]:
     """Return the encryption parameters for all operations."""
     if options.sse == NONE:
         return {}

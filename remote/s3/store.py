@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from botocore.exceptions import ClientError
@@ -85,7 +85,6 @@ if TYPE_CHECKING:
 
 __all__ = ["S3Features", "S3Options", "S3Store"]
 
-T = TypeVar("T")
 NO_PARAMS: Mapping[str, Any] = MappingProxyType({})
 MAX_VERSIONS_PER_KEY = 100_000
 """A listing returns only this many of a key's newest versions. A frequently rewritten document may have millions."""
@@ -249,12 +248,12 @@ class S3Store:
 
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
-    ) -> "S3Upload":
+    ) -> S3Upload:
         if self.prober is not None and not self.prober.prepare_upload():
             return self.create_upload(key, metadata, replace(self.features, part_checksums=False))
         return self.create_upload(key, metadata, self.features)
 
-    def create_upload(self, key: str, metadata: Mapping[str, str] | None, features: S3Features) -> "S3Upload":
+    def create_upload(self, key: str, metadata: Mapping[str, str] | None, features: S3Features) -> S3Upload:
         """Begin a multipart upload in the checksum mode of *features*."""
         params: dict[str, Any] = {"Key": key, "Metadata": dict(metadata or {})}
         if features.part_checksums:
@@ -300,7 +299,7 @@ class S3Store:
 
         return self.retrier.run(attempt)
 
-    def pieces(
+    def pieces[T](
         self,
         key: str,
         start: int,
@@ -353,7 +352,7 @@ class S3Store:
         if self._conditional_reads is not False:
             try:
                 response = self._send_read(key, self.client.get_object, params)
-            except (PreconditionFailed, RequestRefused, UnexplainedRefusal):
+            except PreconditionFailed, RequestRefused, UnexplainedRefusal:
                 if self._conditional_reads:
                     raise
             else:
@@ -450,7 +449,7 @@ class S3Store:
             if not error.denied:
                 raise
             return dict.fromkeys(targets, str(error))
-        except (RequestRefused, UnexplainedRefusal):  # servers without DeleteObjects refuse it with various codes
+        except RequestRefused, UnexplainedRefusal:  # servers without DeleteObjects refuse it with various codes
             return {target: text for target in targets if (text := self._delete_object(target)) is not None}
 
     def _delete_object(self, target: DeleteTarget) -> str | None:
@@ -629,7 +628,7 @@ class S3Store:
             if isinstance(body := params.get("Body"), S3Body):
                 body.seek(0)
 
-    def _send(self, key: str, client: "S3Client", operation: str, params: Mapping[str, Any]) -> Any:
+    def _send(self, key: str, client: S3Client, operation: str, params: Mapping[str, Any]) -> Any:
         """Send one rate-limited, metered and watched request, and record the server time from its response."""
         self.limits.request()
         if isinstance(small_body := params.get("Body"), bytearray):

@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from enum import Enum
-from typing import TypeAlias
 from xml.etree.ElementTree import Element
 
-Scalar: TypeAlias = Callable[[str], bool]
+type Scalar = Callable[[str], bool]
 """Returns whether the text of an element is valid."""
-Schema: TypeAlias = Mapping[str, "Scalar | Schema | Repeatable"]
+type Schema = Mapping[str, "Scalar | Schema | Repeatable"]
 """The children that an element may have, by tag. Each may occur once, unless it is `Repeatable`."""
 
 _NUMBER = re.compile(r"\s*[0-9]{1,19}\s*")
@@ -57,7 +56,7 @@ def is_time(text: str) -> bool:
     parse = datetime.fromisoformat if _ISO_DATE.match(text) else parsedate_to_datetime
     try:
         parse(text).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False
     return True
 

@@ -17,7 +17,7 @@ def read_private_key(path: Path, min_bits: int) -> RSAPrivateKey:
         key = load_pem_private_key(read_input_file(path, MAX_CREDENTIAL_BYTES), None)
     except OSError as error:
         raise StartRefused(f"{path}: cannot read the key: {error.strerror}") from error
-    except (ValueError, TypeError, UnsupportedAlgorithm):  # not chained, because the message may quote the file
+    except ValueError, TypeError, UnsupportedAlgorithm:  # not chained, because the message may quote the file
         raise StartRefused(f"{path}: not an unencrypted PEM private key") from None
     if not isinstance(key, RSAPrivateKey) or key.key_size < min_bits:
         raise StartRefused(f"{path}: not an RSA key of at least {min_bits} bits")
@@ -32,5 +32,5 @@ def decrypt(key: bytes, nonce: memoryview, encrypted: memoryview, aad: bytes) ->
     """Return None if the data or the key is wrong."""
     try:
         return AESGCM(key).decrypt(nonce, encrypted, aad)
-    except (InvalidTag, ValueError):  # ValueError means that the nonce is too short
+    except InvalidTag, ValueError:  # ValueError means that the nonce is too short
         return None

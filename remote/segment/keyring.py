@@ -30,7 +30,7 @@ class KeyRing:
     """RSA private keys by id. Thread-safe."""
 
     def __init__(
-        self, keys: Mapping[str, "RSAPrivateKey"], active: str | None = None, *, is_turned_off: bool = False
+        self, keys: Mapping[str, RSAPrivateKey], active: str | None = None, *, is_turned_off: bool = False
     ) -> None:
         """*active* is the id of the key for new segments. If it is None, they are not encrypted."""
         self._keys = {key_id: key.private_numbers() for key_id, key in keys.items()}
@@ -59,7 +59,7 @@ class KeyRing:
         """Return whether the key *key_id* decrypts *data_key*, whichever id that names."""
         try:
             self._unwrap(f"{key_id}:{data_key.partition(':')[2]}", key_id)
-        except (KeyMissing, CorruptFile):
+        except KeyMissing, CorruptFile:
             return False
         return True
 

@@ -17,7 +17,7 @@ HASH_BYTES = 64
 _NO_LABEL = hashlib.sha3_512(b"").digest()
 
 
-def wrap(key: "RSAPublicNumbers", message: bytes) -> bytes:
+def wrap(key: RSAPublicNumbers, message: bytes) -> bytes:
     """Encrypt *message* with RSA-OAEP. Raise ValueError if the modulus is too small for it."""
     size = _size(key)
     padding = size - 2 * HASH_BYTES - 2 - len(message)
@@ -30,7 +30,7 @@ def wrap(key: "RSAPublicNumbers", message: bytes) -> bytes:
     return pow(int.from_bytes(block, "big"), key.e, key.n).to_bytes(size, "big")
 
 
-def unwrap(key: "RSAPrivateNumbers", wrapped: bytes) -> bytes:
+def unwrap(key: RSAPrivateNumbers, wrapped: bytes) -> bytes:
     """Decrypt *wrapped* with RSA-OAEP. Raise ValueError on failure, always with the same message, so that it cannot
     serve as a padding oracle."""
     size = _size(key.public_numbers)
@@ -47,7 +47,7 @@ def unwrap(key: "RSAPrivateNumbers", wrapped: bytes) -> bytes:
     return padded[1:]
 
 
-def _power(key: "RSAPrivateNumbers", number: int) -> int:
+def _power(key: RSAPrivateNumbers, number: int) -> int:
     """Compute number ** d mod n with the Chinese remainder theorem, blinded so that timing does not reveal the key."""
     n, e = key.public_numbers.n, key.public_numbers.e
     blind = secrets.randbelow(n - 2) + 2
@@ -67,5 +67,5 @@ def _xor(left: bytes, right: bytes) -> bytes:
     return (int.from_bytes(left, "big") ^ int.from_bytes(right, "big")).to_bytes(len(left), "big")
 
 
-def _size(key: "RSAPublicNumbers") -> int:
+def _size(key: RSAPublicNumbers) -> int:
     return (key.n.bit_length() + 7) // 8

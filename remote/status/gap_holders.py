@@ -60,5 +60,5 @@ def _describe_holder(holder: GapHolder) -> str:
 def _format_time(at_ms: int) -> str:
     try:
         return format_utc(at_ms)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return "an invalid time"

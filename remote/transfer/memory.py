@@ -13,7 +13,7 @@ _NON_CONSUMER_FRACTION = 0.75
 class Reservation:
     """Reserved memory. Any thread may release it, and releasing it again has no effect."""
 
-    def __init__(self, budget: "MemoryBudget", size_bytes: int, priority: Priority) -> None:
+    def __init__(self, budget: MemoryBudget, size_bytes: int, priority: Priority) -> None:
         self.size_bytes = size_bytes
         self.priority = priority
         self._budget = budget

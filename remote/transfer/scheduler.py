@@ -6,7 +6,6 @@ a budget for buffers (`memory.py`). It needs no shutdown, because its threads ex
 
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
-from typing import TypeVar
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.config.topic_settings import MIB
@@ -15,9 +14,6 @@ from tierd.remote.transfer.memory import MemoryBudget
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.remote.transfer.workers import Task, WorkerPool
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 _MIN_SLOTS = 8
 """Tasks also wait for disks and for retries, so a low request limit does not reduce the threads below this."""
@@ -44,7 +40,7 @@ class TransferScheduler:
         """Create a group of tasks. Without a *priority*, each has that of the thread that submits it."""
         return TaskGroup(self._pool, priority, max_running)
 
-    async def run(self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
+    async def run[Result](self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
         """Run *work* in a thread. Cancellation stops it only if it has not started."""
         import asyncio  # the caller has loaded it; commands without an event loop start faster without it
 
@@ -52,7 +48,7 @@ class TransferScheduler:
         self._pool.submit(task)
         return await asyncio.wrap_future(task.future)
 
-    async def for_each(
+    async def for_each[Item](
         self, items: Iterable[Item], work: Callable[[Item], Awaitable[object]], max_running: int | None = None
     ) -> None:
         """Await `work(item)` for all *items*, `width` at a time, so that other work never queues behind all of them.

@@ -7,14 +7,10 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from itertools import islice
 from queue import SimpleQueue
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.workers import Task, WorkerPool
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-Params = ParamSpec("Params")
 
 
 class TaskGroup(Executor):
@@ -39,7 +35,9 @@ class TaskGroup(Executor):
         slots = self._pool.slots()
         return slots if self._max_running is None else min(slots, self._max_running)
 
-    def submit(self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs) -> Future[Result]:
+    def submit[**Params, Result](
+        self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
+    ) -> Future[Result]:
         task = Task(partial(fn, *args, **kwargs), self._priority)
         with self._changed:
             if self._closed:
@@ -51,9 +49,9 @@ class TaskGroup(Executor):
         self._dispatch(task)
         return task.future
 
-    def imap(
+    def imap[Item, Result](
         self, work: Callable[[Item], Result], items: Iterable[Item], window: int | None = None
-    ) -> Generator[Result, None, None]:
+    ) -> Generator[Result]:
         """Yield `work(item)` in the order of *items*, which are read lazily.
 
         At most *window* results are pending or unread; the default is twice `width`. An error or closing the
@@ -72,9 +70,9 @@ class TaskGroup(Executor):
             for future in futures:
                 future.cancel()
 
-    def imap_unordered(
+    def imap_unordered[Item, Result](
         self, work: Callable[[Item], Result], items: Iterable[Item], window: int | None = None
-    ) -> Generator[Result, None, None]:
+    ) -> Generator[Result]:
         """Like `imap`, but in order of completion, so that a slow task does not hold up the others."""
         remaining = iter(items)
         futures: set[Future[Result]] = set()

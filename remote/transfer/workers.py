@@ -15,12 +15,10 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.transfer.priority import Priority, current_priority, use_priority
-
-Result = TypeVar("Result")
 
 _IDLE_S = 5.0
 BACKGROUND_NICE = 10
@@ -36,7 +34,7 @@ class _ThreadState(threading.local):
 _THREAD = _ThreadState()
 
 
-class Task(Generic[Result]):
+class Task[Result]:
     """A blocking call and its future. Its nesting level, and by default its priority, come from the creating thread."""
 
     def __init__(self, work: Callable[[], Result], priority: Priority | None) -> None:

@@ -22,7 +22,7 @@ class WalRecord:
     created_ms: int = 0
     """The record did not exist before this time."""
 
-    def with_last(self, position: WalPosition, cut_ms: int, state_section: bytes) -> "WalRecord":
+    def with_last(self, position: WalPosition, cut_ms: int, state_section: bytes) -> WalRecord:
         return replace(self, last=position, cut_ms=cut_ms, state=base64.b64encode(state_section).decode())
 
     def parse_state(self, where: str) -> dict[PartitionId, PartitionState]:

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
@@ -20,8 +20,6 @@ from tierd.remote.errors import (
 from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
 from tierd.remote.upload_data import size_of
 
-Item = TypeVar("Item")
-
 _REFUSALS = (AccessRefused, BucketMissing, BucketFull, Throttled)
 
 
@@ -34,7 +32,7 @@ class _Observer(Protocol):
 
 
 class _ThreadState(threading.local):
-    call: "tuple[AvailabilityTracker, int] | None" = None
+    call: tuple[AvailabilityTracker, int] | None = None
     """The tracker and the number of this thread's call."""
 
 
@@ -95,7 +93,7 @@ class AvailabilityTracker:
         try:
             yield
             is_usable = not _may_be_local
-        except (NotFound, PreconditionFailed):
+        except NotFound, PreconditionFailed:
             is_usable = not _may_be_local
             raise
         except SourceChanged:
@@ -189,7 +187,7 @@ class MonitoredStore:
         with self.calls.one():
             return self.plain.get(key, start, stop, if_match=if_match)
 
-    def pieces(
+    def pieces[Item](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], Item], *, if_match: str | None = None
     ) -> Item:
         with self.calls.one():
@@ -214,7 +212,7 @@ class MonitoredStore:
     def list_folders(self, prefix: str) -> Iterator[str]:
         return self._track_listing(lambda: self.plain.list_folders(prefix))
 
-    def _track_listing(self, begin: Callable[[], Iterator[Item]]) -> Iterator[Item]:
+    def _track_listing[Item](self, begin: Callable[[], Iterator[Item]]) -> Iterator[Item]:
         with self.calls.one(_is_listing=True):
             items = begin()
             item = next(items, None)

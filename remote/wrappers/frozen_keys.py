@@ -1,13 +1,10 @@
 """A store wrapper that remembers which objects could not be read because they are in an archive storage class."""
 
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from tierd.remote.errors import ObjectArchived
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.remote.wrappers.read_only import ReadOnlyStore
-
-T = TypeVar("T")
 
 
 class FrozenKeyRecorder(ReadOnlyStore):
@@ -20,7 +17,7 @@ class FrozenKeyRecorder(ReadOnlyStore):
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         return self._record(lambda: self.plain.get(key, start, stop, if_match=if_match))
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         return self._record(lambda: self.plain.pieces(key, start, stop, use, if_match=if_match))
@@ -28,7 +25,7 @@ class FrozenKeyRecorder(ReadOnlyStore):
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
         return self._record(lambda: self.plain.get_with_info(key))
 
-    def _record(self, read: Callable[[], T]) -> T:
+    def _record[T](self, read: Callable[[], T]) -> T:
         try:
             return read()
         except ObjectArchived as error:

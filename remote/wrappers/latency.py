@@ -17,7 +17,7 @@ class Latencies:
     """The number of requests in each interval; not cumulative."""
     total_ms: int
 
-    def plus(self, other: "Latencies") -> "Latencies":
+    def plus(self, other: Latencies) -> Latencies:
         counts = tuple(mine + theirs for mine, theirs in zip(self.counts, other.counts, strict=True))
         return Latencies(self.operation, counts, self.total_ms + other.total_ms)
 

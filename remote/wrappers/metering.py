@@ -8,7 +8,6 @@ import functools
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from tierd.base.clock import SystemClock
 from tierd.remote.object_keys import OWN_FOLDER, Keys
@@ -32,7 +31,7 @@ class RequestUsage:
     sent_bytes: int = 0
     received_bytes: int = 0
 
-    def plus(self, other: "RequestUsage") -> "RequestUsage":
+    def plus(self, other: RequestUsage) -> RequestUsage:
         return RequestUsage(
             self.requests + other.requests,
             self.sent_bytes + other.sent_bytes,
@@ -107,8 +106,6 @@ def _to_s3_name(operation: str) -> str:
     return "".join(word[:1].upper() + word[1:] for word in operation.split("_"))
 
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 _KEYS_PER_REQUEST = 1000
 """The number of keys that one S3 request lists or deletes."""
 
@@ -176,7 +173,7 @@ class MeteredStore:
         self._meter.received("GetObject", key, len(body))
         return body
 
-    def pieces(
+    def pieces[Result](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], Result], *, if_match: str | None = None
     ) -> Result:
         def metered(pieces: Iterator[bytes]) -> Result:
@@ -227,7 +224,7 @@ class MeteredStore:
         self._limits.close()
         self.plain.close()
 
-    def _pages(self, operation: str, prefix: str, items: Iterator[Item]) -> Iterator[Item]:
+    def _pages[Item](self, operation: str, prefix: str, items: Iterator[Item]) -> Iterator[Item]:
         self._charge(operation, prefix)
         for number, item in enumerate(items):
             if number and number % _KEYS_PER_REQUEST == 0:

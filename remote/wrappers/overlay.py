@@ -6,14 +6,12 @@ from dataclasses import dataclass
 from heapq import merge
 from io import BytesIO
 from pathlib import Path
-from typing import BinaryIO, Self, TypeVar
+from typing import BinaryIO, Self
 
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused
 from tierd.remote.store import PIECE_BYTES, ObjectInfo, ObjectStore
 from tierd.remote.wrappers.read_only import ReadOnlyStore
-
-T = TypeVar("T")
 
 _LAST_CHARACTER = "\U0010ffff"
 
@@ -68,7 +66,7 @@ class OverlayStore(ReadOnlyStore):
         _check_request(found.info, start, if_match)
         return b"".join(_read_pieces(found, start or 0, stop))
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         if (found := self._find(key)) is None:

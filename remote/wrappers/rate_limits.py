@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
@@ -247,10 +246,9 @@ class RateLimits:
             self._requests.close()
 
 
-Limit = TypeVar("Limit", ByteRateLimit, RequestRateLimit)
-
-
-def _replace_limit(old: Limit | None, per_second: int | None, make: Callable[[int], Limit]) -> Limit | None:
+def _replace_limit[Limit: (ByteRateLimit, RequestRateLimit)](
+    old: Limit | None, per_second: int | None, make: Callable[[int], Limit]
+) -> Limit | None:
     """Return the limit for *per_second*. An unchanged limit is reused, so that its reservations still apply."""
     if old is not None and old.per_second == per_second:
         return old

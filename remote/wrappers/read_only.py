@@ -1,12 +1,9 @@
 """A store wrapper that rejects all writes. It protects the bucket in archive mode, `restore` and `verify`."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from tierd.base.errors import TierdError
 from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
-
-T = TypeVar("T")
 
 
 class WriteRefused(TierdError):
@@ -53,7 +50,7 @@ class ReadOnlyStore(WriteRefusingStore):
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
         return self.plain.get(key, start, stop, if_match=if_match)
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         return self.plain.pieces(key, start, stop, use, if_match=if_match)

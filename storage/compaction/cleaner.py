@@ -110,7 +110,7 @@ class Cleaner:
                 self._report(before)
             self._report(ready)
 
-    def _report(self, ready: "Future[CleanedGroup] | None") -> None:
+    def _report(self, ready: Future[CleanedGroup] | None) -> None:
         if ready is not None:
             group = ready.result()
             self._bytes_after += group.size_bytes

@@ -24,7 +24,7 @@ class RetainedRecords:
     """The position after the record."""
 
     @classmethod
-    def of(cls, records: Sequence[RawRecord]) -> "RetainedRecords":
+    def of(cls, records: Sequence[RawRecord]) -> RetainedRecords:
         """Build the columns from parsed records."""
         return cls(
             [record[1] for record in records],

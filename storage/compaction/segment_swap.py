@@ -49,7 +49,7 @@ def swap_in(
     try:
         write_inventory(disk, directory, (kept for kept in segments.ranges() if kept[0].base not in group.bases))
         _rename(disk, directory, group, Mark.CLEANED, Mark.SWAP)
-    except (DiskFull, OSError):
+    except DiskFull, OSError:
         for mark in (Mark.SWAP, Mark.CLEANED):  # in this order, because startup finishes a swap that has no `.cleaned`
             remove_marked_files(disk, directory, group.base, mark)
         raise

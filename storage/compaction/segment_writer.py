@@ -1,9 +1,8 @@
 """Writes a compacted segment and its indexes as `.cleaned` files."""
 
 import os
+from collections.abc import Buffer
 from pathlib import Path
-
-from typing_extensions import Buffer
 
 from tierd.base.disk import Disk
 from tierd.storage.format.batch_header import BatchHeader

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition, Uuid
@@ -41,8 +40,6 @@ _NO_END = 2**63 - 1
 _MAX_ATTEMPTS = 3
 """How often to list the files again if Kafka deletes or replaces them during a read."""
 
-Result = TypeVar("Result")
-
 
 @dataclass(slots=True)
 class FollowedLogPool:
@@ -51,22 +48,22 @@ class FollowedLogPool:
 
     context: LogContext
     home: Path
-    on_tail: Callable[["FollowedLog"], None]
+    on_tail: Callable[[FollowedLog], None]
     """Called for every read at the end of the readable range."""
     most_open: int = 1000
-    _open: "OrderedDict[FollowedLog, None]" = field(default_factory=OrderedDict)
+    _open: OrderedDict[FollowedLog, None] = field(default_factory=OrderedDict)
 
     def __post_init__(self) -> None:
         self.context = make_read_only_context(self.context)
 
-    def used(self, log: "FollowedLog") -> None:
+    def used(self, log: FollowedLog) -> None:
         """Mark *log* as recently read, and close the least recently read log if too many are open."""
         self._open[log] = None
         self._open.move_to_end(log)
         if len(self._open) > self.most_open:
             next(iter(self._open)).rest()
 
-    def rests(self, log: "FollowedLog") -> None:
+    def rests(self, log: FollowedLog) -> None:
         """Stop counting *log* as open, because it is closing its files."""
         self._open.pop(log, None)
 
@@ -294,7 +291,9 @@ class FollowedLog(Log):
             indexes = self._context.indexes.renew(segment)
         segment.largest = indexes.times.last
 
-    def _with_files(self, offset: int | None, work: Callable[[ActiveSegmentTail], Result], otherwise: Result) -> Result:
+    def _with_files[Result](
+        self, offset: int | None, work: Callable[[ActiveSegmentTail], Result], otherwise: Result
+    ) -> Result:
         """Return the result of *work* on the open files, or *otherwise* if there are none or *offset* is no longer
         local. Raises RepairInProgress, CorruptFile, ReadFailed."""
         for attempt in range(_MAX_ATTEMPTS):

@@ -2,11 +2,9 @@
 used names of `batch_header` are re-exported."""
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Buffer, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
-
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import (

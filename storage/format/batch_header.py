@@ -6,10 +6,10 @@ message is presented as a batch without leader epoch or producer.
 
 import struct
 import zlib
+from collections.abc import Buffer
 from dataclasses import dataclass
 
 from crc32c import crc32c
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat

@@ -1,9 +1,9 @@
 """Incremental validation of batches of any format whose bytes arrive in chunks."""
 
 import zlib
+from collections.abc import Buffer
 
 from crc32c import crc32c
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch import batch_size_at

@@ -95,7 +95,7 @@ def walk_headers(buffer: memoryview, floor: int, ceiling: int) -> Iterator[Batch
 
 def walk_bounds(
     buffer: memoryview, position: int, floor: int, ceiling: int
-) -> tuple["array[int]", "array[int]", "array[int]"]:
+) -> tuple[array[int], array[int], array[int]]:
     """Return the base offsets, next offsets and end positions of those batches. *buffer* starts at *position*."""
     rows = array("q", _walk(buffer, position, floor, ceiling))
     return rows[::_COLUMNS], rows[_COLUMNS - 2 :: _COLUMNS], rows[_COLUMNS - 1 :: _COLUMNS]

@@ -5,14 +5,13 @@ accepts concatenated frames. Truncated or corrupt input raises CorruptFile.
 """
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Buffer, Callable, Iterator
 from enum import IntEnum
 from io import BytesIO
 
 import cramjam
 import lz4.frame
 import zstandard
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 

@@ -5,10 +5,8 @@ offset and the record count require decompression. Wrappers are decompressed in 
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from dataclasses import replace
-
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import (

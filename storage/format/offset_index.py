@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
@@ -31,10 +31,7 @@ class IndexEntry:
     """The position of the batch in the `.log`."""
 
 
-Entry = TypeVar("Entry")
-
-
-class IndexView(ABC, Generic[Entry]):
+class IndexView[Entry](ABC):
     """A sequence over the bytes of an index file that decodes entries on demand."""
 
     entry_bytes: ClassVar[int]

@@ -3,12 +3,10 @@
 This is several times faster than `iter_records`, which it uses for old formats, large batches and error messages.
 """
 
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any
-
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format import int64, varint
@@ -39,7 +37,7 @@ class RecordColumns:
     def __len__(self) -> int:
         return len(self.offsets)
 
-    def __getitem__(self, part: slice) -> "RecordColumns":
+    def __getitem__(self, part: slice) -> RecordColumns:
         return RecordColumns(*(column[part] for column in self.columns))
 
     @property
@@ -53,12 +51,12 @@ class RecordColumns:
         self.values.append(record.value)
         self.headers.append(record.headers)
 
-    def first(self, count: int) -> "RecordColumns":
+    def first(self, count: int) -> RecordColumns:
         return self[:count]
 
     def select(
         self, start: int, stop: int, since_ms: int | None, until_ms: int | None, key: bytes | None
-    ) -> "RecordColumns":
+    ) -> RecordColumns:
         """Return the records with offsets in [start, stop), timestamps in [since_ms, until_ms) and the given key."""
         records = self if key is None else self._where([candidate == key for candidate in self.keys])
         if records and not start <= min(records.offsets) <= max(records.offsets) < stop:
@@ -69,7 +67,7 @@ class RecordColumns:
             records = records._where([time_ms < until_ms for time_ms in records.timestamps])
         return records
 
-    def _where(self, keep: list[bool]) -> "RecordColumns":
+    def _where(self, keep: list[bool]) -> RecordColumns:
         return RecordColumns(*(list(compress(column, keep)) for column in self.columns))
 
 
@@ -95,7 +93,7 @@ def decode_batch(data: bytes, position: int, header: BatchHeader, out: RecordCol
         if _decode_records(data, start, header, out) == stop:
             out.timestamps[count_before:] = _resolve_timestamps(header, out.timestamps[count_before:])
             return stop - start + header.count * _RECORD_OVERHEAD_BYTES
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         pass
     for column in out.columns:
         del column[count_before:]

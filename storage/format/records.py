@@ -1,10 +1,8 @@
 """Encodes and decodes the records inside a batch (FORMAT.md, "Record"). Decoding and decompression are lazy, so a batch
 of any size needs little more memory than its largest record."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Buffer, Iterable, Iterator
 from dataclasses import dataclass
-
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted

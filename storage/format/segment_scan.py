@@ -1,9 +1,7 @@
 """Scans and validates a `.log` of any size in bounded memory. The scan defines where a segment's valid data ends."""
 
 import os
-from collections.abc import Callable, Iterator
-
-from typing_extensions import Buffer
+from collections.abc import Buffer, Callable, Iterator
 
 from tierd import native
 from tierd.base.errors import CorruptFile

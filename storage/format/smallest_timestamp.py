@@ -4,9 +4,7 @@ Records are skipped by their length. A timestamp delta is decoded only if it is 
 byte shows.
 """
 
-from collections.abc import Iterable, Iterator
-
-from typing_extensions import Buffer
+from collections.abc import Buffer, Iterable, Iterator
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format import varint
@@ -81,7 +79,7 @@ class SmallestTimestampScan:
             try:
                 found_ms = self._read_wrapper(header, batch) if header.is_legacy else self._read_batch(header, batch)
                 self.smallest_ms = min(self.smallest_ms, found_ms)
-            except (CorruptFile, ValueError, _WorkLimitError):
+            except CorruptFile, ValueError, _WorkLimitError:
                 self._is_complete = False
 
     def _add_run(self, buffer: memoryview, position: int, floor: int, ceiling: int, epoch: int) -> BatchSummary | None:

@@ -30,7 +30,7 @@ def is_at_path(opened: os.stat_result, path: Path) -> bool:
     so that its inode number is not reused. Raises OSError if the disk has failed."""
     try:
         return os.path.samestat(opened, os.stat(path))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 

@@ -4,11 +4,9 @@ thread."""
 
 import errno
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Buffer, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-
-from typing_extensions import Buffer
 
 from tierd.base.disk import Disk, DiskFile, FsyncErrors
 from tierd.base.errors import DiskFull

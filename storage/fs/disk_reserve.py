@@ -104,7 +104,7 @@ class DiskReserve:
                 return
             for path in paths:
                 self._disk.write_new(path, bytes(self._failed_bytes) if path is paths[-1] else b"\0")
-        except (DiskFull, OSError):
+        except DiskFull, OSError:
             return
         finally:
             for path in paths:

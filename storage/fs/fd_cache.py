@@ -14,7 +14,7 @@ class FileHandle:
 
     __slots__ = ("_cache", "_dropped", "_fd", "_file", "_refs", "path", "writable_by")
 
-    def __init__(self, cache: "FdCache", path: Path, writable_by: Disk | None) -> None:
+    def __init__(self, cache: FdCache, path: Path, writable_by: Disk | None) -> None:
         self._cache = cache
         self.path = path
         self.writable_by = writable_by

@@ -112,7 +112,7 @@ def read_topic_id(directory: Path) -> Uuid | None:
     path = directory / PARTITION_METADATA
     try:
         topic_id = parse_partition_metadata(path.read_bytes(), str(path))
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         return None
     return None if topic_id == NO_ID else topic_id
 

@@ -3,11 +3,9 @@
 import errno
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Buffer, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-
-from typing_extensions import Buffer
 
 from tierd import native
 from tierd.base.disk import Disk, FsyncErrors, fsync_each

@@ -232,7 +232,7 @@ def _files(segment: Segment, end: int) -> list[Path]:
     return [*map(segment.path, suffixes), segment.directory / snapshot_file(end)]
 
 
-def flush_to_ends(logs: Iterable["Log"]) -> None:
+def flush_to_ends(logs: Iterable[Log]) -> None:
     """Flush *logs* up to their ends, at startup. Raises DiskFull, OSError."""
     jobs = {one: job for one in logs if (job := one.unflushed(active=True)) is not None}
     with ThreadPoolExecutor(_THREADS, thread_name_prefix="flush") as threads:
@@ -242,7 +242,7 @@ def flush_to_ends(logs: Iterable["Log"]) -> None:
             partition_log.flushed(jobs[partition_log])
 
 
-def flush_all(logs: Iterable["Log"]) -> bool:
+def flush_all(logs: Iterable[Log]) -> bool:
     """Flush all *logs* for a clean shutdown, and return whether all of them are durable."""
     all_durable = True
     jobs: list[tuple[Log, FlushJob]] = []

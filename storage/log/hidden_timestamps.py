@@ -5,11 +5,9 @@ them. Produce corrects the header, but segments written earlier may contain such
 segments. Reading a whole archive for each search is too expensive, so `plan_checks` selects the segments to read. Pure.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Buffer, Callable, Iterable
 from enum import Enum, auto
 from typing import NamedTuple
-
-from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import HOUR_MS, MIB

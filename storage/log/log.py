@@ -395,7 +395,7 @@ class Log:
                 found = self._reader.read(first, max_bytes, last, end, committed=committed)
             except SegmentsChanged:  # happens at most once per segment
                 continue
-            except (FileNotFoundError, CorruptFile):
+            except FileNotFoundError, CorruptFile:
                 at = self._segments.find(first)
                 suspects = self._segments.closed[at : at + _CHECKED_AFTER_ERROR]
                 if self.check_files(suspects):

@@ -32,7 +32,7 @@ class LogCompaction:
 
     def __init__(
         self,
-        log: "Log",
+        log: Log,
         segments: SegmentList,
         snapshots: ProducerSnapshots,
         context: LogContext,
@@ -52,7 +52,7 @@ class LogCompaction:
         self.problem: str | None = None
         """Why the last run failed, or None if it succeeded."""
 
-    def rehomed(self, context: LogContext) -> "LogCompaction":
+    def rehomed(self, context: LogContext) -> LogCompaction:
         """Return a copy for the log's new data directory. No run may be in progress."""
         moved = LogCompaction(self._log, self._segments, self._snapshots, context, self._producers)
         moved.cleaned_to, moved.finished_ms, moved.problem = self.cleaned_to, self.finished_ms, self.problem

@@ -37,7 +37,7 @@ def restore_lost_aborts(target: Log, copied_to: int, snapshot: bytes) -> None:
             target._txn_inventory.note_rewrite(segment.base)
             abort_undecided(context.disk, target.directory, segment.base, stop, target._gaps.add_undecided)
             reopen_segment(context, target._segments, segment, segment.size_bytes, has_txn_index=True)
-    except (DiskFull, OSError):  # without the snapshot, the call is repeated
+    except DiskFull, OSError:  # without the snapshot, the call is repeated
         target._snapshots.forget(copied_to)
         with suppress(FileNotFoundError):
             context.disk.unlink(target._snapshots.path(copied_to))

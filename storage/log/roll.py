@@ -42,7 +42,7 @@ def new_segment(active: Segment, base: int, fds: FdCache, disk: Disk, settings: 
     segment.append_ms = active.append_ms
     try:
         segment.create_files(disk, settings.segment_index_bytes, settings.roll_bytes if settings.preallocate else None)
-    except (DiskFull, OSError):
+    except DiskFull, OSError:
         remove_files(segment, disk)
         raise
     return segment
@@ -65,7 +65,7 @@ def roll_segments(
     try:
         snapshots.write(base, producers)
         active.seal(disk)
-    except (DiskFull, OSError):
+    except DiskFull, OSError:
         remove_files(segment, disk)
         raise
     aborted = active.aborted

@@ -9,7 +9,6 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
@@ -22,7 +21,6 @@ from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.segment.sparse_index import NO_TIMESTAMP
 
-Result = TypeVar("Result")
 OffsetAndTimestamp = tuple[int, int]
 Batches = Iterator[tuple[BatchHeader, Callable[[], bytes]]]
 """Each header with a function that reads the batch."""
@@ -52,7 +50,7 @@ class TimestampScan:
             yield header, partial(os.pread, self.fd, size, position)
 
 
-Search = Generator[TimestampScan, OffsetAndTimestamp | None, Result]
+type Search[Result] = Generator[TimestampScan, OffsetAndTimestamp | None, Result]
 """Yields scans, is sent their results, and returns the answer. Event loop thread only. Raises CorruptFile, OSError."""
 
 

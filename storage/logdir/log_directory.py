@@ -148,7 +148,7 @@ class LogDirectory:
         on_progress: OnProgress = no_progress,
         topic_id_for: TopicIdFor = _no_topic_id,
         reserve_bytes: int = DEFAULT_RESERVE_BYTES,
-    ) -> "LogDirectory":
+    ) -> LogDirectory:
         """Lock the data directory and load its logs. See `lock` and `load`."""
         self = cls.lock(
             path, disk, clock, node_id=node_id, cluster_id=cluster_id, set_aside=set_aside, reserve_bytes=reserve_bytes
@@ -171,7 +171,7 @@ class LogDirectory:
         cluster_id: str | None,
         set_aside: Path,
         reserve_bytes: int = DEFAULT_RESERVE_BYTES,
-    ) -> "LogDirectory":
+    ) -> LogDirectory:
         """Create the directory if needed, lock it and establish its identity. No log is read or changed. Raises
         DiskFull, OSError, and StartRefused if it is locked or belongs to another node or cluster."""
         make_directory(disk, path)
@@ -394,7 +394,7 @@ class LogDirectory:
 
     # -- moving a partition here: `copy_of`, copy rounds, `take_in`, then `let_go` on the source --
 
-    def copy_of(self, found: Log, home: "LogDirectory") -> PartitionCopy:
+    def copy_of(self, found: Log, home: LogDirectory) -> PartitionCopy:
         """Prepare to copy the log *found* from *home* into a `-future` directory here."""
         folder = file_names.marked_directory(found.name, uuid4(), file_names.DirectoryMark.FUTURE)
         return PartitionCopy(found.directory, self.path / folder, self._disk, home.health, self._reserve_bytes)

@@ -47,7 +47,7 @@ class OffsetCheckpoints:
         """Return whether the file was successfully read or written."""
         return name in self._written
 
-    def prepare(self, name: str, offsets: Mapping[TopicPartition, int]) -> "PreparedCheckpoint":
+    def prepare(self, name: str, offsets: Mapping[TopicPartition, int]) -> PreparedCheckpoint:
         """Capture the file's new contents. The result can be written in any thread."""
         self._version += 1
         return PreparedCheckpoint(self, name, self._version, encode_checkpoint(offsets))
@@ -134,7 +134,7 @@ class LogStartCheckpoint:
         self._prepare(rows).write()
         self.know(rows)
 
-    def move(self, targets: Mapping[TopicPartition, int]) -> "LogStartUpdate":
+    def move(self, targets: Mapping[TopicPartition, int]) -> LogStartUpdate:
         """Start checkpointing *targets*, which must not be below the current offsets. One update at a time."""
         assert not self._moving
         self._moving = dict(targets)

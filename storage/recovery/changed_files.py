@@ -22,7 +22,7 @@ def read_size(path: Path) -> int | None:
     """Return None if the file is missing. Raises OSError."""
     try:
         return os.stat(path).st_size
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 
@@ -31,7 +31,7 @@ def describe_active_change(active: Segment) -> str | None:
     path = active.handle.path
     try:
         found = os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return f"{path} was removed"
     opened = active.handle.stat_open_file()
     if opened is not None and not os.path.samestat(opened, found):

@@ -172,10 +172,10 @@ class _Resolver:
             return False
         return source == base or self._measure(source).next_offset > base
 
-    def _measure_swap(self, base: int) -> "SegmentExtent":
+    def _measure_swap(self, base: int) -> SegmentExtent:
         return measure_segment(SegmentFiles(self._directory, base, dict.fromkeys(LOG_LAST, Mark.SWAP)))
 
-    def _measure(self, base: int) -> "SegmentExtent":
+    def _measure(self, base: int) -> SegmentExtent:
         return measure_segment(_segment_files(self._directory, self._present, base))
 
     def _resolve_deletions(self) -> None:
@@ -315,7 +315,7 @@ def _scan(
 def _index_tail(path: Path, entry_bytes: int) -> bytes:
     try:
         return read_index_tail(path, entry_bytes)
-    except (FileNotFoundError, IsADirectoryError):
+    except FileNotFoundError, IsADirectoryError:
         return b""
 
 

@@ -80,7 +80,7 @@ def _has_lost_all_batches(context: LogContext, segments: SegmentList, at: int) -
     return segment.hollow
 
 
-def _inspect(context: LogContext, segments: SegmentList, at: int) -> "_ValidEnd":
+def _inspect(context: LogContext, segments: SegmentList, at: int) -> _ValidEnd:
     segment, stop = segments[at], segments.next_base(at)
     assert stop is not None
     context.repairs.check(segment)

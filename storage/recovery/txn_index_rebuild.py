@@ -86,7 +86,7 @@ def _load_newest_snapshot(directory: Path, offsets: list[int], limit: int) -> tu
         path = directory / segment_file(offset, Suffix.SNAPSHOT)
         try:
             return offset, ProducerStateManager.from_entries(parse_snapshot(path.read_bytes(), str(path)), 0)
-        except (CorruptFile, FileNotFoundError):
+        except CorruptFile, FileNotFoundError:
             continue  # an older snapshot gives the same result after a longer replay
     return None, ProducerStateManager()
 

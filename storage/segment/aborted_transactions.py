@@ -35,7 +35,7 @@ class AbortedTransactions:
             self.add(entry)
 
     @classmethod
-    def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> "AbortedTransactions":
+    def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> AbortedTransactions:
         """Parse the `.txnindex` of the segment [base, next_base). Raise CorruptFile if it is invalid or empty; a
         segment without aborts has no such file."""
         entries = parse_txn_index(raw, where)

@@ -7,7 +7,6 @@ and needs no index search for it.
 import os
 import struct
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.storage.errors import RepairInProgress
@@ -37,7 +36,6 @@ _WINDOW_BYTES = 4096
 _MAX_SPANS = 64
 """The maximum number of segments in one read, which bounds its file descriptors."""
 
-_Result = TypeVar("_Result")
 
 BatchPosition = tuple[int, int, int, int]
 """The position, base offset, last offset and size of a batch. The base offset of a v0 or v1 wrapper is not in its
@@ -191,7 +189,7 @@ class LogReader:
         segment.hint(offset, position)
         return position
 
-    def _search_index(self, segment: Segment, search: Callable[[OffsetEntries], _Result]) -> _Result:
+    def _search_index[Result](self, segment: Segment, search: Callable[[OffsetEntries], Result]) -> Result:
         """Run *search* on the offset index. If an entry is wrong, rebuild the index and retry. Raises CorruptFile."""
         entries = self._entries(segment)
         try:
@@ -348,7 +346,7 @@ def read_last_epoch(segment: Segment) -> int | None:
             batches = iter_batch_positions(file.fileno(), start, segment.size_bytes, segment.where)
             position = max((position for position, *_ in batches), default=0)
             return parse_header(os.pread(file.fileno(), HEADER_BYTES, position), 0, segment.where).leader_epoch
-    except (CorruptFile, FileNotFoundError):
+    except CorruptFile, FileNotFoundError:
         return None
 
 

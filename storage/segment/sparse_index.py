@@ -64,7 +64,7 @@ class OffsetEntries:
         at = bisect_left(self.positions, position)
         return (self.relatives[at] + self.base, self.positions[at]) if at < len(self.positions) else None
 
-    def go_on_with(self, other: "OffsetEntries", position: int) -> None:
+    def go_on_with(self, other: OffsetEntries, position: int) -> None:
         """Append the entries of *other* at or after *position*."""
         at = bisect_left(other.positions, position)
         self.relatives.extend(other.relatives[at:])
@@ -80,7 +80,7 @@ class OffsetEntries:
         return both.tobytes()
 
     @classmethod
-    def from_bytes(cls, raw: bytes, base: int, where: str, log_bytes: int) -> "OffsetEntries":
+    def from_bytes(cls, raw: bytes, base: int, where: str, log_bytes: int) -> OffsetEntries:
         """Parse a file that may end in zero padding. Raises CorruptFile unless it fits a log of *log_bytes*."""
         both = _words(raw, OFFSET_ENTRY_BYTES, where)
         entries = cls(base)
@@ -125,7 +125,7 @@ class TimeEntries:
     def last(self) -> tuple[int, int] | None:
         return (self.timestamps[-1], self.offsets[-1]) if self.timestamps else None
 
-    def go_on_with(self, other: "TimeEntries", offset: int) -> None:
+    def go_on_with(self, other: TimeEntries, offset: int) -> None:
         """Append the entries of *other* at or after *offset*."""
         for timestamp_ms, last_offset in zip(other.timestamps, other.offsets, strict=True):
             if last_offset >= offset and (self.last is None or timestamp_ms > self.last[0]):
@@ -147,7 +147,7 @@ class TimeEntries:
         return b"".join(map(_TIME_ENTRY.pack, self.timestamps[start:], relatives))
 
     @classmethod
-    def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> "TimeEntries":
+    def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> TimeEntries:
         """Parse a file that may end in zero padding. Raises CorruptFile unless its offsets are below *next_base*."""
         words = _words(raw, TIME_ENTRY_BYTES, where)
         entries = cls(base)
@@ -164,7 +164,7 @@ class TimeEntries:
         return entries
 
 
-def _words(raw: bytes, entry_bytes: int, where: str) -> "array[int]":
+def _words(raw: bytes, entry_bytes: int, where: str) -> array[int]:
     """Return the file as 32-bit words without its zero padding. No real entry is all zeros."""
     torn = len(raw) % entry_bytes
     if torn:
@@ -177,11 +177,11 @@ def _words(raw: bytes, entry_bytes: int, where: str) -> "array[int]":
     return words
 
 
-def _strictly_ascending(column: "array[int]") -> bool:
+def _strictly_ascending(column: array[int]) -> bool:
     return _ascending(column) and len(set(column)) == len(column)
 
 
-def _ascending(column: "array[int]") -> bool:
+def _ascending(column: array[int]) -> bool:
     values = column.tolist()
     return values == sorted(values)
 

@@ -27,12 +27,12 @@ class LeaderEpochCache:
         self._version = self._saved_version = 0
 
     @classmethod
-    def load(cls, directory: Path, disk: Disk) -> "LeaderEpochCache | None":
+    def load(cls, directory: Path, disk: Disk) -> LeaderEpochCache | None:
         """Read the checkpoint, or return None if it is missing or corrupt and must be rebuilt from the batches."""
         path = directory / LEADER_EPOCH_CHECKPOINT
         try:
             return cls(directory, disk, list(parse_epochs(path.read_bytes(), str(path))))
-        except (FileNotFoundError, CorruptFile):
+        except FileNotFoundError, CorruptFile:
             return None
 
     def rehome(self, directory: Path, disk: Disk) -> None:

@@ -45,7 +45,7 @@ class RecordedGaps:
     undecided: tuple[Gap, ...] = ()
     """Each range is from the first offset of a transaction to the gap in which its outcome was lost."""
 
-    def within(self, log_start: int, log_end: int) -> "RecordedGaps":
+    def within(self, log_start: int, log_end: int) -> RecordedGaps:
         """Return a copy without the gaps that are entirely outside the log."""
         reserved_end = self.reserved_end if self.reserved_end > log_end else 0
         accepted = tuple(gap for gap in self.accepted if gap.stop > log_start and gap.start < log_end)
@@ -57,7 +57,7 @@ class RecordedGaps:
             _within(self.undecided, log_start, log_end),
         )
 
-    def with_undecided(self, span: Gap) -> "RecordedGaps":
+    def with_undecided(self, span: Gap) -> RecordedGaps:
         return self if span in self.undecided else replace(self, undecided=(*self.undecided, span))
 
     def is_lost(self, gap: Gap) -> bool:
@@ -125,7 +125,7 @@ class GapFile:
         """Durably add to `RecordedGaps.undecided`. Raises DiskFull, OSError."""
         self.save(self.load().with_undecided(span))
 
-    def take_over(self, other: "GapFile") -> None:
+    def take_over(self, other: GapFile) -> None:
         """Merge the gaps of *other* into this file and delete *other*. Raises DiskFull, OSError."""
         if any(path.exists() for path in other._paths):
             mine, theirs = self.load(), other.load()

@@ -283,7 +283,7 @@ class ProducerStateManager:
         return [producer.entry() for producer in self._producers.values()]
 
     @classmethod
-    def from_entries(cls, entries: Iterable[ProducerEntry], seen_ms: int) -> "ProducerStateManager":
+    def from_entries(cls, entries: Iterable[ProducerEntry], seen_ms: int) -> ProducerStateManager:
         """Load a snapshot, treating all producers as active at *seen_ms*. Kafka instead drops producers whose record
         timestamps are old, and so accepts their retries as new. Keeping them is safer, and `expire` bounds it."""
         self = cls()

@@ -100,7 +100,7 @@ class Quarantine:
                     written += len(chunk)
                 file.fsync()
             self._disk.replace(temporary, target)
-        except (DiskFull, OSError):
+        except DiskFull, OSError:
             with suppress(OSError):
                 self._disk.unlink(temporary)
             raise

@@ -27,7 +27,7 @@ class Client:
         self._sock.settimeout(60)
         self._number = 0
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.file_tier import FileTier
 from tierd.base.clock import Clock, SystemClock
@@ -22,8 +22,6 @@ from tierd.config.model import RemoteSettings, Settings
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
-
-_T = TypeVar("_T")
 
 
 def settings(root: Path, *, remote: bool = False, **overrides: Any) -> Settings:
@@ -108,14 +106,14 @@ class RunningBroker:
         self._thread.join()
         self._loop.close()
 
-    def run(self, awaitable: Awaitable[_T]) -> _T:
-        async def waited() -> _T:
+    def run[T](self, awaitable: Awaitable[T]) -> T:
+        async def waited() -> T:
             return await awaitable
 
         return asyncio.run_coroutine_threadsafe(waited(), self._loop).result(60)
 
-    def call(self, work: Callable[[], _T]) -> _T:
-        async def called() -> _T:
+    def call[T](self, work: Callable[[], T]) -> T:
+        async def called() -> T:
             return work()
 
         return self.run(called())

@@ -95,7 +95,7 @@ class PowerCutScenario:
                 self.check(boot, client)
                 workload(boot, client)
                 boot.cut()
-        except (PowerCut, ConnectionError, Refused):
+        except PowerCut, ConnectionError, Refused:
             if not boot.is_off:
                 raise
         finally:

@@ -102,7 +102,7 @@ class Workload:
         self._producer_ids = count(1)
         self._partitions: list[Partition] = []
 
-    def run(self) -> "Workload":
+    def run(self) -> Workload:
         """Run until the clean shutdown, or until the power is cut."""
         with suppress(PowerCut, asyncio.CancelledError):
             directory = open_directory(self.disk)

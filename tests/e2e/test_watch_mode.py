@@ -31,7 +31,7 @@ SETTINGS = {"remote.retry.max.ms": "3s", "tierd.archive.max.age.ms": "2s"}
 
 
 @pytest.fixture
-def faults(tmp_path: Path, weed_server: "SeaweedServer") -> Iterator[ClusterFaults]:
+def faults(tmp_path: Path, weed_server: SeaweedServer) -> Iterator[ClusterFaults]:
     direct = in_s3(weed_server, f"watched-{os.urandom(4).hex()}")
     with tcp_proxy.tcp_proxy_to(weed_server.endpoint) as s3_link:
         remote_bucket = replace(direct, settings=direct.settings | {"remote.s3.endpoint": s3_link.endpoint})

@@ -76,7 +76,7 @@ class Topic:
         self.kafka, self.name, self.sent = kafka, name, list[traffic.Message]()
         create(kafka, name, internal_segment_bytes="40000", **config)
 
-    def fill(self, count: int = COUNT, key: bytes | None = None) -> "Topic":
+    def fill(self, count: int = COUNT, key: bytes | None = None) -> Topic:
         more = traffic.stream(self.name, len(self.sent), len(self.sent) + count, 1000)
         self.sent += [replace(item, key=key or item.key) for item in more]
         traffic.produce_confluent(self.kafka.address, self.name, self.sent[-count:], **{"batch.size": 8000})

@@ -170,7 +170,7 @@ class Judge:
                 records, next_offset, last_stable = kafka_client.fetch_committed(
                     self._node, topic, partition, offset, max_bytes=1 if attempt else 1 << 16
                 )
-            except (OSError, AssertionError, struct.error):  # the decoder asserts the CRC
+            except OSError, AssertionError, struct.error:  # the decoder asserts the CRC
                 continue
             if next_offset > offset or offset >= last_stable:
                 return records, next_offset

@@ -99,7 +99,7 @@ def test_consumer_reads_every_record_during_and_after_kafkas_retention(watched: 
     }
     with ThreadPoolExecutor(3) as threads:
 
-        def readers() -> dict[bool, "Future[list[bytes]]"]:
+        def readers() -> dict[bool, Future[list[bytes]]]:
             return {
                 committed: threads.submit(read, watched.served.address, 0, len(values), committed=committed)
                 for committed, values in wanted.items()

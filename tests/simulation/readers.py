@@ -144,7 +144,7 @@ def _read_topic(archive, topic, reading, **selection):
             stops[record.partition] = record.offset + 1
             reading.add(topic, record.partition, record.offset, record.value, record.key)
             reading.contents[topic, record.partition, record.offset] = record.key, record.timestamp
-    except (UsageError, StartRefused):  # the bucket has no such topic, or no archive
+    except UsageError, StartRefused:  # the bucket has no such topic, or no archive
         return
     except TierdError as error:
         reading.add_error(f"{topic}: {error}", topic)

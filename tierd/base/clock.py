@@ -39,5 +39,5 @@ def format_timestamp(at_ms: int) -> str:
     """Like `format_utc`, for any value that a client or a bucket may supply."""
     try:
         return format_utc(at_ms)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"{at_ms} ms"

@@ -4,7 +4,7 @@ import json
 import logging
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.bounded_input import read_file
 from tierd.base.clock_verdict import ClockCorrection
@@ -13,7 +13,6 @@ from tierd.base.errors import TierdError
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _MAX_BYTES = 65_536
 
@@ -62,7 +61,7 @@ def load_clock_record(path: Path) -> ClockRecord | None:
         return None
 
 
-def _build(shape: type[T], document: Any, **nested: object) -> T:
+def _build[T](shape: type[T], document: Any, **nested: object) -> T:
     """Create the dataclass *shape*, whose fields are integers unless they are given in *nested*."""
     names = [field.name for field in fields(shape) if field.name not in nested]  # type: ignore[arg-type]
     return shape(**{name: int(document[name]) for name in names}, **nested)

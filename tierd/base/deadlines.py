@@ -3,12 +3,9 @@
 import heapq
 from collections.abc import Hashable
 from itertools import count
-from typing import Generic, TypeVar
-
-Key = TypeVar("Key", bound=Hashable)
 
 
-class Deadlines(Generic[Key]):
+class Deadlines[Key: Hashable]:
     """At most one deadline for each key. All deadlines must be on the same clock. Not thread-safe."""
 
     def __init__(self) -> None:

@@ -3,11 +3,9 @@
 Code that writes durable files must use a Disk instead of os.write, os.rename or os.unlink. Readers open files directly.
 """
 
-from collections.abc import Sequence
+from collections.abc import Buffer, Sequence
 from pathlib import Path
 from typing import Protocol
-
-from typing_extensions import Buffer
 
 from tierd.base.errors import DiskFull
 

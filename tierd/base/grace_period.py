@@ -5,11 +5,9 @@ regardless. A failure that only a person can end, such as a missing permission, 
 """
 
 from collections.abc import Collection, Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from tierd.base.clock import Clock
-
-Key = TypeVar("Key", bound=Hashable)
 
 GRACE_MS: Final = 60_000
 """Covers the restart of a broker, or the 18 s in which Kafka notices a dead one, with timeouts and backoff."""
@@ -50,7 +48,7 @@ class GracePeriod:
         return self._started_ms is not None and self._clock.monotonic_ms() - self._started_ms >= GRACE_MS
 
 
-class GracePeriods(Generic[Key]):
+class GracePeriods[Key: Hashable]:
     """A grace period for each subject of a condition, such as each topic. Not thread-safe."""
 
     def __init__(self, clock: Clock) -> None:

@@ -16,7 +16,7 @@ class Instant(NamedTuple):
     wall_ms: int
 
     @classmethod
-    def now(cls, clock: Clock) -> "Instant":
+    def now(cls, clock: Clock) -> Instant:
         return cls(clock.monotonic_ms(), clock.now_ms())
 
     def to_wall_ms(self, clock: Clock) -> int:

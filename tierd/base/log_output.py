@@ -39,7 +39,7 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         try:
             message = record.getMessage()
-        except (TypeError, ValueError):  # the logging module would print a report of several lines instead
+        except TypeError, ValueError:  # the logging module would print a report of several lines instead
             message = str(record.msg)
         document = {
             "time": _format_time(record),

@@ -17,7 +17,7 @@ class Principal:
         return f"{self.kind}:{self.name}"
 
     @classmethod
-    def parse(cls, text: str) -> "Principal":
+    def parse(cls, text: str) -> Principal:
         """Parse `TYPE:NAME`. Raise ValueError."""
         kind, colon, name = text.partition(":")
         if not colon or not kind or not name:

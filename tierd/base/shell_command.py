@@ -35,13 +35,13 @@ class ShellCommand:
     arguments: tuple[Word, ...] = ()
     options: tuple[Option, ...] = ()
 
-    def with_options(self, changes: OptionChanges) -> "ShellCommand":
+    def with_options(self, changes: OptionChanges) -> ShellCommand:
         """Return the command with the options in *changes* replaced. They follow the others."""
         kept = [option for option in self.options if option[0] not in changes]
         added = [option for name, value in changes.items() for option in _expand_option(name, value)]
         return replace(self, options=(*kept, *added))
 
-    def with_options_of(self, other: "ShellCommand", names: Container[str]) -> "ShellCommand":
+    def with_options_of(self, other: ShellCommand, names: Container[str]) -> ShellCommand:
         """Return the command with those options of *other* that are in *names*."""
         carried = [option for option in other.options if option[0] in names]
         return replace(self, options=(*self.options, *carried))

@@ -150,7 +150,7 @@ class Broker:
         if not self.partitions.directories:
             self.housekeeping.fail(NoDirectoryLeft(self.partitions.data_dirs.offline))
 
-    def _on_service_exit(self, task: "asyncio.Task[None]") -> None:
+    def _on_service_exit(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.housekeeping.fail(error)

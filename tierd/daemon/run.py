@@ -235,7 +235,7 @@ class _Daemon:
             done = await assembling
         return done
 
-    def _http_server(self, monitor: HealthMonitor, snapshots: SnapshotSource) -> "HttpServer | None":
+    def _http_server(self, monitor: HealthMonitor, snapshots: SnapshotSource) -> HttpServer | None:
         address = self._settings.http.address
         if address is None:
             return None
@@ -334,7 +334,7 @@ class _Daemon:
             self._ballast = loop.run_in_executor(None, ballast.maintain_ballast, state_dir)
 
     async def _shut_down(
-        self, broker: Broker, tierer: TiererClient | None, control: ControlServer, http: "HttpServer | None"
+        self, broker: Broker, tierer: TiererClient | None, control: ControlServer, http: HttpServer | None
     ) -> None:
         """Stop the broker, then the tierer, then the control and HTTP servers. Never wait for the bucket."""
         if self._is_restarting:  # systemd would terminate a service that is stopping

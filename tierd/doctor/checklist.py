@@ -165,7 +165,7 @@ def _with_stored_options(options: CommandLineOptions) -> CommandLineOptions:
     try:
         given = load(options)
         state = read_stored_state(given)
-    except (TierdError, OSError):
+    except TierdError, OSError:
         return options  # the checks report it
     if "mode" not in given.model_fields_set:
         options = replace(options, mode=state.mode)

@@ -171,7 +171,7 @@ def _walk(directory: Directory) -> Iterator[tuple[str, int]]:
                         yield entry.path, role.directory_access
                     elif entry.is_file(follow_symlinks=False):
                         yield entry.path, role.file_access
-        except (PermissionError, FileNotFoundError):
+        except PermissionError, FileNotFoundError:
             continue  # already reported, or deleted meanwhile
 
 

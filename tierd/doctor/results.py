@@ -31,7 +31,7 @@ class Result:
     checked: bool = True
     """False if the check could not run, which is a warning."""
 
-    def sanitized(self, secrets: Iterable[str]) -> "Result":
+    def sanitized(self, secrets: Iterable[str]) -> Result:
         """Return the result without *secrets*, credentials in URLs and control characters."""
         masked = sorted((text for secret in secrets if len(text := secret.strip()) >= _MIN_SECRET_CHARS), key=len)
 

@@ -2,13 +2,10 @@
 
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import wait
-from typing import TypeVar
 
 from tierd.base.errors import TierdError
 from tierd.doctor.results import Result, Status, blocked_by, failed
 from tierd.remote.transfer.scheduler import TransferScheduler
-
-T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 5
 CHECK_TIMEOUT_S = 30
@@ -46,7 +43,7 @@ class Runner:
                 outcome, blocker = failed(outcome, remedy), check
             self.report(check, outcome)
 
-    def attempt(self, probe: Callable[[], T]) -> T | str:
+    def attempt[T](self, probe: Callable[[], T]) -> T | str:
         """Return the result of *probe*, or the text of its error or timeout."""
         future = self._threads.submit(probe)
         try:

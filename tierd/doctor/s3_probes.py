@@ -277,7 +277,7 @@ class S3Probes:
                 self._obstacle = _WOULD_LEAVE_VERSIONS
                 reason = f"the probe has left old versions under {self._prefix}, which tierd cannot list"
                 self._leftovers = [NotChecked(reason, UNREADABLE_VERSIONS.remedy)]
-        except (AccessRefused, RequestRefused):
+        except AccessRefused, RequestRefused:
             pass  # only if it is unknown whether there are versions
 
 

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
@@ -18,10 +18,8 @@ if TYPE_CHECKING:
     from tierd.remote.azure.store import AzureStore
     from tierd.remote.s3.store import S3Store
 
-Store = TypeVar("Store", bound="AzureStore | S3Store")
 
-
-class ServerChecklist(ABC, Generic[Store]):
+class ServerChecklist[Store: "AzureStore | S3Store"](ABC):
     """The first checks of a bucket on a server: connection, credentials and clock.
 
     *unit_variables* are the names of the variables that the service's unit sets, or None without a unit.

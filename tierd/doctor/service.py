@@ -52,7 +52,7 @@ def look_up_user(name: str, gid: int | None = None) -> User:
     is_numeric = name.isdecimal() and len(name) <= len(str(_MAX_UID)) and int(name) <= _MAX_UID
     try:
         entry = pwd.getpwuid(int(name)) if is_numeric else pwd.getpwnam(name)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         if is_numeric:
             return User(int(name), int(name) if gid is None else gid)
         raise UsageError(f"user {name!r} does not exist") from None
@@ -75,7 +75,7 @@ def find_service(settings: Settings, unit: Unit | None, user: User | None) -> Se
             pid, uid, gid = peer
             limit, limit_source = _read_open_file_limit(pid), "the running daemon"
             found = _read_process_user(pid, uid, gid), f"the running daemon, pid {pid}"
-    except (PermissionError, BlockingIOError):
+    except PermissionError, BlockingIOError:
         if unit is None:
             limit, limit_source = None, "the daemon"
     if user is not None:
@@ -117,7 +117,7 @@ def find_daemon(path: Path) -> tuple[int, int, int] | None:
             connection.setblocking(False)
             connection.connect(address)
             raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-    except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
+    except FileNotFoundError, NotADirectoryError, ConnectionRefusedError:
         return None
     return _PEER_CREDENTIALS.unpack(raw)
 

@@ -13,7 +13,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import Any, Generic, Self, TypeVar, get_args
+from typing import Any, Self, get_args
 
 from tierd.base.errors import (
     Archived,
@@ -31,8 +31,6 @@ from tierd.ipc.codec import BadMessage, decode, encode
 
 log = logging.getLogger(__name__)
 
-Reply = TypeVar("Reply")
-Progress = TypeVar("Progress")
 
 Route = tuple[type, Callable[..., Any]]
 """A message class and its handler, as returned by `handled_by`."""
@@ -51,15 +49,15 @@ class Notification:
         return cls, handler
 
 
-class Request(Generic[Reply]):
+class Request[Reply]:
     """A message that is answered with a *Reply* or an error. Each request is handled in a task of its own."""
 
     @classmethod
-    def handled_by(cls, handler: Callable[[Self, "Call"], Awaitable[Reply] | Reply]) -> Route:
+    def handled_by(cls, handler: Callable[[Self, Call], Awaitable[Reply] | Reply]) -> Route:
         return cls, handler
 
 
-class StreamingRequest(Request[Reply], Generic[Reply, Progress]):
+class StreamingRequest[Reply, Progress](Request[Reply]):
     """A request whose handler sends any number of *Progress* values before it replies."""
 
 
@@ -96,7 +94,7 @@ class ErrorReply:
     remove: tuple[str, ...] = ()
 
     @classmethod
-    def from_error(cls, error: BaseException) -> "ErrorReply":
+    def from_error(cls, error: BaseException) -> ErrorReply:
         """Convert *error*. A subclass of an error that callers handle is sent as that base class."""
         if isinstance(error, CorruptFile):
             return cls(CorruptFile.__name__, error.reason, error.where, error.position)
@@ -150,7 +148,7 @@ class RpcPeer:
         self.register(Cancel.handled_by(self._mark_cancelled))
 
     # --- outgoing ----------------------------------------------------------------------------------------------------
-    async def call(
+    async def call[Reply](
         self, request: Request[Reply], *, fds: Sequence[int] = (), on_reply: Callable[[Reply], None] | None = None
     ) -> Reply:
         """Send *request* with the descriptors *fds* and return its reply. Cancelling the call sends `Cancel`.
@@ -159,11 +157,11 @@ class RpcPeer:
         """
         return (await self._exchange(request, fds, on_reply=on_reply))[0]
 
-    async def call_for_fds(self, request: Request[Reply]) -> tuple[Reply, list[int]]:
+    async def call_for_fds[Reply](self, request: Request[Reply]) -> tuple[Reply, list[int]]:
         """Like `call`, but also return the descriptors that came with the reply. The caller must close them."""
         return await self._exchange(request)
 
-    async def stream(
+    async def stream[Reply, Progress](
         self, request: StreamingRequest[Reply, Progress], on_progress: Callable[[Progress], bool | None]
     ) -> Reply:
         """Like `call`. If *on_progress* returns False, send `Cancel`, ignore further progress and await the reply."""
@@ -173,7 +171,7 @@ class RpcPeer:
         """Send *notification*, or drop it if the other process is not running."""
         self._post(type(notification).__name__, 0, encode(type(notification), notification))
 
-    async def _exchange(
+    async def _exchange[Reply](
         self,
         request: Request[Reply],
         fds: Sequence[int] = (),

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import confluent_kafka
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 10.0
 """The timeout of one request."""
@@ -152,7 +151,7 @@ class KafkaAdmin:
         self._set_client(None)
         self._offset_client = self.connection_error = None
 
-    def create_client(self, kind: Callable[[Any], T], properties: Mapping[str, str]) -> T:
+    def create_client[T](self, kind: Callable[[Any], T], properties: Mapping[str, str]) -> T:
         """Create a producer, consumer or admin client, which keeps the certificates of this moment.
 
         Raises UsageError if librdkafka rejects *properties*, and KafkaException if there is no token for the login.
@@ -173,7 +172,7 @@ class KafkaAdmin:
         except KafkaException as error:
             reason = self.format_error(error.args[0])
             raise UsageError(f"{self._source}: {reason}; correct or remove that client property") from None
-        except (TypeError, ValueError, AttributeError):
+        except TypeError, ValueError, AttributeError:
             raise UsageError(f"{self._source}: one of the properties takes a Python object, not text") from None
 
     def _on_error(self, error: KafkaError) -> None:
@@ -256,7 +255,7 @@ class KafkaAdmin:
         partitions: Collection[TopicPartition],
         spec: Callable[[], OffsetSpec] = OffsetSpec.latest,
         isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
-    ) -> "OffsetResults":
+    ) -> OffsetResults:
         """Query all leaders at once."""
         if (client := self._open_offset_client()) is None:
             return self._list_offsets_with_librdkafka(partitions, spec, isolation)
@@ -265,7 +264,7 @@ class KafkaAdmin:
         results = client.list_offsets(partitions, spec()._value, isolation)
         return results | dict.fromkeys(unknown, refreshed) if isinstance(refreshed, KafkaError) else results
 
-    def _open_offset_client(self) -> "OffsetQueryClient | None":
+    def _open_offset_client(self) -> OffsetQueryClient | None:
         """Return None if only librdkafka can connect with the properties."""
         from tierd.kafka_client.offset_query_client import OffsetQueryClient  # loads kio, which is slow
 
@@ -282,7 +281,7 @@ class KafkaAdmin:
 
     def _list_offsets_with_librdkafka(
         self, partitions: Iterable[TopicPartition], spec: Callable[[], OffsetSpec], isolation: IsolationLevel
-    ) -> "OffsetResults":
+    ) -> OffsetResults:
         """List offsets with librdkafka's admin client. This can crash the process; see `offset_query_client`."""
         remaining = (confluent_kafka.TopicPartition(name.topic, name.partition) for name in partitions)
         responses: dict[confluent_kafka.TopicPartition, Future[ListOffsetsResultInfo]] = {}
@@ -320,7 +319,7 @@ def _keep_alive(client: AdminClient, duration_s: float) -> None:
     _call_later(duration_s, lambda: client)
 
 
-def _collect(replaced: "weakref.ref[AdminClient]") -> None:
+def _collect(replaced: weakref.ref[AdminClient]) -> None:
     """Destroy a client that only garbage refers to, such as the traceback of a failed request.
 
     It would otherwise keep reconnecting, with its old credentials, until the next full collection.
@@ -353,7 +352,7 @@ def _to_config_change(name: str, value: str | None) -> ConfigEntry:
     return ConfigEntry(name, value, incremental_operation=operation)
 
 
-def attempt(function: Callable[..., T], *arguments: object) -> T | KafkaError:
+def attempt[T](function: Callable[..., T], *arguments: object) -> T | KafkaError:
     """Call *function*, and return the error of a KafkaException instead of raising it."""
     try:
         return function(*arguments)
@@ -362,14 +361,14 @@ def attempt(function: Callable[..., T], *arguments: object) -> T | KafkaError:
         return error
 
 
-def require(result: T | KafkaError) -> T:
+def require[T](result: T | KafkaError) -> T:
     """Return *result*, or raise KafkaException if it is an error."""
     if isinstance(result, KafkaError):
         raise KafkaException(result)
     return result
 
 
-def omit_errors(results: Mapping[TopicPartition, T | KafkaError]) -> dict[TopicPartition, T]:
+def omit_errors[T](results: Mapping[TopicPartition, T | KafkaError]) -> dict[TopicPartition, T]:
     return {name: result for name, result in results.items() if not isinstance(result, KafkaError)}
 
 

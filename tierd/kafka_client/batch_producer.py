@@ -16,13 +16,12 @@ It uses the transaction protocol of KIP-98, which every Kafka since 0.11 accepts
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Buffer, Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException
 from crc32c import crc32c
-from typing_extensions import Buffer
 
 from tierd.kafka_client.produce_codec import ProduceResult
 from tierd.kafka_client.produce_lanes import MAX_IN_FLIGHT, PRODUCER_LANES, ProduceLanes
@@ -81,7 +80,7 @@ class _Partition:
     sent: int = 0
     """How many of `batches` this round has sent."""
     in_flight: int = 0
-    lane: "_Lane | None" = None
+    lane: _Lane | None = None
     """Where it waits for its turn, or has batches in flight."""
     is_interrupted: bool = False
     """Whether an error has ended this round early."""

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tierd.base.errors import TierdError
 from tierd.base.text import printable
@@ -32,8 +32,6 @@ from tierd.kafka_client.messages import (
 )
 from tierd.kafka_client.sasl import LoginRefused
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
-
-T = TypeVar("T")
 
 _CONNECT_TIMEOUT_S: Final = 10.0
 _MAX_THROTTLE_MS: Final = 600_000
@@ -96,7 +94,7 @@ class BrokerConnection:
         """Send a request with the arguments of `build_request`, and return kio's response."""
         return await self.send(build_request(api, **fields), decode_response)
 
-    async def send(
+    async def send[T](
         self, request: Request, decode: Callable[[Response], T], wait_s: float = 0, *, report_loss: bool = False
     ) -> T:
         """The broker may hold the request for *wait_s*.
@@ -127,7 +125,7 @@ class BrokerConnection:
         self._is_closed = True
         self._disconnect()
 
-    def _decode(
+    def _decode[T](
         self, current: BrokerSocket, request: Request, response: Response, decode: Callable[[Response], T]
     ) -> T:
         try:
@@ -248,7 +246,7 @@ class BrokerConnection:
         return opened
 
 
-async def run_in_daemon_thread(function: Callable[[], T]) -> T:
+async def run_in_daemon_thread[T](function: Callable[[], T]) -> T:
     """Unlike `asyncio.to_thread`, a call that hangs delays neither the exit nor the loop's other threads."""
     result: Future[T] = Future()
 

@@ -79,13 +79,13 @@ def _read_keystore(raw: bytes, properties: Mapping[str, str], anchors: Sequence[
     return [*(Block(CERTIFICATE, certificate) for certificate in entry.chain), Block(_KEY, entry.key)]
 
 
-def _choose_entry(entries: Sequence["KeyEntry"], anchors: Sequence[Block]) -> "KeyEntry":
+def _choose_entry(entries: Sequence[KeyEntry], anchors: Sequence[Block]) -> KeyEntry:
     """Java chooses by the CAs that the broker names in the handshake, but both libraries need the key before that."""
     from tierd.kafka_client.key_stores import load_certificate  # slow to import
 
     trusted = {read_names(block.content).subject for block in anchors if block.label == CERTIFICATE}
 
-    def rank(entry: "KeyEntry") -> tuple[bool, bool, bool]:
+    def rank(entry: KeyEntry) -> tuple[bool, bool, bool]:
         certificate = load_certificate(entry.chain[0])
         is_unexpired = datetime.now(UTC) < certificate.not_valid_after_utc
         is_issued_by_ca = certificate.issuer != certificate.subject

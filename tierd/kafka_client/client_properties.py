@@ -47,7 +47,7 @@ def is_connection_property(name: str) -> bool:
     return bool(_SECURITY.fullmatch(name)) or name in ("client.id", "client.rack") or name.startswith(PROVIDERS)
 
 
-def load_source_properties(source: "KafkaSource") -> dict[str, str]:
+def load_source_properties(source: KafkaSource) -> dict[str, str]:
     """Return the properties for connecting to the archived cluster. Raises UsageError."""
     return load_connection_properties(source.client_config, source.client_properties())
 

@@ -8,7 +8,7 @@ import asyncio
 import json
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
@@ -25,7 +25,6 @@ from tierd.wire.errors import ErrorCode
 if TYPE_CHECKING:
     from tierd.kafka_client.kio_client import KioClient
 
-T = TypeVar("T")
 
 AccessResponses = Mapping[str, Sequence[Any] | RequestFailed]
 """The rows of each table of a `KafkaAccessFile`."""
@@ -87,7 +86,7 @@ def classify_failure(failure: RequestFailed) -> ReadState:
     return ReadState.UNSUPPORTED if isinstance(failure, UnsupportedRequest) else ReadState.FAILED
 
 
-def try_request(request: Callable[[], T]) -> T | RequestFailed:
+def try_request[T](request: Callable[[], T]) -> T | RequestFailed:
     """Call *request*, and return its failure instead of raising it."""
     try:
         return request()
@@ -209,8 +208,8 @@ class ClusterRequests:
     def _send(self, api: tuple[int, range], **fields: Any) -> Any:
         return self._run(lambda client: client.send(api, **fields))
 
-    def _run(self, work: Callable[["KioClient"], Awaitable[T]]) -> T:
-        async def connect_and_work(client: "KioClient") -> T:
+    def _run[T](self, work: Callable[[KioClient], Awaitable[T]]) -> T:
+        async def connect_and_work(client: KioClient) -> T:
             try:
                 cluster_id = (await client.connect()).cluster_id
                 if self.cluster_id not in (None, cluster_id):
@@ -221,7 +220,7 @@ class ClusterRequests:
 
         return asyncio.run(connect_and_work(self._open()))
 
-    def _open(self) -> "KioClient":
+    def _open(self) -> KioClient:
         from tierd.kafka_client.kio_client import KioClient  # loads kio, which the tierer starts without
 
         try:
@@ -233,7 +232,7 @@ class ClusterRequests:
         return self._client
 
 
-async def _list_groups(client: "KioClient") -> GroupListing:
+async def _list_groups(client: KioClient) -> GroupListing:
     groups: dict[str, ListedGroup] = {}
     failures: list[RequestFailed] = []
 
@@ -251,12 +250,12 @@ async def _list_groups(client: "KioClient") -> GroupListing:
     return GroupListing(groups, failures)
 
 
-async def _find_coordinator(client: "KioClient", group: str) -> int:
+async def _find_coordinator(client: KioClient, group: str) -> int:
     return int(_check(await client.send(_FIND_COORDINATOR, key=group, key_type=_GROUP_KEY)).node_id)
 
 
 async def _fetch_offsets(
-    client: "KioClient", groups: Collection[str]
+    client: KioClient, groups: Collection[str]
 ) -> dict[str, list[OffsetFetchEntry] | RequestFailed]:
     results: dict[str, list[OffsetFetchEntry] | RequestFailed] = {}
     for group in groups:
@@ -284,7 +283,7 @@ def _to_group_offsets(response: Any) -> list[OffsetFetchEntry]:
     return offsets
 
 
-async def _commit_offsets(client: "KioClient", group: str, topic: str, offsets: Mapping[int, tuple[int, str]]) -> None:
+async def _commit_offsets(client: KioClient, group: str, topic: str, offsets: Mapping[int, tuple[int, str]]) -> None:
     rows = [
         {
             "partition_index": number,
@@ -301,7 +300,7 @@ async def _commit_offsets(client: "KioClient", group: str, topic: str, offsets: 
 
 
 async def _describe_share_groups(
-    client: "KioClient", groups: Collection[str]
+    client: KioClient, groups: Collection[str]
 ) -> dict[str, dict[TopicPartition, int] | RequestFailed]:
     results: dict[str, dict[TopicPartition, int] | RequestFailed]
     results = dict.fromkeys(groups, RequestFailed("the response omits the group"))
@@ -336,7 +335,7 @@ def _to_start_offsets(group: Any) -> dict[TopicPartition, int] | RequestFailed:
         return {} if group.error_code == ErrorCode.GROUP_ID_NOT_FOUND else failure
 
 
-async def _alter_share_offsets(client: "KioClient", group: str, offsets: Mapping[TopicPartition, int]) -> None:
+async def _alter_share_offsets(client: KioClient, group: str, offsets: Mapping[TopicPartition, int]) -> None:
     rows = defaultdict(list)
     for name, offset in offsets.items():
         rows[name.topic].append({"partition_index": name.partition, "start_offset": offset})

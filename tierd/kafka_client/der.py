@@ -17,7 +17,7 @@ class Element(NamedTuple):
     tag: int
     content: bytes
 
-    def split(self) -> list["Element"]:
+    def split(self) -> list[Element]:
         return split_elements(self.content)
 
     def read_octets(self) -> bytes:

@@ -128,7 +128,7 @@ class _Child:
         return json.loads(line) if line.endswith(b"\n") else None
 
 
-def _stop(process: "subprocess.Popen[bytes]", stream: Any) -> None:
+def _stop(process: subprocess.Popen[bytes], stream: Any) -> None:
     process.kill()
     process.wait()
     with suppress(OSError):  # an unsent request

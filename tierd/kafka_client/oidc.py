@@ -43,7 +43,7 @@ class OidcClient:
             if "expires_in" in document:
                 return Token(value, requested_at_s + int(document["expires_in"]))
             return Token(value, int(jwt.decode(value, options={"verify_signature": False})["exp"]))
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError, jwt.PyJWTError):
+        except ValueError, KeyError, TypeError, OverflowError, RecursionError, jwt.PyJWTError:
             raise TokenUnavailable(f"{_FAILED}: the response is not an access token with an expiry") from None
 
     def _post(self) -> bytes:
@@ -67,6 +67,6 @@ class OidcClient:
                 cause += "; check the client id, the secret and the scope" if error.code in (400, 401, 403) else ""
         except OSError as error:
             cause = str(getattr(error, "reason", error))
-        except (HTTPException, ValueError):
+        except HTTPException, ValueError:
             cause = "the URL is invalid, or the response is not HTTP"
         raise TokenUnavailable(f"{_FAILED}: {cause}")

@@ -3,11 +3,8 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException
-
-Payload = TypeVar("Payload")
 
 FENCED = (
     KafkaError._FENCED,
@@ -21,7 +18,7 @@ OnAck = Callable[[int, int], None]
 """Takes the offset of the first record, and the offset after the last."""
 
 
-class Producer(ABC, Generic[Payload]):
+class Producer[Payload](ABC):
     """Writes with acks=all, and keeps the order within each partition. All methods run on one event loop.
 
     With a transactional id, each record is written once, and the first `send` after a commit begins a transaction.
@@ -53,10 +50,10 @@ class Producer(ABC, Generic[Payload]):
     async def find_leaders(self, topics: Sequence[str]) -> None:
         """Announce the topics that `send` will be called for."""
 
-    async def fence_partition(self, topic: str, partition: int) -> None:
+    async def fence_partition(self, topic: str, partition: int) -> None:  # noqa: B027
         """Make the leader reject the plain records of fenced producers too, with a marker. No transaction is open."""
 
-    def prepare(self, topic: str, partition: int) -> None:
+    def prepare(self, topic: str, partition: int) -> None:  # noqa: B027
         """Announce a `send` before the next commit, so that the partition can join the transaction in advance."""
 
     @abstractmethod

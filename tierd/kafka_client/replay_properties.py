@@ -84,6 +84,6 @@ def _is_accepted(tuning: Mapping[str, str]) -> bool:
     try:
         Producer({**tuning, **_TRIAL_PRODUCER})
         Consumer({**tuning, **_TRIAL_CONSUMER}).close()
-    except (KafkaException, TypeError, ValueError, AttributeError):
+    except KafkaException, TypeError, ValueError, AttributeError:
         return False
     return True

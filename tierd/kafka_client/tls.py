@@ -165,7 +165,7 @@ def _read_version(path: str) -> tuple[int, ...] | None:
     """Return what changes when a file is written or replaced. A pipe can be read only once, and has no version."""
     try:
         status = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if stat.S_ISFIFO(status.st_mode):
         return None

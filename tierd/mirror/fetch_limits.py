@@ -31,7 +31,7 @@ class LoopUsage(NamedTuple):
     cpu_ms: float
     append_ms: int
 
-    def measure_busy_ms(self, before: "LoopUsage") -> float:
+    def measure_busy_ms(self, before: LoopUsage) -> float:
         return max(self.cpu_ms - before.cpu_ms, self.append_ms - before.append_ms)
 
 
@@ -39,7 +39,7 @@ def _read_cpu_ms() -> float:
     """Return how long this thread has run, and on Linux also waited for a core."""
     try:
         waiting_ns = int(_SCHEDULER_STATISTICS.read_bytes().split()[1])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         waiting_ns = 0
     return (time.thread_time_ns() + waiting_ns) / 1e6
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tierd.base.errors import TierdError
 from tierd.base.text import parse_unsigned
@@ -29,8 +29,6 @@ from tierd.mirror.fetch_limits import MAX_WAIT_MS, FetchLimits
 from tierd.mirror.partition import MirroredPartition, NotFetchable, create_source_error
 from tierd.storage.format.batch_header import HEADER_BYTES
 
-_Query = TypeVar("_Query")
-_Result = TypeVar("_Result")
 _MAX_PARTITIONS = 500
 _MAX_COMPARISONS = 8
 _POLICY = "cleanup.policy"
@@ -44,19 +42,19 @@ class Compaction(NamedTuple):
     delete_retention_ms: int
 
     @classmethod
-    def parse(cls, config: Mapping[str, str | None]) -> "Compaction":
+    def parse(cls, config: Mapping[str, str | None]) -> Compaction:
         retention_ms = parse_unsigned(config.get(_DELETE_RETENTION)) or 0
         return cls(is_possible=CleanupPolicy.of(config).may_be_compacted, delete_retention_ms=retention_ms)
 
 
 @dataclass(frozen=True, slots=True)
-class _WaitingQuery(Generic[_Query, _Result]):
+class _WaitingQuery[Query, Result]:
     key: SourcePartition
-    query: _Query
-    result: asyncio.Future[_Result]
+    query: Query
+    result: asyncio.Future[Result]
 
 
-class _Batcher(Generic[_Query, _Result]):
+class _Batcher[Query, Result]:
     """Combines the waiting queries of one kind into requests, of which one is in flight at a time.
 
     The partitions that *send* leaves out of its result are sent again. If it fails, all waiting queries fail.
@@ -64,16 +62,16 @@ class _Batcher(Generic[_Query, _Result]):
 
     def __init__(
         self,
-        send: Callable[[Mapping[SourcePartition, _Query]], Awaitable[Mapping[SourcePartition, _Result]]],
+        send: Callable[[Mapping[SourcePartition, Query]], Awaitable[Mapping[SourcePartition, Result]]],
         tasks: asyncio.TaskGroup,
     ) -> None:
         self._send = send
         self._tasks = tasks
-        self._waiting: dict[asyncio.Future[_Result], _WaitingQuery[_Query, _Result]] = {}
+        self._waiting: dict[asyncio.Future[Result], _WaitingQuery[Query, Result]] = {}
         self._task: asyncio.Task[None] | None = None
 
-    async def query(self, key: SourcePartition, query: _Query) -> _Result:
-        future: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
+    async def query(self, key: SourcePartition, query: Query) -> Result:
+        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._waiting[future] = _WaitingQuery(key, query, future)
         if self._task is None or self._task.done():
             self._task = self._tasks.create_task(self._run())
@@ -93,9 +91,9 @@ class _Batcher(Generic[_Query, _Result]):
                 if key in results and not waiting.result.done():
                     waiting.result.set_result(results[key])
 
-    def _choose_batch(self) -> dict[SourcePartition, _WaitingQuery[_Query, _Result]]:
+    def _choose_batch(self) -> dict[SourcePartition, _WaitingQuery[Query, Result]]:
         """Return the oldest unanswered queries. A request can have only one for each partition."""
-        batch: dict[SourcePartition, _WaitingQuery[_Query, _Result]] = {}
+        batch: dict[SourcePartition, _WaitingQuery[Query, Result]] = {}
         unanswered = (waiting for waiting in self._waiting.values() if not waiting.result.done())
         for waiting in islice(unanswered, _MAX_PARTITIONS):
             batch.setdefault(waiting.key, waiting)

@@ -63,11 +63,11 @@ class Problem:
     @classmethod
     def of_partition(
         cls, kind: ProblemKind, name: TopicPartition, detail: str, offsets: Span | None = None, path: str | None = None
-    ) -> "Problem":
+    ) -> Problem:
         return cls(kind, detail, topic=name.topic, partition=name.partition, offsets=offsets, path=path)
 
     @classmethod
-    def of_failure(cls, failure: Failure) -> "Problem":
+    def of_failure(cls, failure: Failure) -> Problem:
         return cls(
             ProblemKind.UNARCHIVED if failure.operation is Operation.ARCHIVE else ProblemKind.FAILING,
             failure.detail,
@@ -79,11 +79,11 @@ class Problem:
         )
 
     @classmethod
-    def of_refusal(cls, refusal: Refusal) -> "Problem":
+    def of_refusal(cls, refusal: Refusal) -> Problem:
         return cls(ProblemKind.SETTING, refusal.detail, path="settings")
 
     @classmethod
-    def of_notice(cls, notice: OpenNotice, remote: RemoteSettings) -> "Problem":
+    def of_notice(cls, notice: OpenNotice, remote: RemoteSettings) -> Problem:
         return cls(
             ProblemKind.DISPLACED,
             str(notice),

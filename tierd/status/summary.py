@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import TypeVar
 
 from tierd.base.clock import format_timestamp
 from tierd.base.shell_command import format_topic_command
@@ -24,8 +23,6 @@ from tierd.status.older_documents import load_document
 from tierd.status.recovery_point import NOTHING_ARCHIVED, RecoveryState, RecoveryText, describe_recovery
 from tierd.status.text import describe_refusal, format_time, format_wait, size
 from tierd.status.wal import add_wal_details, describe_loss
-
-Item = TypeVar("Item")
 
 TIERER_UNRESPONSIVE = "the tierer is not responding"
 _PENDING_CLAIM = "the claim on the bucket is pending"
@@ -90,7 +87,7 @@ class Totals:
     """What the write-ahead log adds to `remote_bytes`. None if it has none of the partitions."""
 
     @classmethod
-    def of_partition(cls, row: PartitionRow, mode: str | None) -> "Totals":
+    def of_partition(cls, row: PartitionRow, mode: str | None) -> Totals:
         offsets: Counter[Location] = Counter()
         for location, start, stop in find_offset_ranges(row, mode):
             offsets[location] += stop - start
@@ -113,7 +110,7 @@ class Totals:
             1, local_bytes, row["remote_bytes"], age_ms, has_unknown_lag, is_tiered, offsets, row["logged_bytes"]
         )
 
-    def add(self, other: "Totals") -> None:
+    def add(self, other: Totals) -> None:
         self.partitions += other.partitions
         self.local_bytes = _add_known(self.local_bytes, other.local_bytes)
         self.remote_bytes = _add_known(self.remote_bytes, other.remote_bytes)
@@ -336,7 +333,7 @@ class Summary:
         add_finding(self.blocked, waiting["reason"], StatusFinding(name, detail, topic.name, is_partition=True))
 
 
-def _add_in_steps(add: Callable[[Item], None], rows: Iterable[Item]) -> Iterator[None]:
+def _add_in_steps[Item](add: Callable[[Item], None], rows: Iterable[Item]) -> Iterator[None]:
     for number, row in enumerate(rows, 1):
         add(row)
         if number % _ROWS_PER_STEP == 0:

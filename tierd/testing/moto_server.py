@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 READY = "moto ready on "
 
 
-def create_server() -> "BaseWSGIServer":
+def create_server() -> BaseWSGIServer:
     """Bind a server that handles one request at a time, because moto's conditional writes are not atomic."""
     from moto.moto_server.werkzeug_app import create_backend_app  # an optional dependency
     from werkzeug.serving import make_server

@@ -117,7 +117,7 @@ def _create_bucket(bucket: S3Bucket, server: ServerProcess, timeout_s: float) ->
     raise ServerStartFailed(server.describe_failure("did not start"))
 
 
-def _connect(bucket: S3Bucket) -> "S3Client":
+def _connect(bucket: S3Bucket) -> S3Client:
     """Return a client that ignores the developer's AWS profile and proxy, and does not retry."""
     session = Session(session_vars={"profile": (None, None, None, None)})
     client = session.create_client(

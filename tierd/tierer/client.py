@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock
@@ -16,7 +16,7 @@ from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.child_process import STOP_TIMEOUT_S, ChildProcess
-from tierd.ipc.rpc import Reply, Request, StreamingRequest
+from tierd.ipc.rpc import Request, StreamingRequest
 from tierd.ipc.spawn import SpawnedChild
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.status.document import TIERER_WAIT_S
@@ -34,13 +34,10 @@ from tierd.tiering.model.options import TiererOptions
 log = logging.getLogger(__name__)
 
 
-Opened_co = TypeVar("Opened_co", covariant=True)
-
-
-class Session(Protocol[Opened_co]):
+class Session[Opened](Protocol):
     """The interface of the mode-specific part of `TiererClient`. It updates the client's `claim` and `remotes`."""
 
-    async def open(self) -> Opened_co:
+    async def open(self) -> Opened:
         """Open a tierer that has just been configured, and set `running`. Called again after each restart."""
 
     async def status(self) -> dict[PartitionId, RemoteStatus]: ...
@@ -85,7 +82,7 @@ class TiererClient:
         self._tasks: list[asyncio.Task[None]] = []
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
-    async def start(self, session: Session[Reply]) -> Reply:
+    async def start[Reply](self, session: Session[Reply]) -> Reply:
         """Start the first tierer and return the result of opening it. Raises StartRefused or RemoteUnavailable."""
         self._session = session
         self._tasks.append(asyncio.create_task(self.heartbeat.run()))
@@ -102,7 +99,7 @@ class TiererClient:
         self._tasks.append(asyncio.create_task(self._child.supervise(lambda: self._restart(session))))
         return opened
 
-    async def _start_process(self, session: Session[Reply]) -> Reply:
+    async def _start_process[Reply](self, session: Session[Reply]) -> Reply:
         spawned, self._spawned = self._spawned, None
         await self._child.start(spawned)
         await self.rpc.call(m.Configure(self._options))
@@ -124,7 +121,7 @@ class TiererClient:
             log.error("cannot restart the tierer: %s", error)
             self._child.disconnect()
 
-    def subscribe(self, request: Request[Reply], apply: Callable[[Reply], None], source: str) -> None:
+    def subscribe[Reply](self, request: Request[Reply], apply: Callable[[Reply], None], source: str) -> None:
         """Repeat the long poll *request* until `close`, across restarts, and pass each reply to *apply*.
 
         An unexpected error ends the subscription. The broker then serves the state it has and reports the problem.
@@ -205,22 +202,22 @@ class TiererClient:
         return problem or (str(outage) if is_stale_by_outage else self.stale_reason) or self._subscription_error
 
     # --- calls -------------------------------------------------------------------------------------------------------
-    async def call(self, request: Request[Reply]) -> Reply:
+    async def call[Reply](self, request: Request[Reply]) -> Reply:
         """Send *request* and return its reply. Raises the tierer's error, or RemoteUnavailable if it is not open."""
         self._require_ready()
         return await self.rpc.call(request)
 
-    async def call_if_responsive(self, request: Request[Reply]) -> Reply:
+    async def call_if_responsive[Reply](self, request: Request[Reply]) -> Reply:
         """Like `call`, but fail at once if the tierer has stopped answering heartbeats."""
         if self.ready and self.heartbeat.unresponsive_reason is not None:
             raise RemoteUnavailable(self.heartbeat.unresponsive_reason)
         return await self.call(request)
 
-    async def call_while_responsive(self, request: Request[Reply]) -> Reply:
+    async def call_while_responsive[Reply](self, request: Request[Reply]) -> Reply:
         """Like `call`, but raise WaitAborted if the tierer stops answering heartbeats meanwhile."""
         return await abort_on_error(self.call(request), lambda: self.heartbeat.unresponsive_reason)
 
-    async def query(self, request: Request[Reply], timeout_s: float = TIERER_WAIT_S) -> Reply | None:
+    async def query[Reply](self, request: Request[Reply], timeout_s: float = TIERER_WAIT_S) -> Reply | None:
         """Return the reply to a read-only *request*, or None if the tierer fails or does not respond in time.
 
         For reports that must stay available without the tierer. The health says separately why it does not respond.
@@ -228,10 +225,12 @@ class TiererClient:
         try:
             async with asyncio.timeout(timeout_s):
                 return await self.call_if_responsive(request)
-        except (TierdError, TimeoutError):
+        except TierdError, TimeoutError:
             return None
 
-    async def run_command(self, request: StreamingRequest[Reply, CommandProgress], report: ProgressCallback) -> Reply:
+    async def run_command[Reply](
+        self, request: StreamingRequest[Reply, CommandProgress], report: ProgressCallback
+    ) -> Reply:
         """Like `call`, but pass the command's progress to *report*."""
         self._require_ready()
         return await self.rpc.stream(request, report)

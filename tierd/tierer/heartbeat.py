@@ -103,7 +103,7 @@ class Heartbeat:
         self.unresponsive_ms = 0
         self._record_reply(ping)
 
-    def _record_reply(self, ping: "asyncio.Future[Health]") -> None:
+    def _record_reply(self, ping: asyncio.Future[Health]) -> None:
         self.health = Health()
         if ping.cancelled() or isinstance(ping.exception(), TierdError):
             return  # the tierer is not running; the client restarts it

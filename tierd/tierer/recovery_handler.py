@@ -67,7 +67,7 @@ class RecoveryHandler:
         if self._task is not None:
             self._task.cancel()
 
-    def _start_read(self, max_age_ms: int) -> "asyncio.Task[None]":
+    def _start_read(self, max_age_ms: int) -> asyncio.Task[None]:
         """Return the last read instead if it is in progress, or recent enough."""
         now_ms = self._clock.monotonic_ms()
         if self._task is None or (self._task.done() and now_ms - self._started_ms >= max_age_ms):
@@ -97,5 +97,5 @@ class RecoveryHandler:
         try:
             async with self._reading:
                 return await self._advance(status)
-        except (TierdError, OSError):
+        except TierdError, OSError:
             return status

@@ -2,11 +2,9 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.errors import RemoteUnavailable
-
-Result = TypeVar("Result")
 
 _POLL_S = 0.5
 
@@ -15,7 +13,7 @@ class WaitAborted(RemoteUnavailable):
     """A wait for the tierer was abandoned. The message is the reason."""
 
 
-async def abort_on_error(work: Coroutine[Any, Any, Result], get_error: Callable[[], str | None]) -> Result:
+async def abort_on_error[Result](work: Coroutine[Any, Any, Result], get_error: Callable[[], str | None]) -> Result:
     """Return the result of *work*. Cancel it and raise WaitAborted as soon as *get_error* returns a message."""
     task = asyncio.ensure_future(work)
     try:

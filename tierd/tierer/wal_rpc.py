@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.ipc.rpc import Notification, Reply, Request, RpcPeer
+from tierd.ipc.rpc import Notification, Request, RpcPeer
 from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd, PartitionUpdate
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class _Tierer(Protocol):
     @property
     def ready(self) -> bool: ...
 
-    async def call(self, request: Request[Reply]) -> Reply: ...
+    async def call[Reply](self, request: Request[Reply]) -> Reply: ...
 
 
 class WalClient:
@@ -124,7 +124,7 @@ class _CutAssembler:
         return replace(request.cut, partitions=tuple(updates))
 
 
-def register_wal_handlers(rpc: RpcPeer, writer: "WalWriter", scheduler: "UploadScheduler") -> None:
+def register_wal_handlers(rpc: RpcPeer, writer: WalWriter, scheduler: UploadScheduler) -> None:
     assembler = _CutAssembler()
     rpc.register(
         OpenWal.handled_by(lambda request, _: writer.open(_CutterProxy(rpc))),

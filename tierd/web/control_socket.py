@@ -90,7 +90,7 @@ class ControlServer:
             handler = self._handlers[request["do"]]
         except asyncio.IncompleteReadError:
             return None
-        except (asyncio.LimitOverrunError, ValueError, KeyError, TypeError):
+        except asyncio.LimitOverrunError, ValueError, KeyError, TypeError:
             return _error("unknown request: check that the command and the daemon have the same version", Exit.USAGE)
 
         def progress(fields: Mapping[str, object]) -> None:

@@ -56,7 +56,7 @@ def group_of(raw: bytes) -> str | None:
     """Return the group id in a record key of any type, or None if the key has none."""
     try:
         return read_string(memoryview(raw), 2)[0] or None
-    except (struct.error, IndexError, UnicodeDecodeError, BadFrame):
+    except struct.error, IndexError, UnicodeDecodeError, BadFrame:
         return None
 
 

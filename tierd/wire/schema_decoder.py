@@ -191,7 +191,7 @@ def field_specs(entity: type[Any]) -> tuple[FieldSpec, ...]:
     return specs
 
 
-def _create_field_spec(field: "dataclasses.Field[Any]", hint: Any) -> FieldSpec:
+def _create_field_spec(field: dataclasses.Field[Any], hint: Any) -> FieldSpec:
     nullable = False
     if typing.get_origin(hint) in (types.UnionType, typing.Union):
         nullable = True

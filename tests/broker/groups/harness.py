@@ -54,7 +54,7 @@ class CoordinatorHarness:
         admin = GroupAdminHandlers(self.coordinator, self.topics)
         self._table = {**handlers.table(), **consumers.table(), **admin.table()}
 
-    def restart(self) -> "CoordinatorHarness":
+    def restart(self) -> CoordinatorHarness:
         """Return a new coordinator on the same log. Member ids are not reused."""
         self.close()
         again = CoordinatorHarness(self.log)
@@ -71,7 +71,7 @@ class CoordinatorHarness:
         fields = await self._table[ApiKey(api_key)](header, request)
         return make_response(api_key, version, **fields)
 
-    def start(self, *args: Any) -> "asyncio.Task[Any]":
+    def start(self, *args: Any) -> asyncio.Task[Any]:
         return asyncio.create_task(self.send(*args))
 
     async def advance_time(self, by_ms: int) -> None:

@@ -42,7 +42,7 @@ class LargeGroup:
         self._busy.clear()
         self.harness = self.harness.restart()
 
-    async def remove_members(self, gone: "Iterable[Member]") -> None:
+    async def remove_members(self, gone: Iterable[Member]) -> None:
         for member in list(gone):
             rows = [{"member_id": member.id, "group_instance_id": member.instance_id, "reason": None}]
             await self.harness.send(ApiKey.LEAVE_GROUP, 5, request(ApiKey.LEAVE_GROUP, 5, group_id="g", members=rows))

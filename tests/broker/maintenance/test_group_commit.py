@@ -577,7 +577,7 @@ def test_quiet_journal_is_emptied(broker: RunningBroker, client: Client, tmp_pat
 class WalTier(FileTier):
     """Its write-ahead log confirms every cut."""
 
-    def connect_wal(self, *_: object) -> "WalTier":
+    def connect_wal(self, *_: object) -> WalTier:
         return self
 
     async def open(self) -> dict:

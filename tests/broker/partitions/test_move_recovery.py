@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -38,7 +38,6 @@ from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow
 
-_T = TypeVar("_T")
 TOPIC = Uuid(b"t" * 16)
 NAME = TopicPartition("t", 0)
 
@@ -50,7 +49,7 @@ class InlineMover(LogDirMover):
         commits = GroupCommitter(partitions.directories, LogFlusher(tier, Mock()), Counters(), Mock(), Mock())
         super().__init__(partitions, tier, commits, **options)
 
-    async def _in_thread(self, work: Callable[[], _T]) -> _T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         done = work()
         for move in self:
             move.partition.log.append(log_batch(2, size=100), now_ms=T0)

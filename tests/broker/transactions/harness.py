@@ -176,7 +176,7 @@ class CoordinatorHarness:
         )
         self.running = asyncio.create_task(self.transactions.run())
 
-    async def restart(self) -> "CoordinatorHarness":
+    async def restart(self) -> CoordinatorHarness:
         await self.stop()
         self.log.steps, self.markers.steps = Steps(), Steps()
         return CoordinatorHarness(self.log, self.markers, start=self.start + 1)

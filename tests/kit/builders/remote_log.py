@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from kit.fakes.clock import FakeClock
 from tierd.archive.catalog.remote_segment import RemoteSegment
@@ -25,7 +24,6 @@ from tierd.storage.format.time_index import encode_time_entry
 from tierd.storage.view import LogSlice
 from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
 
-T = TypeVar("T")
 PART = PartitionId(Uuid(bytes(15) + b"\x01"), 0)
 FAR = 1 << 60
 
@@ -208,7 +206,7 @@ async def read_all(reader: RemoteReader, offset: int, max_bytes: int, stop: int 
         offset = slice.stop
 
 
-def run(work: Callable[[], Awaitable[T]]) -> T:
+def run[T](work: Callable[[], Awaitable[T]]) -> T:
     async def bounded() -> T:
         return await asyncio.wait_for(work(), 60)
 

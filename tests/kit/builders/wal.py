@@ -29,7 +29,7 @@ _ID = Uuid(b"\x07" * 16)
 class LoggedPartition:
     """A local log. Change its offsets to model deletions, holes, repeated ranges and backlogs."""
 
-    wal: "WalBuilder"
+    wal: WalBuilder
     topic: str
     part: PartitionId
     log_start: int = 0

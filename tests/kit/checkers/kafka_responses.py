@@ -85,7 +85,7 @@ class KafkaConnection:
         self._stream = self._socket.makefile("rb")
         self._correlation_id = 0
 
-    def __enter__(self) -> "KafkaConnection":
+    def __enter__(self) -> KafkaConnection:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -42,7 +42,7 @@ def reboot_on_power_cut(work: Callable[..., None]) -> Callable[..., None]:
     """Reboot if the power is cut during *work*."""
 
     @wraps(work)
-    def done(self: "LogStateMachine", **how: Any) -> None:
+    def done(self: LogStateMachine, **how: Any) -> None:
         try:
             work(self, **how)
         except PowerCut:

@@ -96,7 +96,7 @@ class PartitionHistory:
             assert holes, f"offsets {at} to {offset} are missing"
             self.gaps.add((at, offset))
 
-    def check_bucket(self, archived: "list[ArchivedSegment]") -> None:
+    def check_bucket(self, archived: list[ArchivedSegment]) -> None:
         """Check that the bucket's committed segments are a contiguous part of the history, without duplicates."""
         known = {sent.first: sent for sent in self.sent}
         at = archived[0].base if archived else 0

@@ -46,7 +46,7 @@ class ToolCommand:
 class ToolRunner:
     """Runs commands against the broker at *address*, one at a time."""
 
-    def __init__(self, jvm: "subprocess.Popen[bytes]", address: str, folder: Path) -> None:
+    def __init__(self, jvm: subprocess.Popen[bytes], address: str, folder: Path) -> None:
         self._jvm = jvm
         self.address = address
         self._placeholders = {"{at}": address, "{folder}": str(folder)}

@@ -38,7 +38,7 @@ class Rclone:
     def add_minio(self, name: str, endpoint: str) -> None:
         self._add(name, endpoint, type="s3", provider="Minio", access_key_id=ACCESS_KEY, secret_access_key=SECRET_KEY)
 
-    def add_azurite(self, name: str, server: "Azurite") -> None:
+    def add_azurite(self, name: str, server: Azurite) -> None:
         from kit.servers.azurite import ACCOUNT, KEY
 
         self._add(name, server.url, type="azureblob", account=ACCOUNT, key=KEY)

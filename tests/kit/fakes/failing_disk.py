@@ -1,12 +1,10 @@
 """A disk that fails selected operations under a given directory."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-
-from typing_extensions import Buffer
 
 from tierd.base.disk import fsync_each
 from tierd.base.errors import DiskFull
@@ -52,7 +50,7 @@ class FailingDisk(PosixDisk):
         self.check(step, *paths)
         yield
 
-    def open(self, path: Path, *, create: bool = False) -> "FailingFile":  # type: ignore[override]
+    def open(self, path: Path, *, create: bool = False) -> FailingFile:  # type: ignore[override]
         with self._step("open", path):
             return FailingFile(self, super().open(path, create=create), path)
 

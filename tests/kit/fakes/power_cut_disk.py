@@ -12,12 +12,10 @@ import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
-
-from typing_extensions import Buffer
 
 from tierd.base.disk import fsync_each
 from tierd.base.errors import DiskFull
@@ -116,7 +114,7 @@ class _Change:
 class PowerCutFile:
     """A DiskFile of a PowerCutDisk."""
 
-    def __init__(self, disk: "PowerCutDisk", file: PosixFile, node: Inode) -> None:
+    def __init__(self, disk: PowerCutDisk, file: PosixFile, node: Inode) -> None:
         self._disk = disk
         self._file = file
         self._node = node
@@ -213,7 +211,7 @@ class PowerCutDisk:
         if callback is not None:
             callback()
 
-    def consume_space(self, size_bytes: int, write_partial: "object" = None) -> None:
+    def consume_space(self, size_bytes: int, write_partial: object = None) -> None:
         """Consume free space. If there is too little, call *write_partial* with what is left and raise DiskFull."""
         if self.capacity_bytes is None:
             return

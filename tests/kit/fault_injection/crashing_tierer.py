@@ -12,14 +12,12 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.remote.store import DeleteOutcome, ObjectInfo, ObjectStore
 from tierd.remote.store_factory import Bucket, open_store
 from tierd.tierer import process, resources
 from tierd.tierer.modes.own import assemble_own_mode
-
-Result = TypeVar("Result")
 
 
 class CrashingStore:
@@ -41,7 +39,7 @@ class CrashingStore:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
 
-    def _change(self, work: Callable[[], Result]) -> Result:
+    def _change[Result](self, work: Callable[[], Result]) -> Result:
         with self._lock:
             self._count += 1
             if self._count < self._last:

@@ -20,7 +20,7 @@ class Message:
     def header(self, name: str) -> str | None:
         return next((value for found, value in self.headers if found.lower() == name.lower()), None)
 
-    def with_headers(self, **changes: str | None) -> "Message":
+    def with_headers(self, **changes: str | None) -> Message:
         """With headers (`_` for `-`) replaced, or left out where the value is None."""
         wanted = {name.replace("_", "-").lower(): value for name, value in changes.items()}
         kept = [(name, value) for name, value in self.headers if name.lower() not in wanted]

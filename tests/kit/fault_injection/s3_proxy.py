@@ -109,7 +109,7 @@ class S3FaultProxy:
                 while going:
                     request = read_request(from_client, client)
                     going = request is not None and self._serve_request(request, client, server, from_server)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 _reset(client)
             finally:
                 with self._lock:

@@ -70,11 +70,11 @@ class BucketFixture:
         file.write_text("".join(f'{key} = "{value}"\n' for key, value in self.settings.items()))
         return ["-c", str(file)]
 
-    def via_proxy(self, endpoint: str) -> "BucketFixture":
+    def via_proxy(self, endpoint: str) -> BucketFixture:
         """Point tierd at a proxy. The test's own connection stays direct."""
         return replace(self, settings=self.settings | {"remote.s3.endpoint": endpoint})
 
-    def with_prefix(self, name: str) -> "BucketFixture":
+    def with_prefix(self, name: str) -> BucketFixture:
         """Return a nested prefix of this bucket. This avoids new buckets, for which SeaweedFS allocates whole
         volumes."""
         if self.folder is not None:

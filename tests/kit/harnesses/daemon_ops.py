@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from threading import Event
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
@@ -17,8 +17,6 @@ from kit.clients import traffic
 from kit.servers.daemon import Daemon, StartupFailed
 from tierd.cli.common.control_client import send_request
 from tierd.config.topic_settings import MIB
-
-Answer = TypeVar("Answer")
 
 RECORD_BYTES = 10_000
 PER_MIB = MIB // RECORD_BYTES
@@ -33,7 +31,7 @@ class Broker(Protocol):
     def address(self) -> str: ...
 
 
-def until(what: str, probe: Callable[[], Answer | None], *, timeout_s: float = _WAIT_S) -> Answer:
+def until[Answer](what: str, probe: Callable[[], Answer | None], *, timeout_s: float = _WAIT_S) -> Answer:
     """Poll *probe* and return its first result that is neither None nor False."""
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:

@@ -52,7 +52,7 @@ class InventoryHarness:
     def put(self, key: str, data: bytes) -> None:
         self.store.put(key, data, crc32c=crc.crc32c(data))
 
-    def scan(self) -> "InventoryScan":
+    def scan(self) -> InventoryScan:
         self.gets.clear()
         return InventoryScan(self.inventory.scan(), tuple(self.inventory.take_removed()))
 

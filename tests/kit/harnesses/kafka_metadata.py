@@ -23,7 +23,7 @@ class ArchivedMetadata:
     folder: Path | None = None
 
     @classmethod
-    def in_folder(cls, folder: Path) -> "ArchivedMetadata":
+    def in_folder(cls, folder: Path) -> ArchivedMetadata:
         folder.mkdir(exist_ok=True)
         return cls(in_folder(folder).bucket, folder)
 

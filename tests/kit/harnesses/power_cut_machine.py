@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
@@ -38,8 +38,6 @@ from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode
 from tierd.daemon.startup.flags import StartFlags
 from tierd.storage.log.log import Log
 from tierd.tierer.client import TiererClient
-
-Result = TypeVar("Result")
 
 _TIERER = crashing_tierer.__name__
 HANG_S = 600
@@ -201,7 +199,7 @@ class MachineRun:
         self._opened.open()
         try:
             return self.run(self._start())
-        except (StartRefused, ProcessLookupError, RemoteUnavailable):
+        except StartRefused, ProcessLookupError, RemoteUnavailable:
             if self._tierer_dies:
                 self.cut()
             if self.is_off:
@@ -225,7 +223,7 @@ class MachineRun:
             self._problems.append("the tierer exited unexpectedly")
         self.cut()
 
-    def run(self, work: Awaitable[Result]) -> Result:
+    def run[Result](self, work: Awaitable[Result]) -> Result:
         """Run *work* on the event loop. Raises PowerCut if the power is cut first, or TimeoutError."""
 
         async def done() -> Result:
@@ -239,7 +237,7 @@ class MachineRun:
             raise PowerCut("meanwhile")
         return future.result(0)
 
-    def call(self, work: Callable[[], Result]) -> Result:
+    def call[Result](self, work: Callable[[], Result]) -> Result:
         async def called() -> Result:
             return work()
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kit.golden import golden
 from kit.harnesses.daemon_ops import until
@@ -22,8 +22,6 @@ from tierd.tierer.client import TiererClient
 
 if TYPE_CHECKING:
     from broker.client import Client
-
-T = TypeVar("T")
 
 
 def aiven_bucket(folder: Path, *variants: str) -> Path:
@@ -81,7 +79,7 @@ class InProcessArchive:
             self._loop.close()
             self._opened.close(clean=True)
 
-    def run(self, work: Awaitable[T]) -> T:
+    def run[T](self, work: Awaitable[T]) -> T:
         async def waited() -> T:
             return await work
 
@@ -129,7 +127,7 @@ def local(variant: str, topic: str, stop: int) -> bytes:
     return b"".join(path.read_bytes() for path in sorted(folder.glob("*.log")) if int(path.stem) < stop)
 
 
-def fetched(client: "Client", topic: str, offset: int, **how: Any) -> Any:
+def fetched(client: Client, topic: str, offset: int, **how: Any) -> Any:
     """Return the first non-empty fetch response. Like a client, it repeats the fetch while the remote read is
     pending."""
 
@@ -140,7 +138,7 @@ def fetched(client: "Client", topic: str, offset: int, **how: Any) -> Any:
     return until(f"{topic} at {offset}", probe)
 
 
-def fetch_until(client: "Client", topic: str, stop: int, **how: Any) -> bytes:
+def fetch_until(client: Client, topic: str, stop: int, **how: Any) -> bytes:
     data, offset = b"", 0
     while offset < stop:
         records = bytes(fetched(client, topic, offset, **how).records)

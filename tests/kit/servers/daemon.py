@@ -106,7 +106,7 @@ class Daemon:
         words += ["--remote", self.remote] if self.remote else []
         return [*words, *self.extra]
 
-    def start(self, *, timeout_s: float = START_S) -> "Daemon":
+    def start(self, *, timeout_s: float = START_S) -> Daemon:
         """Start tierd and wait for its ready line. Raises StartupFailed if it exits or times out first."""
         command = self.command()
         with self.log.open("a") as log:
@@ -128,7 +128,7 @@ class Daemon:
         self.address = line.removeprefix(READY).strip() if line.startswith(READY) else ""
         return self
 
-    def _pump(self, lines: "Queue[str]") -> None:
+    def _pump(self, lines: Queue[str]) -> None:
         assert self._process is not None
         assert self._process.stdout is not None
         with self._process.stdout as out:

@@ -242,7 +242,7 @@ class Kafka:
         arguments = ("format", *quorum, "-t", str(cluster), "-c", self.configuration)
         java("kafka.tools.StorageTool", *arguments, version=self.version)
 
-    def start(self) -> "Kafka":
+    def start(self) -> Kafka:
         """Start or restart the broker, and wait until it is ready."""
         if not (self.data / file_names.META_PROPERTIES).exists():
             self.format()
@@ -289,7 +289,7 @@ class Kafka:
             self._process.wait(START_S)
             self._process = None
 
-    def _pump(self, process: subprocess.Popen[str], started: "Queue[bool]") -> None:
+    def _pump(self, process: subprocess.Popen[str], started: Queue[bool]) -> None:
         assert process.stdout is not None
         with self.log.open("a") as log, process.stdout:
             for line in process.stdout:

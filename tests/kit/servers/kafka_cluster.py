@@ -63,7 +63,7 @@ class Cluster:
     def bootstrap(self) -> str:
         return ",".join(node.address for node in self.nodes.values())
 
-    def start(self, *nodes: int) -> "Cluster":
+    def start(self, *nodes: int) -> Cluster:
         """Start these brokers, or all, concurrently, because the first one waits for a quorum."""
         self._all(Kafka.start, nodes)
         return self

@@ -120,6 +120,6 @@ def wait_until_ready(server: S3Server, process: subprocess.Popen[bytes], log: Pa
             try:
                 client.list_buckets()
                 return
-            except (BotoCoreError, ClientError):
+            except BotoCoreError, ClientError:
                 time.sleep(0.1)
     raise RuntimeError(f"the S3 server did not start: {log.read_text(errors='replace')[-2000:]}")

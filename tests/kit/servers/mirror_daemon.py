@@ -19,6 +19,6 @@ class MirrorDaemon(Daemon):
         quick = [word for setting in QUICK for word in ("--set", setting)]
         return [*words[:at], "--mode", "mirror", "--bootstrap", self.bootstrap, *quick, *words[at:]]
 
-    def promoted(self, *extra: str) -> "MirrorDaemon":
+    def promoted(self, *extra: str) -> MirrorDaemon:
         """The same command line with `--promote`, not started."""
         return replace(self, extra=[*self.extra, "--promote", *extra])

@@ -61,7 +61,7 @@ class SeaweedServer:
         client.close()
         return name
 
-    def _client(self) -> "S3Client":
+    def _client(self) -> S3Client:
         config = Config(s3={"addressing_style": "path"}, retries={"total_max_attempts": 5, "mode": "standard"})
         return boto3.client(
             "s3",

@@ -21,7 +21,7 @@ class WatchDaemon(Daemon):
     launcher: Sequence[str] = ()
     """A command prefix, placed before `python`."""
 
-    def start(self, *, timeout_s: float = START_S) -> "WatchDaemon":
+    def start(self, *, timeout_s: float = START_S) -> WatchDaemon:
         super().start(timeout_s=timeout_s)
         return self
 

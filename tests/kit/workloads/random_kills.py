@@ -76,7 +76,7 @@ class KillRounds:
         self._background = threading.Thread()
 
     # --- the rounds --------------------------------------------------------------------------------------------------
-    def run(self, rounds: int) -> "KillRounds":
+    def run(self, rounds: int) -> KillRounds:
         """Kill tierd *rounds* times, about equally often in each operation, then check the invariants and stop it."""
         operations = [*OPERATIONS, ANYTIME]
         order = [operations[n % len(operations)] for n in range(rounds)]
@@ -206,7 +206,7 @@ class KillRounds:
         """Send a control command and return whether it succeeded. tierd may be killed before it replies."""
         try:
             return send_request(self.work_dir / "data.tierd" / "control.sock", command, **arguments).exit == 0
-        except (TierdError, OSError):
+        except TierdError, OSError:
             self._pause.wait(0.05)
             return False
 

@@ -75,7 +75,7 @@ class MishapRun:
         self._operator = HistoryFile(root, OPERATOR)
         self._clients = {name: HistoryFile(root, name) for name in recording_clients.CLIENTS}
 
-    def run(self, mishaps: Iterable[Callable[["MishapRun"], None]], volatile=VOLATILE) -> list[Anomaly]:
+    def run(self, mishaps: Iterable[Callable[[MishapRun], None]], volatile=VOLATILE) -> list[Anomaly]:
         """The *volatile* partitions may lose acknowledged records."""
         try:
             self._host.serve()

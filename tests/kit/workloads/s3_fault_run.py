@@ -149,7 +149,7 @@ class S3FaultRun:
         self.ledgers = {topic: Ledger(topic, 1_000) for topic in SMALL} | {LARGE: Ledger(LARGE, 20_000)}
         self._pause = threading.Event()
 
-    def run(self) -> "S3FaultRun":
+    def run(self) -> S3FaultRun:
         """Run until all faults of the plan have occurred, then check the invariants."""
         with s3_fault_proxy(self.server.endpoint, self.plan) as proxy:
             daemon = self._daemon(proxy)

@@ -181,7 +181,7 @@ def test_versions_of_one_key_are_joined_across_pages(moto: S3Store) -> None:
 
 
 @pytest.mark.s3
-def test_deleting_a_locked_version_reports_the_lock_expiry(weed_server: "SeaweedServer") -> None:
+def test_deleting_a_locked_version_reports_the_lock_expiry(weed_server: SeaweedServer) -> None:
     store = store_at(weed_server.endpoint, lock=True)
     put(store, "k")
     until = (datetime.now(UTC) + timedelta(days=3)).replace(microsecond=0)

@@ -163,7 +163,7 @@ def test_server_side_encryption_headers_are_sent_on_create(moto_endpoint: str, m
 
 @pytest.mark.s3
 def test_sse_c_key_is_sent_with_data_requests_and_never_logged(
-    weed_server: "SeaweedServer", tmp_path: Path, caplog: pytest.LogCaptureFixture
+    weed_server: SeaweedServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "sse-c"
     file.write_bytes(KEY)

@@ -174,7 +174,7 @@ class Breaking:
         self._body, self._error = body, error
         self._read = False
 
-    def __enter__(self) -> "Breaking":
+    def __enter__(self) -> Breaking:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -237,7 +237,7 @@ def test_corrupted_download_is_detected_and_retried(store: Faulty) -> None:
         def read(self) -> bytes:
             return self.data
 
-        def __enter__(self) -> "Body":
+        def __enter__(self) -> Body:
             return self
 
         def __exit__(self, *_: object) -> None: ...

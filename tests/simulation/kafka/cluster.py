@@ -36,10 +36,10 @@ class Transaction:
     producer_epoch: int
     bumps_epoch: bool = False
     """Whether its markers have the next producer epoch, as in transaction version 2."""
-    partitions: list["Partition"] = field(default_factory=list)
+    partitions: list[Partition] = field(default_factory=list)
     is_committed: bool | None = None
     """None while it is open."""
-    markers: dict["Partition", list[int]] = field(default_factory=dict)
+    markers: dict[Partition, list[int]] = field(default_factory=dict)
     """The offsets of its markers. One that an election has discarded is written again."""
 
 
@@ -78,7 +78,7 @@ class Topic:
     """Whether its cleanup policy includes `delete`."""
     is_tiered: bool
     """Whether Kafka moves its segments to a remote tier of its own."""
-    partitions: list["Partition"] = field(default_factory=list)
+    partitions: list[Partition] = field(default_factory=list)
     deleted_ms: int | None = None
     further_settings: dict[str, str] = field(default_factory=dict)
 

@@ -19,7 +19,7 @@ class Write:
     """Its time, rounded down to the bucket's resolution."""
     content: object
     """A `MemoryObject`, or None for a delete marker."""
-    previous: "Write | None"
+    previous: Write | None
     is_foreign: bool = False
 
     def __str__(self):

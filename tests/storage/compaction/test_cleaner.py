@@ -1,13 +1,12 @@
 """Which records and batches compaction retains."""
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 
 import pytest
-from typing_extensions import Buffer
 
 from kit.builders.logs import T0, TP, DataDirectory
 from kit.harnesses.compaction import COMPACTED, batches, clean, markers, plan, records

@@ -86,7 +86,7 @@ def test_abort_is_recorded_once_whichever_step_fails(tmp_path: Path, code: int, 
         disk.left = step
         try:
             assert abort(log, 2)
-        except (DiskFull, OSError, StorageFailed):
+        except DiskFull, OSError, StorageFailed:
             failed += 1
             assert (log.log_end, log.in_transaction(7, 1)) == (end, True)
             assert log.aborted(0, end) == (AbortedTxn(7, 0),)

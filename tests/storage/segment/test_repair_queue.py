@@ -63,7 +63,7 @@ class Damaged:
         self.gap = (stop - 2, stop)
         os.truncate(self.path(Suffix.LOG), self.path(Suffix.LOG).stat().st_size - 100)
 
-    def copied(self, root: Path) -> "Damaged":
+    def copied(self, root: Path) -> Damaged:
         shutil.copytree(self.data_dir.root, root)
         other = copy(self)
         other.data_dir = DataDirectory(root, SETTINGS)

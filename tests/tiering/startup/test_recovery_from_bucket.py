@@ -111,7 +111,7 @@ def test_recovery_from_an_empty_bucket_is_refused(tmp_path: Path) -> None:
 class UnreachableStore(MemoryStore):
     """Fails every metadata read."""
 
-    def get_with_info(self, key: str) -> "tuple[object, bytes]":  # type: ignore[override]
+    def get_with_info(self, key: str) -> tuple[object, bytes]:  # type: ignore[override]
         raise RemoteUnavailable(f"{key}: away")
 
 

@@ -404,7 +404,7 @@ def test_failure_at_any_request_leaves_no_untracked_object(tmp_path: Path, part_
         harness = Harness(root, part_bytes)
         seen = itertools.count(1)
 
-        def fail(operation: str, key: str, seen: "itertools.count[int]" = seen, fails_at: int = fails_at) -> None:
+        def fail(operation: str, key: str, seen: itertools.count[int] = seen, fails_at: int = fails_at) -> None:
             if next(seen) == fails_at:
                 raise RemoteUnavailable(f"{operation} {key}")
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.errors import DiskFull, RemoteUnavailable
@@ -22,7 +22,6 @@ from tierd.remote.store import ObjectInfo, ObjectStore
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 DATA_KINDS = (ObjectKind.LOG, ObjectKind.INDEXES)
 """The objects of a segment whose ETag and CRC-32C the catalog records."""
@@ -47,7 +46,7 @@ class RecordedObject:
     etag: str | None
 
     @classmethod
-    def of(cls, segment: RemoteSegment, kind: ObjectKind) -> "RecordedObject":
+    def of(cls, segment: RemoteSegment, kind: ObjectKind) -> RecordedObject:
         if kind is ObjectKind.LOG:
             return cls(segment.log_key, segment.log_bytes, segment.log_crc, segment.log_etag or None)
         return cls(segment.indexes_key, segment.indexes_bytes, segment.indexes_crc, segment.indexes_etag or None)
@@ -112,7 +111,7 @@ class ConditionalReads:
         self._lock = threading.Lock()
         self._checks: OrderedDict[str, _Check] = OrderedDict()
 
-    def run(self, segment: RemoteSegment, kind: ObjectKind, request: Callable[[str | None], T]) -> T:
+    def run[T](self, segment: RemoteSegment, kind: ObjectKind, request: Callable[[str | None], T]) -> T:
         """Call *request* with the If-Match value to send, and again if the server rejects an outdated one.
 
         Raises PreconditionFailed if the object has different content, and whatever the store raises.

@@ -163,7 +163,7 @@ class OverlapCriteria:
     """The offsets that retention has deleted, with the leader epochs that their records had."""
 
     @classmethod
-    def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid] = ()) -> "OverlapCriteria":
+    def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid] = ()) -> OverlapCriteria:
         if head is None:
             return cls(has_owner=bool(runs), runs=runs, faulty=frozenset(faulty))
         is_watch_mode = head.node is not None

@@ -73,7 +73,7 @@ class _CatalogRows:
     """The uploads without a recorded outcome. They are evaluated like new segments."""
 
     @classmethod
-    def read(cls, catalog: Catalog, part: PartitionId) -> "_CatalogRows":
+    def read(cls, catalog: Catalog, part: PartitionId) -> _CatalogRows:
         rows = catalog.segments(part)
         return cls(
             finished=[row for row in rows if row.state is CopyState.COPY_FINISHED],

@@ -3,11 +3,10 @@
 import sqlite3
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.offset_ranges import Span
 
-T = TypeVar("T")
 Key = tuple[bytes, int]
 """The topic id and the partition number."""
 
@@ -33,7 +32,7 @@ class SegmentRangeCache:
                 f" BEGIN SELECT segment_changed({row}.topic_id, {row}.partition, {row}.base); END"
             )
 
-    def get(self, query: Callable[[Key, Span], T], key: Key, bases: Span) -> T:
+    def get[T](self, query: Callable[[Key, Span], T], key: Key, bases: Span) -> T:
         """Return `query(key, bases)`, which may read only the partition's segments with these base offsets."""
         with self._lock:
             is_changing = _overlaps(bases, self._changing.get(key, (0, 0)))
@@ -45,7 +44,7 @@ class SegmentRangeCache:
                 results[query, bases] = result
         return result
 
-    def peek(self, query: Callable[[Key, Span], T], key: Key, bases: Span) -> T | None:
+    def peek[T](self, query: Callable[[Key, Span], T], key: Key, bases: Span) -> T | None:
         """Like `get`, but return None instead of running the query."""
         with self._lock:
             is_changing = _overlaps(bases, self._changing.get(key, (0, 0)))

@@ -44,7 +44,7 @@ class BatchRefusal:
     until_ms: int | None
 
     @classmethod
-    def of(cls, outcomes: Iterable[DeleteOutcome]) -> "BatchRefusal | None":
+    def of(cls, outcomes: Iterable[DeleteOutcome]) -> BatchRefusal | None:
         """Return the first refusal among *outcomes*, with the latest lock expiry of any of them."""
         refused = [outcome for outcome in outcomes if outcome.refused is not None]
         if not refused:

@@ -6,13 +6,10 @@ A query costs more than its own time, because it passes the GIL to another threa
 import sqlite3
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
-
-RowKey = TypeVar("RowKey", bound=tuple[Any, ...])
-Row = TypeVar("Row")
+from typing import Any
 
 
-class RowCache(Generic[RowKey, Row]):
+class RowCache[RowKey: tuple[Any, ...], Row]:
     """Returns what a query would return: committed rows only. Thread-safe.
 
     Triggers on the writing connection report each changed row, which is then not cached until its transaction ends.

@@ -24,5 +24,5 @@ class TopicState:
     def settings(self) -> RevisedConfig:
         return RevisedConfig(self.config, self.revisions)
 
-    def with_settings(self, settings: RevisedConfig) -> "TopicState":
+    def with_settings(self, settings: RevisedConfig) -> TopicState:
         return replace(self, config=dict(settings.config), revisions=dict(settings.revisions))

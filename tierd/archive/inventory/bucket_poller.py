@@ -75,7 +75,7 @@ class BucketPoller:
         *,
         forget: Callable[[Uuid], None],
         purge_cache: Callable[[], Awaitable[None]] | None = None,
-        wal: "WalFollower | None" = None,
+        wal: WalFollower | None = None,
     ) -> None:
         """*forget* receives each segment that is no longer readable. *purge_cache* is awaited after a scan that finds
         an erasure for the first time. With *wal*, the *inventory* must be that of its bucket."""

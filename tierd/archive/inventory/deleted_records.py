@@ -105,7 +105,7 @@ def _assumed_delay_ms(config: Mapping[str, str]) -> int:
     """A topic file has only the topic's explicit settings, not those of tierd.toml."""
     try:
         return int(check_overrides({_DELAY: config[_DELAY]})[_DELAY])
-    except (KeyError, ValueError, TopicConfigError):
+    except KeyError, ValueError, TopicConfigError:
         return DAY_MS
 
 

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
@@ -13,11 +12,9 @@ from tierd.remote.transfer.task_group import TaskGroup
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True)
-class DocumentCache(Generic[T]):
+class DocumentCache[T]:
     """Parsed objects of one kind, by key. If *read* raises CorruptFile, the previous value is kept."""
 
     read: Callable[[str], T | None]

@@ -59,7 +59,7 @@ class EntryBlock:
     stored: Spilled | _DeferredPage = field(compare=False)
 
     @classmethod
-    def of(cls, page: Page | None, entries: Sequence[HeadEntry], spill: SpillFile) -> "EntryBlock":
+    def of(cls, page: Page | None, entries: Sequence[HeadEntry], spill: SpillFile) -> EntryBlock:
         spans = merge_spans((entry.base, entry.next_base) for entry in entries)
         return cls(page, len(entries), tuple(spans), PageTotals.of(entries), *_spill_entries(entries, spill))
 

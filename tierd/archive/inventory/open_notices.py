@@ -33,7 +33,7 @@ class OpenNotices:
     """Those of displaced records."""
     unverified: tuple[UnverifiedRange, ...] = ()
 
-    def with_pending(self, pending: Iterable[Notice]) -> "OpenNotices":
+    def with_pending(self, pending: Iterable[Notice]) -> OpenNotices:
         """Add the notices that may not be in the bucket yet."""
         known = {item.notice_id for item in self.unverified}
         added = (item for item in find_unverified_ranges(pending) if item.notice_id not in known)
@@ -113,7 +113,7 @@ def read_unverified_ranges(bucket: Bucket, topic: str | None = None) -> tuple[Un
     return find_unverified_ranges(notice for notice in notices if topic in (None, notice.topic))
 
 
-def read_open_notices(inventory: "BucketInventory") -> OpenNotices:
+def read_open_notices(inventory: BucketInventory) -> OpenNotices:
     """Read the open notices after a scan of the whole bucket. Blocking. Raises RemoteUnavailable."""
     return find_open_notices(NoticeReader(inventory.bucket).read(), inventory.heads, inventory.bucket.url)
 

@@ -157,7 +157,7 @@ class PartitionScanner:
             earlier = [row.remote for row in authoritative if row.remote.base < start]
             try:
                 open_from = _open_from(load_seed(self.bucket, earlier))
-            except (KeyMissing, ObjectArchived):
+            except KeyMissing, ObjectArchived:
                 open_from = None  # clients cannot read that segment either
             yield PendingGap(start, stop, start if open_from is None else open_from)
 

@@ -26,7 +26,7 @@ def rebuild_page(bucket: Bucket, head: Head, page: Page) -> Sequence[HeadEntry] 
     """Return entries for the remaining segments in the page's range, or None if they may be the wrong ones."""
     try:
         entries = _read_manifests(bucket, head, page)
-    except (NotFound, CorruptFile):
+    except NotFound, CorruptFile:
         return None
     if page.totals is not None and PageTotals.of(entries).segments_tag == page.totals.segments_tag:
         return entries

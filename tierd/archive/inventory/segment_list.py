@@ -141,7 +141,7 @@ class SegmentList:
         tail: SegmentWindow,
         corrupt_head: str | None = None,
         older: OlderSegments | None = None,
-        scan_completely: Callable[[], "SegmentList | None"] = lambda: None,
+        scan_completely: Callable[[], SegmentList | None] = lambda: None,
     ) -> None:
         self.tail = tail
         """The end of the partition, or all of it."""

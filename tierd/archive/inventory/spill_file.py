@@ -33,7 +33,7 @@ class OnDisk:
 
     __slots__ = ("_crc", "_file", "_position", "_size_bytes")
 
-    def __init__(self, file: "SpillFile", position: int, packed: bytes) -> None:
+    def __init__(self, file: SpillFile, position: int, packed: bytes) -> None:
         self._file, self._position, self._size_bytes, self._crc = file, position, len(packed), crc32c(packed)
 
     def read(self) -> bytes:

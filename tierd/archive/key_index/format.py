@@ -37,10 +37,10 @@ class IndexedRange(NamedTuple):
     has_holes: bool
     """Whether some of its offsets are in no batch."""
 
-    def is_followed_by(self, other: "IndexedRange") -> bool:
+    def is_followed_by(self, other: IndexedRange) -> bool:
         return (self.tag, self.stop, self.end) == (other.tag, other.start, other.position) and self.end != 0
 
-    def join(self, other: "IndexedRange") -> "IndexedRange":
+    def join(self, other: IndexedRange) -> IndexedRange:
         return self._replace(stop=other.stop, end=other.end, has_holes=self.has_holes or other.has_holes)
 
 

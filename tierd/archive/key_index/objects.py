@@ -33,7 +33,7 @@ class HashSecret:
     """Stored in each object, because another key of the same id would miss every record."""
 
     @staticmethod
-    def derive(ring: KeyRing, key_id: str | None, topic_id: Uuid) -> "HashSecret":
+    def derive(ring: KeyRing, key_id: str | None, topic_id: Uuid) -> HashSecret:
         """Raises KeyMissing."""
         purpose = b"tierd key index" + topic_id.raw
         derived = hashlib.sha256(purpose).digest() if key_id is None else ring.derive(key_id, purpose)

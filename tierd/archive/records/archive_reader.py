@@ -164,7 +164,7 @@ class ArchiveReader:
         bounds: StateBounds | None = None,
         skipped: Sequence[MissingRecords] = (),
         is_sequential: bool = False,
-    ) -> "RecordReader":
+    ) -> RecordReader:
         """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`.
 
         A selection with `decoding` needs the *decoder*. *bounds* and *skipped* are as for a `LatestReader`.
@@ -220,7 +220,7 @@ class ArchiveReader:
 
     def _open_view(
         self, wal: WalSource, topic: ArchivedTopic, partitions: tuple[int, ...] | None, until_ms: int | None
-    ) -> "_View":
+    ) -> _View:
         """Return a view with these partitions of *topic*. Later reads of them reuse it."""
         view = self._view
         if view is None or not view.includes(topic, partitions, until_ms):
@@ -234,7 +234,7 @@ class ArchiveReader:
             view = self._view = _View(scope, opened, reader)
         return view
 
-    def _read_from(self, inventory: BucketInventory) -> "ArchiveReader":
+    def _read_from(self, inventory: BucketInventory) -> ArchiveReader:
         return ArchiveReader(
             inventory,
             include_deleted=self.include_deleted,
@@ -332,7 +332,7 @@ def _list_needing_wal(
     return {log.partition for log in logs if is_needed(log)}
 
 
-def _find_first_offset(reader: "RecordReader") -> int | None:
+def _find_first_offset(reader: RecordReader) -> int | None:
     reader.stop_counting()
     reader.prepare()
     with closing(reader.events(skip_missing=True)) as events:

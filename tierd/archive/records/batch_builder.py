@@ -122,7 +122,7 @@ class BatchBuilder:
             if not (count := count - batch.count):
                 return
 
-    def _keep_or_merge(self, stored: "_StoredBatches") -> Iterator[PreparedBatch]:
+    def _keep_or_merge(self, stored: _StoredBatches) -> Iterator[PreparedBatch]:
         start = stored.start
         for at, size_bytes in enumerate(stored.sizes[start : stored.stop], start):
             if size_bytes >= _SMALL_BYTES.get(stored.attributes[at] & CODEC_MASK, 0) and (
@@ -133,7 +133,7 @@ class BatchBuilder:
                 start = at + 1
         yield from self._merge(stored, start, stored.stop)
 
-    def _keep(self, stored: "_StoredBatches", at: int) -> PreparedBatch | None:
+    def _keep(self, stored: _StoredBatches, at: int) -> PreparedBatch | None:
         """Return the stored batch number *at* if it can be sent whole."""
         header = stored.header(at)
         if (
@@ -151,7 +151,7 @@ class BatchBuilder:
             return None
         return self._describe(records, summary, stored.copy(at))
 
-    def _merge(self, stored: "_StoredBatches", start: int, stop: int) -> Iterable[PreparedBatch]:
+    def _merge(self, stored: _StoredBatches, start: int, stop: int) -> Iterable[PreparedBatch]:
         """Return batches for the stored ones [start, stop). Of several codecs, the one that compresses best is used."""
         if start == stop or not (records := stored.select(start, stop)):
             return ()

@@ -83,7 +83,7 @@ class BatchDecoder:
         formatter: Formatter | None,
         describe_corruption: Callable[[int, int, int, str], MissingRecords],
         rules: BatchRules | None = None,
-        latest: "OffsetList | None" = None,
+        latest: OffsetList | None = None,
         where: RecordFilter | None = None,
     ) -> None:
         """*describe_corruption* gets the offset range and position of a batch that does not decode, and the reason."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tierd.base.errors import Archived, ArchiveIncomplete, CorruptFile, TierdError
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
@@ -12,7 +12,6 @@ from tierd.storage.format.record_columns import RecordColumns
 if TYPE_CHECKING:
     from tierd.archive.records.batch_builder import PreparedBatch
 
-T = TypeVar("T")
 
 UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
 """The errors that concern one segment. Any other error, such as an outage, ends the read."""
@@ -30,7 +29,7 @@ class RecordBlock:
     """Where to resume: every selected record below this offset has been yielded, or reported as missing."""
     prepared: tuple[RecordColumns, Formatter, bytes] | None = field(default=None, compare=False, repr=False)
     """Records that a decoding thread has formatted, its formatter, and the result."""
-    batches: Iterable["PreparedBatch"] = field(default=(), compare=False, repr=False)
+    batches: Iterable[PreparedBatch] = field(default=(), compare=False, repr=False)
     """The same records, if the read has `BatchRules`. Iterate only once."""
 
     def format(self, formatter: Formatter) -> bytes:
@@ -96,7 +95,7 @@ class MissingRecordsError(ArchiveIncomplete):
         self.missing = missing
 
 
-def end_with_error(items: Iterator[T]) -> Iterator[T | TierdError]:
+def end_with_error[T](items: Iterator[T]) -> Iterator[T | TierdError]:
     """Yield an error as the last item, so that a caller that reads ahead can raise it after the preceding items."""
     try:
         yield from items

@@ -94,7 +94,7 @@ class InterleavedRead:
         """Read no more of a topic, and yield nothing more for it."""
         self._dropped.add(index)
 
-    def events(self) -> Generator[TopicEvent, None, None]:
+    def events(self) -> Generator[TopicEvent]:
         """Yield the events of each partition as `RecordReader.events` does. Raises RemoteUnavailable."""
         interleaved = []
         for index, (reader, rules) in enumerate(self._topics):

@@ -44,7 +44,7 @@ class KeyTable:
         if self._memory_bytes > _MEMORY_BYTES and can_be_divided:
             self._spill()
 
-    def finish(self, on_keys: Callable[[dict[bytes, int]], None]) -> Iterator["array[int]"]:
+    def finish(self, on_keys: Callable[[dict[bytes, int]], None]) -> Iterator[array[int]]:
         """Yield the last offsets of the keys that are not deleted, ascending and in chunks.
 
         Before that, *on_keys* gets tables that together have each key once, also a deleted one.
@@ -85,12 +85,12 @@ class KeyTable:
             file.writelines(table.finish(on_keys))
 
 
-def _read_offsets(file: IO[bytes]) -> Iterator["array[int]"]:
+def _read_offsets(file: IO[bytes]) -> Iterator[array[int]]:
     file.seek(0)
     while data := file.read(8 * _CHUNK_OFFSETS):
         yield array("q", data)
 
 
-def _split(offsets: Iterator[int]) -> Iterator["array[int]"]:
+def _split(offsets: Iterator[int]) -> Iterator[array[int]]:
     while chunk := array("q", islice(offsets, _CHUNK_OFFSETS)):
         yield chunk

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import closing
 from dataclasses import replace
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.archive.records.decoded_fields import FieldDecoder
@@ -35,8 +35,6 @@ from tierd.remote.byte_range import ByteRange
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.fs.scratch_directory import choose_scratch_parent
-
-T = TypeVar("T")
 
 _PROBED_OFFSETS = 100
 _PROBED_BYTES = 64 * 1024
@@ -160,7 +158,7 @@ class LatestReader(RecordReader):
             return
         yield from super().read_partition(plan, *arguments, skip_missing=skip_missing, **options)
 
-    def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords, None, None]:
+    def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords]:
         for plan in self.plans:
             yield from self._list_missing(plan)
         with closing(super().merge_by_time(render)) as items:
@@ -209,7 +207,7 @@ class LatestReader(RecordReader):
         unreported = (rest for item in missing for rest in _subtract(item, self._skipped))
         return [replace(item, detail=f"{item.detail}; {_MAY_BE_WRONG}") for item in unreported]
 
-    def _drop_reported(self, items: Iterable[T]) -> Iterator[T | MissingRecords]:
+    def _drop_reported[T](self, items: Iterable[T]) -> Iterator[T | MissingRecords]:
         for item in items:
             if not isinstance(item, MissingRecords):
                 yield item

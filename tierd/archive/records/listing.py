@@ -90,7 +90,7 @@ class ArchiveListing:
     not_covered: tuple[NotCovered, ...] = ()
     unknown_end: UnknownEnd | None = None
 
-    def with_unknown_end(self, end: UnknownEnd | None) -> "ArchiveListing":
+    def with_unknown_end(self, end: UnknownEnd | None) -> ArchiveListing:
         if end is None:
             return self
         topics = tuple(replace(topic, unreadable=(*topic.unreadable, end.key)) for topic in self.topics)

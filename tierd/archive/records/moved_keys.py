@@ -67,7 +67,7 @@ class MovedKeys:
         self._db.executemany("INSERT INTO state VALUES (?, ?)", list_state())
         return ambiguous
 
-    def read_offsets(self, partition: int) -> Iterator["array[int]"]:
+    def read_offsets(self, partition: int) -> Iterator[array[int]]:
         """Yield the partition's offsets in the state, ascending and in chunks."""
         cursor = self._db.execute("SELECT offset FROM state WHERE partition = ? ORDER BY offset", (partition,))
         while rows := cursor.fetchmany(_CHUNK_OFFSETS):

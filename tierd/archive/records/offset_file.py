@@ -26,7 +26,7 @@ class OffsetFile:
         self._count = 0
         weakref.finalize(self, self._file.close)
 
-    def add(self, chunks: Iterable["array[int]"]) -> "OffsetList":
+    def add(self, chunks: Iterable[array[int]]) -> OffsetList:
         first = self._count
         for chunk in chunks:
             self._file.write(chunk)
@@ -34,7 +34,7 @@ class OffsetFile:
         self._file.flush()
         return OffsetList(self, range(first, self._count))
 
-    def read(self, indexes: range) -> "array[int]":
+    def read(self, indexes: range) -> array[int]:
         with self._lock:
             self._file.seek(indexes.start * _OFFSET_BYTES)
             return array("q", self._file.read(len(indexes) * _OFFSET_BYTES))

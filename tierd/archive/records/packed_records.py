@@ -58,7 +58,7 @@ class PackedRecords(RecordColumns):
         setattr(self, name, column)
         return column
 
-    def __getitem__(self, part: slice) -> "PackedRecords":
+    def __getitem__(self, part: slice) -> PackedRecords:
         start, stop, step = part.indices(len(self))
         if step != 1:
             raise ValueError("a slice of packed records cannot have a step")

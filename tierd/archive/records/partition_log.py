@@ -68,7 +68,7 @@ class PartitionLog:
     """The key of a corrupt manifest at or after `log_end`. The end of its segment is unknown."""
     excluded: ExcludedRanges = field(default_factory=ExcludedRanges)
     """What the key index shows to have no selected record."""
-    latest: "OffsetList | None" = None
+    latest: OffsetList | None = None
     """If set, only these offsets can be selected, because a scan has found that they are the last of their keys."""
     cut: PartitionCut | None = None
     has_vanished: bool = False
@@ -100,7 +100,7 @@ class PartitionLog:
             why = _CUT_BY_GAP.format(gap_start) if is_cut else _DETAILS.get(state, detail)
             yield MissingRecords(self.topic, self.partition, first, end, cause, why, state.is_accepted)
 
-    def with_cut(self, cut: PartitionCut | None) -> "PartitionLog":
+    def with_cut(self, cut: PartitionCut | None) -> PartitionLog:
         if cut is None:
             return self
         return replace(self, cut=cut, last_stable=max(self.last_stable, min(cut.stop, self.log_end)))

@@ -108,7 +108,7 @@ class RecordReader:
         if self._where is not None:
             self._where.stop_counting()
 
-    def plan_scans(self) -> "list[RecordReader]":
+    def plan_scans(self) -> list[RecordReader]:
         """Return the reads that `prepare` performs. If there are any, they have every segment that this read needs."""
         return []
 
@@ -136,7 +136,7 @@ class RecordReader:
 
     def events(
         self, *, skip_missing: bool = False, formatter: Formatter | None = None, rules: BatchRules | None = None
-    ) -> Generator[Event, None, None]:
+    ) -> Generator[Event]:
         """Yield the records and the missing ranges, in order. Close the generator to stop early.
 
         A missing range ends its partition unless it is accepted or *skip_missing* is set, so that a later run can
@@ -203,7 +203,7 @@ class RecordReader:
                 break
         self._unfinished.remove(plan.log.partition)
 
-    def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords, None, None]:
+    def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords]:
         """Yield the rendered records of all partitions by time, and each missing range where it may have had records.
 
         A list may be empty. Close the generator to stop early. Raises RemoteUnavailable.

@@ -163,7 +163,7 @@ def _parse(data: bytes | None) -> object:
         return None
     try:
         parsed = _load_json(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Unparsed(_show_bytes(data))
     return parsed if type(parsed) in _PARSED_TYPES else Unparsed(_show_bytes(data))
 
@@ -177,7 +177,7 @@ def _parse_decoded(data: bytes | None, decoded: Decoded | Undecodable | None) ->
         if decoded.caveats and Caveat.OPAQUE_BODY in decoded.caveats:
             return json.loads(decoded.json, object_hook=_mark_opaque)
         return _load_json(decoded.json)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Unparsed(_show_bytes(decoded.json))
 
 

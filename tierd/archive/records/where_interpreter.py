@@ -183,5 +183,5 @@ def _parse_scalar(shown: object) -> object:
     """Text such as 42 or true may be a string or JSON, so the literal that it is compared with decides."""
     try:
         return json.loads(shown) if isinstance(shown, str) else shown
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return shown

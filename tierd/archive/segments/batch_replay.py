@@ -1,16 +1,13 @@
 """Derives the producer state and the aborted transactions of a range of batches, to make a segment of it. No I/O."""
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import NO_TIMESTAMP, BatchHeader
 from tierd.storage.format.segment_scan import SegmentScan
 from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
-
-Segment = TypeVar("Segment")
-Snapshot = TypeVar("Snapshot")
 
 
 class RangeSummary(NamedTuple):
@@ -70,7 +67,7 @@ def select_aborts(entries: Iterable[AbortedEntry], start: int, stop: int) -> lis
     return [by_marker[marker] for marker in sorted(by_marker)]
 
 
-def find_snapshot(
+def find_snapshot[Segment, Snapshot](
     newest_first: Iterable[Segment], read: Callable[[Segment], Snapshot | None]
 ) -> tuple[Snapshot | None, list[Segment]]:
     """Return the newest producer snapshot, and the segments to replay after it, oldest first.

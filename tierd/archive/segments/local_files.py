@@ -28,7 +28,7 @@ def read_snapshot(directory: Path, offset: int) -> bytes | None:
     """Return the content of the producer snapshot at *offset*, or None if it is missing or corrupt."""
     try:
         parse_snapshot(raw := read_file(directory / snapshot_file(offset)))
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         return None
     return raw
 

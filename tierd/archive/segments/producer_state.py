@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.batch_replay import find_snapshot
@@ -21,7 +20,6 @@ from tierd.storage.view import LogSeed
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _MAX_REPLAYED_SEGMENTS = 3
 """The maximum number of segments to replay when their producer snapshots are lost."""
@@ -54,7 +52,7 @@ def build_seed(producers: Iterable[ProducerEntry], segments: Sequence[RemoteSegm
     return LogSeed(snapshot=encode_snapshot(list(producers)), leader_epochs=encode_epochs(epochs))
 
 
-def _unless_lost(read: Callable[[], T]) -> T | None:
+def _unless_lost[T](read: Callable[[], T]) -> T | None:
     try:
         return read()
     except ObjectArchived:

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from enum import StrEnum
-from typing import TypeVar
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.segment_cache import NOTHING_READ, CachedSegment, ObjectSource, read_manifest
@@ -17,8 +16,6 @@ from tierd.remote.segment.chunk_index import find_chunks, plain_chunks
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import Manifest
 from tierd.remote.segment.transform import Transform
-
-T = TypeVar("T")
 
 
 class IndexKind(StrEnum):
@@ -73,7 +70,7 @@ class SegmentObjects:
         """Return the decoded bytes of *part* of the log, with one GET."""
         return b"".join(self.decode(part, [self._get(ObjectKind.LOG, self.stored_range(part))]))
 
-    def stream_log(self, part: ByteRange, use: Callable[[Iterator[bytes]], T]) -> T:
+    def stream_log[T](self, part: ByteRange, use: Callable[[Iterator[bytes]], T]) -> T:
         """Pass the stored bytes of *part* to *use* as they arrive, and again if the response fails. See `decode`."""
         key, stored, store = self.segment.log_key, self.stored_range(part), self._source.store
         return self._request(
@@ -90,11 +87,11 @@ class SegmentObjects:
             return _checking_length(pieces, part, self.segment.log_key)
         return decode_chunks(self.decoder(), pieces, part, self.segment.log_key)
 
-    def index(self, kind: IndexKind, parse: Callable[[bytes], T]) -> T:
+    def index[T](self, kind: IndexKind, parse: Callable[[bytes], T]) -> T:
         """Return what *parse* makes of one index file. A file that the segment lacks is empty."""
         return self.indexes([kind], lambda files: parse(files[0]))
 
-    def indexes(self, kinds: Sequence[IndexKind], parse: Callable[[list[bytes]], T]) -> T:
+    def indexes[T](self, kinds: Sequence[IndexKind], parse: Callable[[list[bytes]], T]) -> T:
         """Like `index`, for several files that are downloaded together. *parse* may raise CorruptFile."""
         return self.retry(lambda: parse(self._read_indexes(kinds)))
 
@@ -137,7 +134,7 @@ class SegmentObjects:
                 raise CorruptFile(key, 0, reason)
             on_mismatch(reason)
 
-    def retry(self, read: Callable[[], T]) -> T:
+    def retry[T](self, read: Callable[[], T]) -> T:
         """Return the result of *read*, which is repeated from the bucket if it raises CorruptFile."""
 
         def attempt() -> T:
@@ -191,7 +188,7 @@ class SegmentObjects:
         raw = self._request(kind, expected.start, lambda etag: store.get(key, *span, if_match=etag))
         return b"".join(_checking_length([raw], expected, key))  # joining one piece does not copy it
 
-    def _request(self, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
+    def _request[T](self, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
         """Run *send*, a GET of the object from byte *position*, with the If-Match value to use."""
         return send(None)
 

@@ -3,15 +3,12 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TypeVar
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.remote.wrappers.read_only import ReadOnlyStore
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -39,7 +36,7 @@ class _StoppableStore(ReadOnlyStore):
         self._check(key)
         return self.plain.get(key, start, stop, if_match=if_match)
 
-    def pieces(
+    def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
     ) -> T:
         self._check(key)

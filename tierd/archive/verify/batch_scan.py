@@ -35,9 +35,9 @@ _MAX_BATCH_BYTES = 2 * WINDOW_BYTES
 class ScannedBatches:
     """The batches that have been scanned but not yet compared with the indexes."""
 
-    positions: "array[int]" = field(default_factory=lambda: array("q"))
-    bases: "array[int]" = field(default_factory=lambda: array("q"))
-    earlier_ms: "array[int]" = field(default_factory=lambda: array("q"))
+    positions: array[int] = field(default_factory=lambda: array("q"))
+    bases: array[int] = field(default_factory=lambda: array("q"))
+    earlier_ms: array[int] = field(default_factory=lambda: array("q"))
     """The largest timestamp before each batch."""
     largest_ms: int = -1
     open: set[int] = field(default_factory=set)

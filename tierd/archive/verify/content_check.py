@@ -87,7 +87,7 @@ class _LogCheck:
         self,
         expected: ExpectedSegment,
         reader: ForwardReader,
-        indexes: "_Indexes",
+        indexes: _Indexes,
         findings: list[Finding],
         coverage: Coverage | None,
     ) -> None:

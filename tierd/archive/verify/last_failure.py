@@ -41,7 +41,7 @@ class VerifyFailure:
 _CODEC = DocumentCodec(VerifyFailure, 4096)
 
 
-def record_verification(disk: Disk, state_dir: Path, report: "VerifyReport", now_ms: int) -> None:
+def record_verification(disk: Disk, state_dir: Path, report: VerifyReport, now_ms: int) -> None:
     """Record the verdict of a run. Blocking.
 
     Only a complete pass over all segments clears a failure, if it is at least as deep and has started after it.
@@ -80,7 +80,7 @@ def read_failure(state_dir: Path, url: str) -> VerifyFailure | None:
         return _CODEC.load(_path(state_dir, url))
     except FileNotFoundError:
         return None
-    except (OSError, CorruptFile):
+    except OSError, CorruptFile:
         return VerifyFailure(failed_ms=0, count=None, deep=True)
 
 

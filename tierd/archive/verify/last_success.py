@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 _MAX_BYTES = 32
 
 
-def record_if_successful(disk: Disk, state_dir: Path, report: "VerifyReport", now_ms: int) -> None:
+def record_if_successful(disk: Disk, state_dir: Path, report: VerifyReport, now_ms: int) -> None:
     """Record *now_ms* if the run has completed a pass over the bucket without a failure. Blocking."""
     if report.complete and report.verdict is not Verdict.FAILURE:
         try:
@@ -37,7 +37,7 @@ def read_last_success_ms(state_dir: Path, url: str) -> int | None:
     """Return None if no success is recorded, or the record is unreadable. Blocking."""
     try:
         return int(read_file(success_path(state_dir, url), _MAX_BYTES))
-    except (OSError, CorruptFile, ValueError):
+    except OSError, CorruptFile, ValueError:
         return None
 
 

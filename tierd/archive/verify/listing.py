@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.archive.catalog.overlap_resolution import find_history_segment, limit_to_own_run, list_run_starts
 from tierd.archive.catalog.segment_loader import (
@@ -44,8 +44,6 @@ from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
-
-T = TypeVar("T")
 
 _PAGE_ENTRY_BYTES = 30
 """A low estimate of a compressed entry's size."""
@@ -106,16 +104,16 @@ class _MetadataReads:
     def topics_with_file(self) -> set[Uuid]:
         return {key.topic_id for key in self._files}
 
-    def select(self, kind: type[T]) -> list[T]:
+    def select[T](self, kind: type[T]) -> list[T]:
         """Return the results of one type. Raises RemoteUnavailable if any read has failed."""
         reads: list[Future[Any]] = [self.archive, *self._others, *self._claims, *self._files.values()]
         return [result for read in reads if isinstance(result := read.result(), kind)]
 
-    def select_documents(self, kind: type[T]) -> list[StoredDocument[T]]:
+    def select_documents[T](self, kind: type[T]) -> list[StoredDocument[T]]:
         """Return the documents of one type in the `metadata_folders`."""
         return [stored for stored in self.select(StoredDocument) if isinstance(stored.content, kind)]
 
-    def select_files(self, kind: type[T]) -> dict[Uuid, T]:
+    def select_files[T](self, kind: type[T]) -> dict[Uuid, T]:
         """Return the results of one type among those of the topic files."""
         return {key.topic_id: file for key, read in self._files.items() if isinstance(file := read.result(), kind)}
 
@@ -204,7 +202,7 @@ def _find_emptied(
     return {key for key, used in zip(headless, group.imap(is_used, folders), strict=True) if not used}
 
 
-def _parsed(read: Callable[[], T]) -> T | CorruptFile:
+def _parsed[T](read: Callable[[], T]) -> T | CorruptFile:
     try:
         return read()
     except CorruptFile as error:

@@ -39,7 +39,7 @@ class LossEvidence:
     """For a repartition topic, Kafka has deleted the offsets below this one."""
 
     @classmethod
-    def of(cls, head: HeadFields | None, config: Mapping[str, str]) -> "LossEvidence":
+    def of(cls, head: HeadFields | None, config: Mapping[str, str]) -> LossEvidence:
         """Build the evidence from the partition's head and the topic's *config*.
 
         The head takes precedence over a `delete` policy in *config*, which has only the topic's current settings.

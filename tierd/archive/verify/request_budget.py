@@ -3,13 +3,10 @@
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 from tierd.remote.errors import RequestRefused
 from tierd.remote.store import ObjectInfo, ObjectStore, UploadInfo
 from tierd.remote.wrappers.read_only import ReadOnlyStore
-
-Item = TypeVar("Item")
 
 _PAGE = 1000
 """The number of keys in one LIST response."""
@@ -22,10 +19,10 @@ class Cost:
     requests: int = 0
     bytes: int = 0
 
-    def plus(self, other: "Cost") -> "Cost":
+    def plus(self, other: Cost) -> Cost:
         return Cost(self.requests + other.requests, self.bytes + other.bytes)
 
-    def times(self, factor: int) -> "Cost":
+    def times(self, factor: int) -> Cost:
         return Cost(self.requests * factor, self.bytes * factor)
 
 
@@ -71,7 +68,7 @@ class CountedStore(ReadOnlyStore):
         self.charge(Cost(0, len(data)))
         return data
 
-    def pieces(
+    def pieces[Item](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], Item], *, if_match: str | None = None
     ) -> Item:
         self._count(stop - start)
@@ -95,7 +92,7 @@ class CountedStore(ReadOnlyStore):
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
         return self._pages(self.plain.list_uploads(prefix))
 
-    def _pages(self, items: Iterator[Item]) -> Iterator[Item]:
+    def _pages[Item](self, items: Iterator[Item]) -> Iterator[Item]:
         self._count()
         for number, item in enumerate(items, 1):
             yield item

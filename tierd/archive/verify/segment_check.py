@@ -97,7 +97,7 @@ def _index_proves_loss(objects: SegmentObjects, manifest: Manifest) -> bool:
         return False
     try:
         last = TimeEntries.from_bytes(objects.index_hint(part), manifest.base, key, manifest.next_base).last
-    except (KeyMissing, NotFound, RequestRefused, CorruptFile):
+    except KeyMissing, NotFound, RequestRefused, CorruptFile:
         return False  # no proof; the record count is still reported
     return last is not None and last[0] > manifest.largest_timestamp_ms
 

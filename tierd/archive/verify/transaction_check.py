@@ -84,7 +84,7 @@ class TransactionCheck:
     """The recorded losses, unless compaction can explain a missing marker too."""
 
     @classmethod
-    def of(cls, partition: PartitionCheck, evidence: LossEvidence) -> "TransactionCheck":
+    def of(cls, partition: PartitionCheck, evidence: LossEvidence) -> TransactionCheck:
         rows = [segment.row for segment in partition.authoritative]
         lacks_records = any(row.records is not None and not row.has_all_records for row in rows)
         epochs = {entry.epoch for row in rows for entry in row.remote.epochs}
@@ -111,7 +111,7 @@ class TransactionCheck:
             return []
         try:
             found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)
-        except (CorruptFile, KeyMissing, NotFound, RequestRefused):
+        except CorruptFile, KeyMissing, NotFound, RequestRefused:
             return []  # the check of that segment reports it
         findings = []
         for (producer_id, first, last), decision in found.items():

@@ -3,15 +3,12 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.as_of.version_index import iter_key_versions
 from tierd.remote.errors import NotFound, ObjectArchived
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.json_document import DocumentCodec
-
-T = TypeVar("T")
 
 History = Sequence[ObjectVersion]
 """Consecutive versions of one key, oldest first."""
@@ -56,7 +53,7 @@ def read_version(reader: VersionReader, version: ObjectVersion) -> bytes:
     return reader.get(version.key, version_id=version.version_id)
 
 
-def read_document(reader: VersionReader, codec: DocumentCodec[T], version: ObjectVersion) -> T | None:
+def read_document[T](reader: VersionReader, codec: DocumentCodec[T], version: ObjectVersion) -> T | None:
     """Return None for a delete marker or an unreadable version."""
     try:
         return None if version.marker else codec.parse(read_version(reader, version), version.key)

@@ -68,7 +68,7 @@ def find_damage(
 
 def iter_foreign_changes(
     bucket: Bucket, reader: VersionReader, prefixes: Iterable[str], since_ms: int = 0
-) -> Generator[list[Change], None, None]:
+) -> Generator[list[Change]]:
     """Lazily yield the single changes that `find_damage` merges: a possibly empty list for each key or folder checked.
 
     Each of the *prefixes* must cover whole folders.

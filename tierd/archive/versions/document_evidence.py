@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tierd.archive.versions.changes import UNREADABLE, Change
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
@@ -32,14 +32,12 @@ from tierd.remote.object_keys import (
 )
 from tierd.remote.wal.record import WAL_RECORD
 
-T = TypeVar("T")
-
 _LATE_WRITE_MS = 5 * 60_000
 """A report whose PUT timed out can still arrive, and replace one that is this much newer."""
 
 
 @dataclass(frozen=True, slots=True)
-class DocumentKind(Generic[T]):
+class DocumentKind[T]:
     codec: DocumentCodec[T]
     is_successor: Callable[[T, T], bool]
     """Whether the second document can follow the first. It decides for a version without a link."""
@@ -91,7 +89,9 @@ DOCUMENT_KINDS: dict[type, DocumentKind[Any]] = {
 """By the type of the parsed key."""
 
 
-def find_foreign_rewrites(reader: VersionReader, kind: DocumentKind[T], changes: Sequence[Change]) -> Iterator[Change]:
+def find_foreign_rewrites[T](
+    reader: VersionReader, kind: DocumentKind[T], changes: Sequence[Change]
+) -> Iterator[Change]:
     """Yield those of one key's consecutive *changes* that are not proven to be tierd's. Each version is read once."""
 
     @lru_cache(maxsize=2)

@@ -46,7 +46,7 @@ class ChunkReader:
                 return
             yield chunk
 
-    def _decode(self, stream: "_PieceStream", number: int, at: int) -> tuple[memoryview, int]:
+    def _decode(self, stream: _PieceStream, number: int, at: int) -> tuple[memoryview, int]:
         """Return the chunk at byte *at*, and the position of the next one."""
         key, header = self.info.key, stream.read(CHUNK_HEADER_BYTES)
         stored = stream.read(parse_stored_bytes(header, key, at))

@@ -87,7 +87,7 @@ def convert_wal(
 
 def _load_histories(
     bucket: Bucket, builders: Mapping[bytes, SegmentBuilder]
-) -> Generator[tuple[bytes, SegmentBuilder], None, None]:
+) -> Generator[tuple[bytes, SegmentBuilder]]:
     """Yield each builder once it has its archived state."""
     waiting = {key: builder for key, builder in builders.items() if builder.needs_history}
     yield from ((key, builder) for key, builder in builders.items() if key not in waiting)

@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from io import BytesIO
 from itertools import groupby
-from typing import TypeVar
 
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.chunk_reader import Chunk, ChunkReader
@@ -32,9 +31,6 @@ from tierd.remote.transfer.task_group import TaskGroup
 from tierd.remote.wal.chunks import ChunkCodec
 from tierd.remote.wal.preamble import Preamble, parse_preamble
 from tierd.remote.wal.tables import RANGES, RangeRow, iterate_range_rows
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 _FRONT_BYTES = 128 * KIB
 PIECE_BYTES = 4 * MIB
@@ -68,7 +64,7 @@ def read_objects(
     objects: Mapping[WalPosition, ObjectInfo],
     is_needed: Callable[[WalObject], bool],
     count_first_bytes: Callable[[ObjectInfo], int],
-) -> Generator[tuple[WalObject, Iterator[Chunk] | None], None, None]:
+) -> Generator[tuple[WalObject, Iterator[Chunk] | None]]:
     """Yield each object with its chunks, unless it is unreadable or not needed. They are valid until the next one.
 
     *count_first_bytes* gives the size of the request for an object's preamble, which precedes *is_needed*.
@@ -92,7 +88,7 @@ def read_objects(
             yield found, ChunkReader(bucket.store, found.info, found.preamble, codec).read(raw)
 
 
-def read_preambles(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo]) -> Generator[WalObject, None, None]:
+def read_preambles(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo]) -> Generator[WalObject]:
     """Like `read_objects`, without the chunks."""
     count_bytes = partial(count_front_bytes, expects_data=False)
     with closing(read_objects(bucket, objects, lambda _: False, count_bytes)) as results:
@@ -104,7 +100,7 @@ def _read_fronts(
     group: TaskGroup,
     objects: Mapping[WalPosition, ObjectInfo],
     count_bytes: Callable[[ObjectInfo], int],
-) -> Generator[WalObject, None, None]:
+) -> Generator[WalObject]:
     def plan() -> Iterator[tuple[None, int, Callable[[], WalObject]]]:
         for position, info in objects.items():
             size_bytes = count_bytes(info)
@@ -161,9 +157,9 @@ def _read_piece(bucket: Bucket, key: str, start: int, stop: int) -> bytes:
         return b""  # the chunk reader finds the cause when it reads again
 
 
-def _prefetch(
+def _prefetch[Item, Result](
     bucket: Bucket, group: TaskGroup, steps: Iterable[tuple[Item, int, Callable[[], Result] | None]]
-) -> Generator[tuple[Item, Result | None], None, None]:
+) -> Generator[tuple[Item, Result | None]]:
     """Run the downloads of *steps*, each an item, its size and an optional download. Yield the results in order.
 
     The memory has the lowest priority and is never waited for, because the consumer may wait for uploads that need it.

@@ -34,7 +34,7 @@ class GroupVersion(NamedTuple):
     revision: int
 
     @classmethod
-    def of_file(cls, epoch: int, revision: int | None) -> "GroupVersion":
+    def of_file(cls, epoch: int, revision: int | None) -> GroupVersion:
         return cls(epoch, _WITHOUT_WAL if revision is None else revision)
 
 
@@ -184,15 +184,13 @@ def _read_newest_file(bucket: Bucket) -> tuple[GroupVersion, GroupFile]:
             file = parse_groups(bucket.store.get(key), key)
         except NewerFormat:
             raise
-        except (NotFound, CorruptFile):
+        except NotFound, CorruptFile:
             continue
         return GroupVersion.of_file(name.epoch, file.revision), file
     return NO_VERSION, GroupFile(0, ())
 
 
-def _read_sections(
-    bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition]
-) -> Generator[_LoggedSection, None, None]:
+def _read_sections(bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition]) -> Generator[_LoggedSection]:
     """Yield the readable sections."""
     with bucket.transfers.group() as group:
         for preamble in group.imap(lambda position: _try_read_preamble(bucket, tail, position), positions):
@@ -207,7 +205,7 @@ def _try_read_preamble(bucket: Bucket, tail: WalTail, position: WalPosition) -> 
         return read_preamble(bucket.store, tail.objects[position], position)
     except NewerFormat:
         raise
-    except (NotFound, CorruptFile):
+    except NotFound, CorruptFile:
         return None
 
 

@@ -82,6 +82,6 @@ def _has_commit_since(bucket: Bucket, segment: RemoteSegment, offset: int, time_
                 is_late = header.base_offset >= offset and header.max_timestamp_ms >= time_ms
                 if is_late and is_commit_marker(header, batch):
                     return True
-    except (NotFound, CorruptFile, KeyMissing, Archived, RequestRefused):
+    except NotFound, CorruptFile, KeyMissing, Archived, RequestRefused:
         return False
     return False

@@ -36,7 +36,6 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.wal.late_commits import check_for_late_commits
@@ -54,7 +53,6 @@ from tierd.remote.wal.tables import PartitionState
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _ATTEMPTS = 5
 
@@ -217,7 +215,7 @@ def _is_still_lost(lost: Sequence[Span], planned: PartitionPlan, current: Partit
     return not uploaded_or_deleted
 
 
-def retry_if_changed(read: Callable[[], T]) -> T:
+def retry_if_changed[T](read: Callable[[], T]) -> T:
     """Return the result of *read*, which makes a new plan each time. Raise WalChanged if every attempt does."""
     for _ in range(_ATTEMPTS - 1):
         try:

@@ -123,7 +123,7 @@ class DeleteRecords:
             if self._unrecorded.get(partition) == offset:
                 del self._unrecorded[partition]
 
-    def _publish_task(self, partition: Partition, offset: int, tier: RemoteTier) -> "asyncio.Task[None]":
+    def _publish_task(self, partition: Partition, offset: int, tier: RemoteTier) -> asyncio.Task[None]:
         self._unrecorded[partition] = max(offset, self._unrecorded.get(partition, 0))
         partition.unpublished_start = partition.log.log_start
         task = self._publishing.get(partition)

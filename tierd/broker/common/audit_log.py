@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final, TextIO, TypeVar
+from typing import Any, Final, TextIO
 
 from tierd.base.clock import Clock
 from tierd.base.log_output import FailureLogThrottle
@@ -33,8 +33,6 @@ _MAX_FIELD_CHARS: Final = 1000
 """Fields of failed requests are truncated to this length."""
 
 _CLOSE_TIMEOUT_S: Final = 5.0
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,14 +120,14 @@ class LogRateLimiter:
 class Auditor:
     """Formats audit events and writes them to every sink."""
 
-    def __init__(self, sinks: "list[AuditFileSink | AuditLogSink]", clock: Clock) -> None:
+    def __init__(self, sinks: list[AuditFileSink | AuditLogSink], clock: Clock) -> None:
         self._sinks = sinks
         self._clock = clock
         self._denials = FailureLogThrottle()
         self._limiter = LogRateLimiter(clock)
         self._tasks = BackgroundTasks()
 
-    async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run an audited request to completion, so that it is recorded even if the client disconnects."""
         return await self._tasks.run_shielded(work)
 

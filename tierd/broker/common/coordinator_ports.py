@@ -1,7 +1,7 @@
 """Types and broker interfaces shared by the coordinators and by the API handlers that build on them."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
@@ -13,7 +13,6 @@ NO_OFFSET: Final = {"committed_offset": -1, "committed_leader_epoch": -1, "metad
 Fields = dict[str, object]
 """The fields of a response, for `wire.control.make_response`."""
 Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
-_Topic = TypeVar("_Topic", str, Uuid)
 
 
 class ApiError(TierdError):
@@ -57,9 +56,9 @@ class CoordinatorLocator(Protocol):
         """Return the coordinator's (node id, host, port) as advertised on *listener*, or None if there is none."""
 
 
-def group_by_topic(pairs: Iterable[tuple[_Topic, int]]) -> dict[_Topic, list[int]]:
+def group_by_topic[Topic: (str, Uuid)](pairs: Iterable[tuple[Topic, int]]) -> dict[Topic, list[int]]:
     """Group (topic, partition) pairs by topic, in sorted order."""
-    topics: dict[_Topic, list[int]] = {}
+    topics: dict[Topic, list[int]] = {}
     for topic, partition in sorted(pairs):
         topics.setdefault(topic, []).append(partition)
     return topics

@@ -24,7 +24,7 @@ class CutDemands:
     catching_up: Set[PartitionId] = frozenset()
     """The partitions of a mirror that are far behind the source. Their new batches count as a backlog."""
 
-    def merge(self, other: "CutDemands") -> "CutDemands":
+    def merge(self, other: CutDemands) -> CutDemands:
         """Return the demands of both, without the sections."""
         ends = {part: max(end, self.required_ends.get(part, 0)) for part, end in other.required_ends.items()}
         return CutDemands(

@@ -4,11 +4,9 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.errors import TierdError
-
-_T = TypeVar("_T")
 
 _WORK_PER_WAIT = 0.5
 
@@ -33,14 +31,14 @@ class BackgroundTasks:
         self._expected = expected
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start *work*. Cancelling a caller that awaits the returned task also cancels the task."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
         return task
 
-    async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run *work* and return its result. Cancelling the caller does not cancel the work."""
         return await asyncio.shield(self.spawn(work))
 
@@ -51,14 +49,14 @@ class BackgroundTasks:
             for task in late:
                 task.cancel()
 
-    def _on_done(self, task: "asyncio.Task[Any]") -> None:
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, self._expected):
             self._on_error(error)
 
 
-async def iter_yielding(items: Iterable[_T], batch_size: int) -> AsyncIterator[_T]:
+async def iter_yielding[T](items: Iterable[T], batch_size: int) -> AsyncIterator[T]:
     """Iterate over *items*, yielding to the event loop after every *batch_size* of them.
 
     Other tasks run in between, so check each item's state when it is reached, and do not pass a dict or set that they
@@ -70,7 +68,7 @@ async def iter_yielding(items: Iterable[_T], batch_size: int) -> AsyncIterator[_
             await asyncio.sleep(0)
 
 
-async def iter_slices(items: Iterable[_T], slice_size: int) -> AsyncIterator[list[_T]]:
+async def iter_slices[T](items: Iterable[T], slice_size: int) -> AsyncIterator[list[T]]:
     """Yield *items* in lists of *slice_size*. Other tasks run in between, so they must not change *items*.
 
     On an idle loop, it yields after every slice, so that a request waits for one slice at most. On a busy one, it works

@@ -98,7 +98,7 @@ class FetchFastPath:
             return self._read_remote(local_log, offset)
         try:
             records = local_log.read(offset, self._max_bytes, committed=self._committed)
-        except (TierdError, OSError):
+        except TierdError, OSError:
             return None
         if records.length >= self._min_bytes:
             return records

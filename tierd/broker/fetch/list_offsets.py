@@ -4,7 +4,7 @@ import asyncio
 import itertools
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.broker.common.ports import RemoteTier
@@ -27,7 +27,6 @@ PARTITIONS_PER_BATCH = 256
 MAX_LOCAL_SEARCHES = 64
 """Over all requests. Each holds a segment file open while it waits for a thread."""
 
-_Result = TypeVar("_Result")
 Row = dict[str, object]
 Found = tuple[int, int, int | None]
 """Offset, timestamp and leader epoch."""
@@ -154,7 +153,7 @@ class ListOffsets:
             return local
         return remote
 
-    async def _search_with_retry(self, partition: Partition, search: Callable[[], Search[_Result]]) -> _Result:
+    async def _search_with_retry[Result](self, partition: Partition, search: Callable[[], Search[Result]]) -> Result:
         """Run a search, restarting it after each repair of a damaged segment. Raise CorruptFile or OSError."""
         while True:
             try:
@@ -163,17 +162,17 @@ class ListOffsets:
             except RepairInProgress:
                 await partition.changed()
 
-    async def _run(self, search: Search[_Result]) -> _Result:
+    async def _run[Result](self, search: Search[Result]) -> Result:
         """Drive a local search, running its scans in threads. Raise RepairInProgress, CorruptFile or OSError."""
         try:
             scan = next(search)
             while True:
                 scan = search.send(await asyncio.wrap_future(self._begin(scan)))
         except StopIteration as end:
-            result: _Result = end.value
+            result: Result = end.value
             return result
 
-    def _begin(self, scan: TimestampScan) -> "Future[tuple[int, int] | None]":
+    def _begin(self, scan: TimestampScan) -> Future[tuple[int, int] | None]:
         running = self._threads.submit(scan.run)
         running.add_done_callback(lambda _: scan.close())  # Also if the scan is cancelled before it runs.
         return running

@@ -60,7 +60,7 @@ class RemoteRead:
     """A read that is in progress, or whose outcome no response has included yet."""
 
     request: RemoteReadRequest
-    task: "asyncio.Task[None]" = field(init=False)
+    task: asyncio.Task[None] = field(init=False)
     local_start: int = 0
     """The local start offset when the tierer was called."""
     records: SharedSlice | None = None
@@ -100,7 +100,7 @@ class RemoteReadManager:
         if records is not None and committed:
             try:
                 add_local_aborts(records, partition, offset)
-            except (TierdError, OSError):  # The read meets the error again, and reports it.
+            except TierdError, OSError:  # The read meets the error again, and reports it.
                 records.release()
                 return None
         return records
@@ -169,7 +169,7 @@ class RemoteReadManager:
             read.records = SharedSlice(await self._read(read))
         except RemoteUnavailable:
             pass  # The next fetch tries again.
-        except (TierdError, OSError):  # Logged by `_record_failure`.
+        except TierdError, OSError:  # Logged by `_record_failure`.
             read.has_failed = True
         finally:
             read.request.partition.was_remote_read_slow = self._clock.monotonic_ms() - started_ms > QUICK_READ_MS

@@ -129,6 +129,6 @@ class FetchWaiter:
             timer.cancel()
         return not is_due and loop.time() < deadline_s
 
-    def _on_read_done(self, _: "asyncio.Task[None]") -> None:
+    def _on_read_done(self, _: asyncio.Task[None]) -> None:
         self._has_finished_read = True
         self._event.set()

@@ -264,7 +264,7 @@ class GroupCoordinator:
         self.memory.reserve(growth_bytes, group_id)
         try:
             base_offset = self.write(shard, self.commit_rows(group_id, commits), self.max_batch_bytes)
-        except (CoordinatorNotAvailable, GroupRecordTooLarge):
+        except CoordinatorNotAvailable, GroupRecordTooLarge:
             self.memory.held_bytes -= growth_bytes
             raise
         offsets = shard.commits.setdefault(group_id, {})

@@ -5,7 +5,7 @@ import logging
 import uuid
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tierd.broker.common.coordinator_ports import CoordinatorLocator, Fields, Handler, TopicLookup
 from tierd.broker.common.tasks import iter_yielding
@@ -27,7 +27,6 @@ log = logging.getLogger(__name__)
 
 _Lookup = tuple[Shard, ClassicGroup] | Shard | ErrorCode
 """A classic group with its shard, only the shard for a KIP-848 group, or an error."""
-_Result = TypeVar("_Result", JoinResult, SyncResult)
 
 _GROUP, _TRANSACTION = 0, 1
 _YIELD_EVERY: Final = 200
@@ -153,7 +152,7 @@ class GroupHandlers:
             self._recount(shard, group)
         return result
 
-    def _to_join(self, header: RequestHeader, request: Any, ticket: "asyncio.Future[JoinResult]") -> JoinRequest:
+    def _to_join(self, header: RequestHeader, request: Any, ticket: asyncio.Future[JoinResult]) -> JoinRequest:
         instance_id = getattr(request, "group_instance_id", None)
         return JoinRequest(
             ticket=ticket,
@@ -170,7 +169,9 @@ class GroupHandlers:
             supports_skip=header.version >= 9,
         )
 
-    async def _await_response(self, shard: Shard, group: ClassicGroup, ticket: "asyncio.Future[_Result]") -> _Result:
+    async def _await_response[Result: (JoinResult, SyncResult)](
+        self, shard: Shard, group: ClassicGroup, ticket: asyncio.Future[Result]
+    ) -> Result:
         """Wait for the state machine's response. Cancellation means that the client disconnected."""
         try:
             return await ticket

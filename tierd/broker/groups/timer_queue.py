@@ -4,12 +4,9 @@ import asyncio
 import heapq
 import itertools
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item")
 
 
-class TimerQueue(Generic[Item]):
+class TimerQueue[Item]:
     """A queue of deadlines that shares one event loop timer. Event loop thread only.
 
     Entries cannot be cancelled; the caller ignores stale ones when they are due.

@@ -70,7 +70,7 @@ class DuePartitions:
         """Return whether the partition is due now. If not, record its deadline."""
         try:
             deadline_ms = None if partition.is_gone else self._deadline_ms(partition, self._clock)
-        except (TierdError, OSError):
+        except TierdError, OSError:
             return True  # the work that is due meets the same error and handles it
         if deadline_ms is not None and deadline_ms <= self._clock.now_ms():
             return True

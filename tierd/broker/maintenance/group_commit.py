@@ -40,7 +40,7 @@ Ends = list[tuple[Partition, int]]
 
 class _Waiter(NamedTuple):
     remaining: Ends
-    future: "asyncio.Future[None]"
+    future: asyncio.Future[None]
     awaits_retries: bool
 
 
@@ -88,14 +88,14 @@ class GroupCommitter:
         elif not self._is_closed:
             self._directories[partition.log.health].request(partition)
 
-    def wait_for(self, ends: Ends, *, awaits_retries: bool = True) -> "asyncio.Future[None]":
+    def wait_for(self, ends: Ends, *, awaits_retries: bool = True) -> asyncio.Future[None]:
         """Return a future that completes when the requested commits have ended. See `find_commit_error`."""
         waiter = _Waiter(ends, asyncio.get_running_loop().create_future(), awaits_retries)
         if self._is_waiting(waiter):
             self._waiters.append(waiter)
         return waiter.future
 
-    def wait(self, partition: Partition) -> "asyncio.Future[None]":
+    def wait(self, partition: Partition) -> asyncio.Future[None]:
         """Return a future that completes when the log is durable up to its current end, or fails with StorageFailed.
 
         The caller need not await it.

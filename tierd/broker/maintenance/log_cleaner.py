@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
@@ -28,7 +28,6 @@ from tierd.storage.errors import RepairInProgress, StorageFailed
 
 log = logging.getLogger(__name__)
 
-_Result = TypeVar("_Result")
 
 _PARTITIONS_PER_YIELD = 100
 _UPLOAD_WAIT_S = 30.0
@@ -247,7 +246,7 @@ class LogCleaner:
         self._counters.cleanings_failed += 1
         log.error("compaction failed", extra=fields)
 
-    async def _await_or_stop(self, work: Coroutine[Any, Any, _Result], timeout_s: float | None = None) -> _Result:
+    async def _await_or_stop[Result](self, work: Coroutine[Any, Any, Result], timeout_s: float | None = None) -> Result:
         """Await *work*. Raise _Stopping if `stop` is called first, or TimeoutError."""
         assert self._stop_task is not None
         task = asyncio.ensure_future(work)

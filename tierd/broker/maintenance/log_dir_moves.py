@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from typing import TypeVar
 from uuid import UUID
 
 from tierd.base.errors import CorruptFile, DiskFull
@@ -29,7 +28,6 @@ from tierd.storage.logdir.partition_copy import CopyStopped, PartitionCopy
 
 log = logging.getLogger(__name__)
 
-_Result = TypeVar("_Result")
 
 SWAP_BYTES = 2 * 1024 * 1024
 """The most that the final round copies on the event loop, which takes a few milliseconds."""
@@ -207,7 +205,7 @@ class LogDirMover:
             if busy:
                 await asyncio.sleep(_BUSY_POLL_S)
 
-    async def _in_thread(self, work: Callable[[], _Result]) -> _Result:
+    async def _in_thread[Result](self, work: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _swap(self, move: Move, copy: PartitionCopy, source: DataDir, row: MoveRow) -> None:
@@ -221,7 +219,7 @@ class LogDirMover:
         registry.save_move(replace(row, swapped=True))
         try:
             move.target.directory.take_in(local_log, copy)
-        except (DiskFull, OSError):
+        except DiskFull, OSError:
             registry.save_move(row)  # Must precede the next append, after which only the source is complete.
             raise
         try:

@@ -142,7 +142,7 @@ class SpaceKeeper:
                 continue
             try:
                 closed = list(_iter_pending_segments(partition, self._partitions.clock.now_ms()))
-            except (TierdError, OSError):
+            except TierdError, OSError:
                 continue  # An unreadable partition is not uploaded, and is reported as a problem.
             usage.active_sizes[partition] = _active_bytes(partition)
             usage.closed_bytes += sum(segment.size_bytes for segment in closed)

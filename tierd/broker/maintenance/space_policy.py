@@ -1,11 +1,8 @@
 """Decides which active segments are rolled to free disk space. No I/O. See `space_keeper.py` for the whole rule."""
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from tierd.config.topic_settings import KIB, MIB
-
-Key = TypeVar("Key")
 
 MIN_ROLL_BYTES = MIB
 _SMALL_ROLL_BYTES = 64 * KIB
@@ -17,7 +14,7 @@ _TARGET_FACTOR = 2
 """No more is rolled than brings the free space to this many times the threshold."""
 
 
-def plan_rolls(
+def plan_rolls[Key](
     active_sizes: Mapping[Key, int], *, free_bytes: int, closed_bytes: int, reserve_bytes: int, evict_bytes: int
 ) -> list[Key]:
     """Return the active segments to roll, largest first. *closed_bytes* will be freed without a roll."""

@@ -222,7 +222,7 @@ def _eviction_steps(partition: Partition, local_start: int) -> list[int]:
     """Return ascending offsets up to *local_start*, at most `_SEGMENTS_PER_YIELD` segments apart."""
     try:
         closed = () if partition.deleted else partition.log.closed()
-    except (CorruptFile, OSError):
+    except CorruptFile, OSError:
         return [local_start]  # An unreadable segment must not prevent the eviction of others.
     ends = [segment.next_base for segment in closed[_SEGMENTS_PER_YIELD - 1 :: _SEGMENTS_PER_YIELD]]
     return [*(end for end in ends if end < local_start), local_start]

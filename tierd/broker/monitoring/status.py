@@ -80,7 +80,7 @@ async def query_statuses(tier: RemoteTier) -> dict[PartitionId, RemoteStatus] | 
     try:
         async with asyncio.timeout(TIERER_WAIT_S):
             return await tier.status()
-    except (RemoteUnavailable, TimeoutError):
+    except RemoteUnavailable, TimeoutError:
         return None
 
 
@@ -219,7 +219,7 @@ def _compaction(partition: Partition) -> CompactionRow | None:
     state = partition.log.compaction
     try:
         dirty = state.dirty(partition.copied_to)
-    except (CorruptFile, OSError):
+    except CorruptFile, OSError:
         ratio = dirty_bytes = None  # The cleaner reports the error when it reaches this partition.
     else:
         ratio, dirty_bytes = (0.0, 0) if dirty is None else (round(dirty.ratio, 4), dirty.dirty_bytes)

@@ -80,7 +80,7 @@ class Acceptor:
         for _ in range(_ACCEPTS_PER_YIELD):
             try:
                 sock, address = self._listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if error.errno not in _OUT_OF_DESCRIPTORS:

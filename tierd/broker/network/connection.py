@@ -55,7 +55,7 @@ class ConnectionHost(Protocol):
         """Threads that read data which is not in the page cache."""
 
     @property
-    def memory_pool(self) -> "RequestMemoryPool[Connection]": ...
+    def memory_pool(self) -> RequestMemoryPool[Connection]: ...
 
     def memory_exhausted(self) -> None:
         """A connection is waiting for request memory. Its `resume_reading` is called when the memory is granted."""
@@ -63,10 +63,10 @@ class ConnectionHost(Protocol):
     def memory_released(self) -> None:
         """Request memory was freed, so waiting connections may continue."""
 
-    def bad_request(self, connection: "Connection", error: BadFrame) -> None:
+    def bad_request(self, connection: Connection, error: BadFrame) -> None:
         """The connection is being closed because of a malformed request."""
 
-    def closed(self, connection: "Connection") -> None: ...
+    def closed(self, connection: Connection) -> None: ...
 
     def read_failed(self, error: ReadFailed) -> None:
         """A local file could not be read while it was being sent. The connection is being closed."""
@@ -102,7 +102,7 @@ class FrameHandler(Protocol):
     the reply.
     """
 
-    def __call__(self, frame: memoryview, connection: "Connection") -> HandlerResult: ...
+    def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult: ...
 
 
 class FastPath(Protocol):
@@ -177,7 +177,7 @@ class Connection:
         """Set if the previous Fetch qualifies for the fast path."""
         self.sweep_state = SweepState()
 
-    def _create_streams(self, sock: Any, max_frame_bytes: int) -> "tuple[Receiver[Connection], Sender]":
+    def _create_streams(self, sock: Any, max_frame_bytes: int) -> tuple[Receiver[Connection], Sender]:
         return Receiver(sock, max_frame_bytes, self._host.memory_pool, self), Sender(sock)
 
     def start(self) -> None:
@@ -196,7 +196,7 @@ class Connection:
         return self._task is not None or self._reading_disk or bool(self._pipeline)
 
     @property
-    def request_task(self) -> "asyncio.Task[Reply | None] | None":
+    def request_task(self) -> asyncio.Task[Reply | None] | None:
         """The task that computes the next response; None if there is none or the connection is only throttled."""
         task = self._pipeline[0][0] if self._pipeline else None if self._throttled else self._task
         return task if isinstance(task, asyncio.Task) else None
@@ -271,7 +271,7 @@ class Connection:
         self.release_frame()
         self._host.loop.call_soon(self._continue_if_idle)
 
-    def _move_to_pipeline(self, task: "asyncio.Future[Reply | None]", rows: int) -> None:
+    def _move_to_pipeline(self, task: asyncio.Future[Reply | None], rows: int) -> None:
         self._pipeline = self._pipeline or deque()
         self._pipeline.append((task, rows))
         self._pipelined_rows += rows
@@ -345,7 +345,7 @@ class Connection:
         """Handle readability during a request: close if the peer has disconnected, otherwise stop polling."""
         try:
             peeked = self._sock.recv(1, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             peeked = b""
@@ -435,7 +435,7 @@ class Connection:
             if self.open and not self._yielded:
                 self._schedule_buffered_read()
 
-    def _on_request_done(self, task: "asyncio.Future[Reply | None]") -> None:
+    def _on_request_done(self, task: asyncio.Future[Reply | None]) -> None:
         """Send the responses that are ready and not behind a pipelined one, then continue."""
         ready: list[bytes] = []
         while self._pipeline and self._pipeline[0][0].done():
@@ -458,12 +458,12 @@ class Connection:
             self._send(self._take_result(current))
         self._continue_if_idle()
 
-    def _queue_result(self, task: "asyncio.Future[Reply | None]") -> None:
+    def _queue_result(self, task: asyncio.Future[Reply | None]) -> None:
         """Pipeline a finished request. One that has failed or returns records blocks the connection instead."""
         if not task.cancelled() and task.exception() is None and not isinstance(reply := task.result(), list):
             self.pipeline_request(1 + len(reply or b"") // _ROW_BYTES)
 
-    def _take_result(self, task: "asyncio.Future[Reply | None]") -> Reply | None:
+    def _take_result(self, task: asyncio.Future[Reply | None]) -> Reply | None:
         """Return the response of a finished request, or close the connection if it has failed."""
         if not task.cancelled():
             error = task.exception()

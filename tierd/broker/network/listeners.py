@@ -89,7 +89,7 @@ class Listeners:
         self._reloader.close()
 
     @property
-    def _reloadable(self) -> "list[TlsListenerConfig | TokenValidator]":
+    def _reloadable(self) -> list[TlsListenerConfig | TokenValidator]:
         certificates = [listener.tls for listener in self._listeners if listener.tls is not None]
         sasl_configs = [listener.sasl for listener in self._listeners if listener.sasl is not None]
         return [*certificates, *(sasl.tokens for sasl in sasl_configs if sasl.tokens)]

@@ -7,9 +7,8 @@ import fcntl
 import socket
 import termios
 from enum import Enum, auto
-from typing import Generic
 
-from tierd.broker.network.request_memory import Owner, RequestMemoryPool
+from tierd.broker.network.request_memory import RequestMemoryPool
 from tierd.wire.frame_buffer import INITIAL_CAPACITY_BYTES, FrameBuffer
 
 SMALL_BYTES = 64 * 1024
@@ -32,7 +31,7 @@ class ReceiveResult(Enum):
     """TLS must send before it can receive more."""
 
 
-class Receiver(Generic[Owner]):
+class Receiver[Owner]:
     """Reads one connection's socket into its frame buffer, as far as the request memory pool allows.
 
     *Owner* identifies the connection in the pool. Event loop thread only.
@@ -60,7 +59,7 @@ class Receiver(Generic[Owner]):
         space = frames.space()
         try:
             count = self._sock.recv_into(space)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return ReceiveResult.NOTHING
         except OSError:
             return ReceiveResult.END

@@ -11,11 +11,10 @@ The initial buffer of each connection is not counted, because the connection lim
 """
 
 from enum import Enum, auto
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tierd.wire.frame_buffer import INITIAL_CAPACITY_BYTES, LENGTH_BYTES, STEADY_CAPACITY_BYTES
 
-Owner = TypeVar("Owner")
 _RESERVED_DIVISOR = 8  # Reservations get 1/8 of the limit.
 
 
@@ -31,7 +30,7 @@ class _Demand(NamedTuple):
     capacity_bytes: int
 
 
-class RequestMemoryPool(Generic[Owner]):
+class RequestMemoryPool[Owner]:
     """Decides how much receive buffer memory each connection may use, within one limit for all of them.
 
     It only does the accounting and allocates nothing. An owner is any hashable value that identifies a connection.

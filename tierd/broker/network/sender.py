@@ -173,7 +173,7 @@ class Sender:
                 try:
                     if os.preadv(span.fd, [body], span.position, _NOWAIT) != span.length:
                         return None
-                except (OSError, NotImplementedError):
+                except OSError, NotImplementedError:
                     return None  # Not resident, or the probe is unsupported. The sendfile path handles both.
                 parts.append(body)
         for part in reply:
@@ -212,7 +212,7 @@ class Sender:
     def _send_now(self, data: bytes, flags: int = 0) -> SendResult:
         try:
             sent = self._sock.send(data, flags)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             sent = 0
         self.sent_bytes += sent
         if sent == len(data):
@@ -225,7 +225,7 @@ class Sender:
         more = socket.MSG_MORE if len(self.items) > 1 and type(self.items[1]) is FileSpan else 0
         try:
             sent = self._sock.send(data, more)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         self.sent_bytes += sent
         if sent < len(data):
@@ -251,7 +251,7 @@ class Sender:
                 sent = os.sendfile(
                     self._sock_fd, span.fd, self._position, min(self._resident_end - self._position, left)
                 )
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return SendResult.FULL
             except OSError as error:
                 if error.errno not in _DISK_ERRNOS:
@@ -276,7 +276,7 @@ def resident_until(fd: int, position: int, stop: int) -> int:
             os.preadv(fd, _ONE_BYTE, at, _NOWAIT)
         except BlockingIOError:
             return at
-        except (OSError, NotImplementedError):
+        except OSError, NotImplementedError:
             return stop  # RWF_NOWAIT is unsupported, or the read failed and sendfile will report that.
         if at == stop - 1:
             return stop

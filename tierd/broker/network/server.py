@@ -226,7 +226,7 @@ class Server:
         self._handshakes.sweep(now_ms)
         self._sweep_batch(iter(list(self._connections)), now_ms, _SweepResult([], {}))
 
-    def _sweep_batch(self, remaining: Iterator[Connection], now_ms: int, result: "_SweepResult") -> None:
+    def _sweep_batch(self, remaining: Iterator[Connection], now_ms: int, result: _SweepResult) -> None:
         """Check the next batch of connections for timeouts. Ten thousand at once would stall the event loop."""
         for number, connection in enumerate(remaining, 1):
             if connection.open:

@@ -5,7 +5,6 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId
@@ -18,7 +17,6 @@ from tierd.storage.view import ComparedSegment, LogSeed
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 """Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
@@ -119,7 +117,7 @@ async def prefetch_seeds(parts: Sequence[PartitionId], tier: RemoteTier) -> dict
     return seeds
 
 
-async def _query_bucket(partition: Partition, query: Callable[[], Awaitable[Result]], *, retry: bool) -> Result:
+async def _query_bucket[Result](partition: Partition, query: Callable[[], Awaitable[Result]], *, retry: bool) -> Result:
     """Run a query that the reset of a log needs. Use *retry* for a divergent log, which must not be served."""
     delays_s = iter(SEED_RETRY_DELAYS_S if retry else ())
     while True:

@@ -184,7 +184,7 @@ class Partition:
                 self.log.settled(segment.base)
             except RepairInProgress:
                 return False
-            except (TierdError, OSError):
+            except TierdError, OSError:
                 continue  # An expired segment is deleted even if it is damaged.
         return True
 

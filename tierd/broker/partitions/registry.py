@@ -124,7 +124,7 @@ class TopicRow:
     def settings(self) -> RevisedConfig:
         return RevisedConfig(self.config, self.revisions)
 
-    def with_settings(self, settings: RevisedConfig) -> "TopicRow":
+    def with_settings(self, settings: RevisedConfig) -> TopicRow:
         return replace(self, config=settings.config, revisions=settings.revisions)
 
 
@@ -159,7 +159,7 @@ class Registry:
         """The number of changes to ACLs, quotas or credentials since the registry was opened."""
 
     @classmethod
-    def open(cls, path: Path) -> "Registry":
+    def open(cls, path: Path) -> Registry:
         """Open or create *path*. Raise DiskFull, OSError, or StartRefused if it is damaged, locked or too new."""
         _restrict_permissions(path)
         try:
@@ -172,7 +172,7 @@ class Registry:
 
     @classmethod
     @contextmanager
-    def open_read_only(cls, path: Path) -> Iterator["Registry | None"]:
+    def open_read_only(cls, path: Path) -> Iterator[Registry | None]:
         """Open *path* for `get`, without changing any file. Yield None if there is no registry yet.
 
         Raise DatabaseDamaged, OSError, or StartRefused if it is inaccessible or too new.

@@ -7,7 +7,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.errors import DiskFull
 from tierd.broker.common.tasks import BackgroundTasks
@@ -15,7 +15,6 @@ from tierd.broker.common.tasks import BackgroundTasks
 log = logging.getLogger(__name__)
 
 _THREADS = 4
-_T = TypeVar("_T")
 
 
 class TopicChangeQueue:
@@ -28,10 +27,10 @@ class TopicChangeQueue:
         self._tasks = BackgroundTasks()
         self._closed = False
 
-    async def in_thread(self, work: Callable[..., _T], *args: object) -> _T:
+    async def in_thread[T](self, work: Callable[..., T], *args: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work, *args)
 
-    async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run_shielded[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run *work* and return its result. Cancelling the caller does not cancel the work."""
         return await self._tasks.run_shielded(work)
 

@@ -6,7 +6,7 @@ its client has disconnected, which an acks=0 producer may do immediately.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from tierd.base.errors import TierdError
 from tierd.broker.common.ports import BatchValidator
@@ -24,8 +24,7 @@ from tierd.storage.log.record_validation import (
 MAX_QUEUED_BYTES: Final = 64 * 1024 * 1024
 """Total size of the queued batches. A single batch may exceed it."""
 
-_Result = TypeVar("_Result")
-Append = Callable[[memoryview, RecordValidator], Coroutine[Any, Any, _Result]]
+type Append[_Result] = Callable[[memoryview, RecordValidator], Coroutine[Any, Any, _Result]]
 """Appends a batch with the given record validator. If it raises ValidationDeferred, it is called again."""
 
 
@@ -43,19 +42,19 @@ class ThreadValidator:
         """Nothing to close."""
 
 
-class DeferredAppendQueue(Generic[_Result]):
+class DeferredAppendQueue[Result]:
     """Queues batches that await validation, and appends each partition's in arrival order. Event loop thread only."""
 
     def __init__(self, validator: BatchValidator) -> None:
         self._validator = validator
-        self.last: dict[Partition, asyncio.Task[_Result]] = {}
+        self.last: dict[Partition, asyncio.Task[Result]] = {}
         """The last queued batch of each partition that has any. New batches must wait for it."""
-        self._tasks: set[asyncio.Task[_Result]] = set()
+        self._tasks: set[asyncio.Task[Result]] = set()
         self._queued_bytes = 0
 
     def put(
-        self, partition: Partition, batch: memoryview, rules: RecordChecks | None, append: Append[_Result]
-    ) -> "asyncio.Future[_Result]":
+        self, partition: Partition, batch: memoryview, rules: RecordChecks | None, append: Append[Result]
+    ) -> asyncio.Future[Result]:
         """Queue a copy of *batch*: validate it against *rules*, if given, and *append* it after the earlier batches.
 
         Raise AppendQueueFull. The caller need not await the returned future.
@@ -76,9 +75,9 @@ class DeferredAppendQueue(Generic[_Result]):
         self,
         batch: memoryview,
         rules: RecordChecks | None,
-        previous: "asyncio.Task[_Result] | None",
-        append: Append[_Result],
-    ) -> _Result:
+        previous: asyncio.Task[Result] | None,
+        append: Append[Result],
+    ) -> Result:
         validate: RecordValidator = validate_records_inline
         try:
             if rules is not None:
@@ -92,7 +91,7 @@ class DeferredAppendQueue(Generic[_Result]):
             except ValidationDeferred as error:  # It was queued only for ordering, or the settings have changed.
                 validate = _cached_verdict(error.look, await self._validator.validate(batch, error.look))
 
-    def _on_done(self, partition: Partition, task: "asyncio.Task[_Result]", size_bytes: int) -> None:
+    def _on_done(self, partition: Partition, task: asyncio.Task[Result], size_bytes: int) -> None:
         self._queued_bytes -= size_bytes
         self._tasks.discard(task)
         if self.last.get(partition) is task:
@@ -105,7 +104,7 @@ class DeferredAppendQueue(Generic[_Result]):
         await self._validator.close()
 
 
-def _report_unexpected(result: "asyncio.Future[_Result]") -> None:
+def _report_unexpected[Result](result: asyncio.Future[Result]) -> None:
     """Report unexpected errors, even if the client has disconnected."""
     error = None if result.cancelled() else result.exception()
     if error is not None and not isinstance(error, (TierdError, OSError)):

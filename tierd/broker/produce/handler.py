@@ -74,7 +74,7 @@ class ProduceContext:
         """Placeholder entries, with the deferred appends that will replace them."""
 
     @property
-    def fork(self) -> "ProduceContext":
+    def fork(self) -> ProduceContext:
         """A copy for a deferred append, which collects its own pending rows."""
         return ProduceContext(self.version, self.acks, self.transactional_id, self.now_ms)
 

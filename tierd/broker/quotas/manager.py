@@ -141,7 +141,7 @@ class ClientQuotaManager:
 
     def _limit_and_rate(
         self, key: QuotaType, session: Session, client_id: str | None
-    ) -> "tuple[ClientQuota, SampledRate] | None":
+    ) -> tuple[ClientQuota, SampledRate] | None:
         """Return the client's quota and its measured rate, or None if there is no quota."""
         if key not in self._active_keys:
             return None
@@ -149,7 +149,7 @@ class ClientQuotaManager:
         limit, windows = self._resolved.get(lookup) or self._resolve(lookup)
         return None if limit is None or windows is None else (limit, windows)
 
-    def _resolve(self, lookup: _LookupKey) -> "tuple[ClientQuota | None, SampledRate | None]":
+    def _resolve(self, lookup: _LookupKey) -> tuple[ClientQuota | None, SampledRate | None]:
         if len(self._resolved) >= _MAX_CLIENTS:
             self._resolved.clear()
         limit = resolve_quota(self.limits, *lookup)

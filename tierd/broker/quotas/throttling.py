@@ -100,7 +100,7 @@ class RequestThrottler:
         if max_bytes > quota_bytes:
             _LIMITS.pack_into(frame, offset, min(min_bytes, quota_bytes), quota_bytes)
 
-    def _finish(self, usage: "_Usage", reply: Reply | None) -> Reply | None:
+    def _finish(self, usage: _Usage, reply: Reply | None) -> Reply | None:
         header = usage.header
         key, client = header.api_key, (header.session, header.client_id)
         throttle_ms = 0
@@ -121,7 +121,7 @@ class RequestThrottler:
         usage.connection.pause(throttle_ms / 1000)
         return reply if reply is None else with_throttle_time(key, header.version, reply, throttle_ms)
 
-    def _mutation_throttle_ms(self, usage: "_Usage") -> int:
+    def _mutation_throttle_ms(self, usage: _Usage) -> int:
         """Return the throttle time that controller_mutation_rate imposes on a request.
 
         API versions that can be rejected for this quota get the token bucket's debt from before the request. Older
@@ -172,7 +172,7 @@ class _Timed(Coroutine[Any, Any, Reply | None]):
     def __await__(self) -> Generator[Any, Any, Reply | None]:
         return self  # `await` only needs an iterator with `send` and `throw`
 
-    def __iter__(self) -> "_Timed":
+    def __iter__(self) -> _Timed:
         return self
 
     def __next__(self) -> Any:

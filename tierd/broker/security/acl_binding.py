@@ -28,7 +28,7 @@ class AclBinding:
     permission: PermissionType
 
     @classmethod
-    def from_row(cls, row: AclRow) -> "AclBinding":
+    def from_row(cls, row: AclRow) -> AclBinding:
         """Convert a registry row. Raise ValueError if it holds an unknown enum value."""
         kind, pattern, name, principal, host, operation, permission = row
         resource = ResourceType(kind), PatternType(pattern), name

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from itertools import groupby
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.errors import DiskFull
 from tierd.broker.common.acl_operations import Operation
@@ -18,7 +18,6 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-_Enum = TypeVar("_Enum", ResourceType, PatternType, PermissionType, Operation)
 _NO_AUTHORIZER = "No Authorizer is configured on the broker"
 
 
@@ -84,7 +83,7 @@ class AclHandlers:
         return {"filter_results": rows}
 
 
-def _to_enum(enum: type[_Enum], value: int) -> _Enum:
+def _to_enum[Enum: (ResourceType, PatternType, PermissionType, Operation)](enum: type[Enum], value: int) -> Enum:
     """Convert a wire value to *enum*, mapping undefined values to UNKNOWN."""
     return enum(value) if value in enum._value2member_map_ else enum(0)
 

@@ -64,7 +64,7 @@ class InternalTopic:
     async def ensure(self) -> int:
         return (await self._topics.ensure(self.name, self._default_partitions)).row.partitions
 
-    def append(self, partition: int, batch: bytes, *, durable: bool = False) -> "asyncio.Future[None] | None":
+    def append(self, partition: int, batch: bytes, *, durable: bool = False) -> asyncio.Future[None] | None:
         """Append one batch. Return a future to await if the topic's flush settings or *durable* require an fsync.
 
         Raise TierdError if the append fails.

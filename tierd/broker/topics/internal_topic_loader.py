@@ -1,11 +1,9 @@
 """Loads the partitions of an internal topic on first use, and reports corruption with its offset."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Buffer, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, TypeVar
-
-from typing_extensions import Buffer
+from typing import Any, Final, Protocol
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
@@ -46,8 +44,6 @@ def iter_checked_records(chunk: Buffer, where: str) -> Iterator[tuple[BatchHeade
     except CorruptFile as error:
         raise CorruptRecords(where, offset, error.reason) from error
 
-
-_T = TypeVar("_T")
 
 _BACKOFF: Final = Backoff(100, 60_000)
 """Between attempts to load a partition, which may be large."""
@@ -94,21 +90,21 @@ class _Failure:
     retry_at_ms: int
 
 
-class LazyLoader(Generic[_T]):
+class LazyLoader[T]:
     """Loads each partition on first use and caches the result. Concurrent callers share one load.
 
     After a failure, callers get the same error until the backoff has elapsed; then the next caller retries. Event loop
     thread only.
     """
 
-    def __init__(self, load: Callable[[int], Coroutine[Any, Any, _T]], clock: Clock) -> None:
-        self.ready: dict[int, _T] = {}
+    def __init__(self, load: Callable[[int], Coroutine[Any, Any, T]], clock: Clock) -> None:
+        self.ready: dict[int, T] = {}
         self._load = load
         self._clock = clock
         self._failed: dict[int, _Failure] = {}
-        self._tasks: dict[int, asyncio.Task[_T]] = {}
+        self._tasks: dict[int, asyncio.Task[T]] = {}
 
-    async def get(self, index: int) -> _T:
+    async def get(self, index: int) -> T:
         """Return the loaded state, or raise the error of the load."""
         if index in self.ready:
             return self.ready[index]
@@ -127,7 +123,7 @@ class LazyLoader(Generic[_T]):
         for task in self._tasks.values():
             task.cancel()
 
-    async def _read(self, index: int) -> _T:
+    async def _read(self, index: int) -> T:
         try:
             self.ready[index] = found = await self._load(index)
         except (TierdError, OSError) as error:
@@ -137,7 +133,7 @@ class LazyLoader(Generic[_T]):
         self._failed.pop(index, None)
         return found
 
-    def _done(self, index: int, task: "asyncio.Task[_T]") -> None:
+    def _done(self, index: int, task: asyncio.Task[T]) -> None:
         self._tasks.pop(index, None)
         if not task.cancelled():
             # Already logged where it occurred. Retrieve it in case all callers were cancelled.

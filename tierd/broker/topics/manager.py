@@ -143,7 +143,7 @@ class TopicManager:
             topic = self._partitions.add(row)
             try:
                 await self._create_partitions(topic, range(partitions))
-            except (DiskFull, OSError):
+            except DiskFull, OSError:
                 if topic_id is not None:
                     self._report(topic)
                     raise

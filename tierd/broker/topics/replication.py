@@ -29,7 +29,7 @@ class ReplicaPolicy:
     accepts_any: bool
 
     @classmethod
-    def of(cls, settings: Settings, registry: Registry) -> "ReplicaPolicy":
+    def of(cls, settings: Settings, registry: Registry) -> ReplicaPolicy:
         return cls(settings.node_id, settings.accept_any_replication_factor or replaces_kafka(registry))
 
     def check(self, factor: int, assignments: Sequence[Sequence[int]]) -> None:

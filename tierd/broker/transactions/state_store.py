@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
@@ -34,8 +34,6 @@ _TOMBSTONES_PER_BATCH: Final = 16  # small, because ids can be long
 Decide = Callable[[TransactionMetadata | None, int], TransactionMetadata]
 """Computes the new metadata from the old one and the wall-clock time in ms. May raise TransactionError."""
 
-_T = TypeVar("_T")
-
 
 @dataclass(slots=True, eq=False)
 class Entry:
@@ -45,7 +43,7 @@ class Entry:
     value: TransactionMetadata | None = None
     """The durable state, or None while the first record is being written."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    marker_task: "asyncio.Task[None] | None" = None
+    marker_task: asyncio.Task[None] | None = None
     """The task that writes the markers of a prepared transaction."""
 
 
@@ -161,7 +159,7 @@ class TransactionStore:
             for start in range(0, len(batch), _TOMBSTONES_PER_BATCH):
                 self._remove_batch(index, batch[start : start + _TOMBSTONES_PER_BATCH])
 
-    def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run *work* as a background task that `close` waits for."""
         return self._tasks.spawn(work)
 

@@ -142,7 +142,7 @@ def find_overdue(cursor: Cursor, demands: CutDemands, *, is_late: bool) -> Itera
 def _measure(cursor: Cursor, start: int, stop: int) -> int:
     try:
         return count_bytes(cursor.partition.log, start, stop)
-    except (TierdError, OSError):
+    except TierdError, OSError:
         return cursor.partition.log.size_bytes  # the cut or the segment's upload reports the error
 
 

@@ -63,7 +63,7 @@ class Cursor:
         self.partition.logged_end = self.logged_end
 
     @classmethod
-    def open(cls, partition: Partition, stored: LoggedEnd | None, sequence: int) -> "Cursor":
+    def open(cls, partition: Partition, stored: LoggedEnd | None, sequence: int) -> Cursor:
         """Continue after *stored* if the local log has the same history, and otherwise after the uploaded end."""
         log = partition.log
         if stored is not None and _continues(partition, stored):

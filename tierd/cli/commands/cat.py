@@ -132,14 +132,14 @@ def _parse_template(text: str, as_json: bool, encoding: Encoding) -> Template:
     return Template(text)
 
 
-def _by_partition(reader: RecordReader, printer: RecordPrinter) -> Generator[bytes | MissingRecords, None, None]:
+def _by_partition(reader: RecordReader, printer: RecordPrinter) -> Generator[bytes | MissingRecords]:
     formatter = printer.format
     with closing(reader.events(skip_missing=True, formatter=None if printer.decoder else formatter)) as events:
         for event in events:
             yield event if isinstance(event, MissingRecords) else event.format(formatter) if event.records else b""
 
 
-def _by_time(reader: RecordReader, printer: RecordPrinter) -> Generator[bytes | MissingRecords, None, None]:
+def _by_time(reader: RecordReader, printer: RecordPrinter) -> Generator[bytes | MissingRecords]:
     """Yield the formatted records of all partitions, merged by time.
 
     With a limit, decoding follows the merge, so that a record which is not printed cannot fail the command.
@@ -157,7 +157,7 @@ def _write(lines: bytes) -> None:
         while rest:  # with PYTHONUNBUFFERED, a write may be partial
             rest = rest[sys.stdout.buffer.write(rest) :]
         sys.stdout.buffer.flush()
-    except (BrokenPipeError, KeyboardInterrupt):
+    except BrokenPipeError, KeyboardInterrupt:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail or block
         raise
 
@@ -167,6 +167,6 @@ def _has_reader_exited() -> bool:
     poll = select.poll()
     try:
         poll.register(sys.stdout, select.POLLERR)
-    except (OSError, ValueError):  # stdout has no file descriptor
+    except OSError, ValueError:  # stdout has no file descriptor
         return False
     return bool(poll.poll(0))

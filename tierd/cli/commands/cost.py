@@ -100,7 +100,7 @@ def _price_by_class(document: dict[str, Any], settings: Settings) -> dict[str, A
         return document
 
 
-def _read_usage(path: Path, month: str) -> "list[UsageRow]":
+def _read_usage(path: Path, month: str) -> list[UsageRow]:
     from tierd.tiering.core.bucket_usage import UsageDatabase
 
     if not path.exists():

@@ -42,7 +42,7 @@ def doctor(options: CommandLineOptions, user: str | None, dry_run: bool, show_al
     Exits with 1 if a check fails.
     """
     from tierd.doctor.checklist import DoctorRequest, run_checks  # slow to import
-    from tierd.doctor.results import BLOCKED_REMEDY, Result, Status
+    from tierd.doctor.results import BLOCKED_REMEDY, Status
     from tierd.doctor.runner import Runner
     from tierd.doctor.service import look_up_user
     from tierd.storage.fs.posix_disk import PosixDisk
@@ -83,12 +83,12 @@ def doctor(options: CommandLineOptions, user: str | None, dry_run: bool, show_al
     return Exit.FAILED if worst is Status.FAIL else Exit.DONE
 
 
-def _print_result(check: str, result: "Result") -> None:
+def _print_result(check: str, result: Result) -> None:
     columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     click.echo("\n".join(format_result(check, result, columns)))
 
 
-def format_result(check: str, result: "Result", columns: int | None) -> list[str]:
+def format_result(check: str, result: Result, columns: int | None) -> list[str]:
     """Return one line or, for a terminal of *columns*, wrapped lines with the remedy on a line of its own."""
     detail, remedy = result.detail, [] if result.remedy is None else [f"-> {result.remedy}"]
     if check.startswith("s3:"):  # action names are too long for the column

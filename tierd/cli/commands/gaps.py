@@ -145,7 +145,7 @@ def vouch(options: CommandLineOptions, topic: str, dry_run: bool, as_json: bool)
 def _user_at_host() -> str:
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a uid without a passwd entry, as in a container
+    except KeyError, OSError:  # a uid without a passwd entry, as in a container
         user = f"uid {os.getuid()}"
     return f"{user}@{socket.gethostname()}"
 
@@ -170,5 +170,5 @@ def _accepted_at(row: dict[str, Any]) -> str:
     ms = row["accepted_ms"]
     try:
         return "" if ms is None else datetime.fromtimestamp(ms / 1000, UTC).strftime(", %Y-%m-%d %H:%M UTC")
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return ""

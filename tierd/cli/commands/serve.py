@@ -173,5 +173,5 @@ def _with_stored_connection(settings: Settings) -> Settings:
 
     try:
         return settings if settings.remote.url is None else with_stored_remote(settings)
-    except (TierdError, OSError):
+    except TierdError, OSError:
         return settings

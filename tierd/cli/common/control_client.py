@@ -75,7 +75,7 @@ def _connect(path: Path) -> socket.socket:
     try:
         with socket_address(path) as address:
             connection.connect(address)
-    except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
+    except FileNotFoundError, NotADirectoryError, ConnectionRefusedError:
         connection.close()
         if not path.parent.is_dir():
             raise NoStateDirectory(path.parent) from None

@@ -64,14 +64,14 @@ def plain_table(
         yield "  ".join(f"{text:{'>' if i in numeric else '<'}{width}}" for i, (text, width) in cells).rstrip()
 
 
-def stderr_console() -> "Console":
+def stderr_console() -> Console:
     from rich.console import Console  # slow to import
 
     return Console(stderr=True)
 
 
 @contextmanager
-def progress_bars(*, shows_bytes: bool = True) -> Iterator["Progress"]:
+def progress_bars(*, shows_bytes: bool = True) -> Iterator[Progress]:
     """Show progress bars with bytes or a percentage. They are drawn only on a terminal and removed at the end."""
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn  # slow to import
 

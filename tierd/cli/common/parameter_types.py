@@ -9,7 +9,7 @@ from dataclasses import replace
 from enum import Enum
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -28,10 +28,8 @@ _OFFSETS = re.compile(r"(?P<first>[0-9_]+)( ?(-|to) ?(?P<last>[0-9_]+))?")
 _MONTH = re.compile(r"([0-9]{4})[-/](0?[1-9]|1[0-2])")
 _MAX_SHOWN_CHARS = 80
 
-T = TypeVar("T")
 
-
-class ParsedType(click.ParamType[T]):
+class ParsedType[T](click.ParamType[T]):
     """The base of the types that have a parser. The ValueError of `parse` becomes a usage error with the value."""
 
     def parse(self, text: str) -> T:
@@ -135,7 +133,7 @@ class ListType(ParsedType[tuple[Any, ...]]):
         return None if self._item_type is None else self._item_type.get_metavar(param, ctx)
 
 
-def flatten(_context: click.Context, _option: click.Parameter, groups: Iterable[Iterable[T]]) -> tuple[T, ...]:
+def flatten[T](_context: click.Context, _option: click.Parameter, groups: Iterable[Iterable[T]]) -> tuple[T, ...]:
     """The callback that joins the lists of a repeated option."""
     return tuple(item for group in groups for item in group)
 

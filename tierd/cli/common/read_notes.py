@@ -26,7 +26,7 @@ def print_message(label: str, message: object) -> None:
     click.echo(f"{label}: {printable(str(message), _MAX_MESSAGE_CHARS)}", file=sys.stderr, err=True)
 
 
-def scan_keys(reader: "RecordReader", bars: "Progress", label: str) -> None:
+def scan_keys(reader: RecordReader, bars: Progress, label: str) -> None:
     """Prepare *reader* with a progress bar."""
     task = bars.add_task(label, total=reader.total_bytes, detail="scanning keys")
     try:

@@ -184,7 +184,7 @@ def _take_single(expressions: Sequence[str], error: str) -> str | None:
 def _parse_base64(text_option: str, encoded: str) -> bytes:
     try:
         return b64decode(encoded.rstrip("=") + "=" * (-len(encoded.rstrip("=")) % 4), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise UsageError(f"{text_option}-base64 {encoded!r} is not base64; use {text_option} for text") from None
 
 

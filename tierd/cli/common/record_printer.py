@@ -22,7 +22,7 @@ class RecordPrinter:
     template: Template | None
     as_json: bool
     encoding: Encoding
-    decoder: "RecordDecoder | None"
+    decoder: RecordDecoder | None
     for_terminal: bool
 
     def format(self, partition: int, records: RecordColumns) -> bytes:

@@ -10,7 +10,7 @@ def add_stored_remote(settings: Settings) -> Settings:
 
     try:
         return with_stored_remote(settings)
-    except (StartRefused, OSError):
+    except StartRefused, OSError:
         if settings.remote.url is None:
             raise
         return settings

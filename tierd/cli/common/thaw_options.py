@@ -34,7 +34,7 @@ class Thaw:
     dry_run: bool
     as_json: bool
 
-    def run(self, bucket: Bucket, rehearse: "Rehearsal") -> int:
+    def run(self, bucket: Bucket, rehearse: Rehearsal) -> int:
         """Request what *rehearse* finds, print the report, and return the exit code."""
         from tierd.cli.common.thaw_report import thaw_and_report  # other runs do not need it
 

@@ -27,7 +27,7 @@ _WITHOUT_COPIES = {
 }
 
 
-def thaw_and_report(thaw: "Thaw", bucket: Bucket, rehearse: Rehearsal) -> int:
+def thaw_and_report(thaw: Thaw, bucket: Bucket, rehearse: Rehearsal) -> int:
     """The exit code is 0 whether or not the objects are readable yet."""
     store = _open_glacier_store(thaw, bucket)
     with progress_bars(shows_bytes=False) as bars:
@@ -67,7 +67,7 @@ def thaw_and_report(thaw: "Thaw", bucket: Bucket, rehearse: Rehearsal) -> int:
     return Exit.DONE
 
 
-def _open_glacier_store(thaw: "Thaw", bucket: Bucket) -> GlacierStore:
+def _open_glacier_store(thaw: Thaw, bucket: Bucket) -> GlacierStore:
     """Raise UsageError if the store cannot honor the options. A restore changes no contents, so it needs no claim."""
     store = as_glacier_store(backend_of(bucket.store))
     if store is None:
@@ -80,7 +80,7 @@ def _open_glacier_store(thaw: "Thaw", bucket: Bucket) -> GlacierStore:
     return store
 
 
-def _describe_classes(thaw: "Thaw", classes: Sequence[ThawSummary]) -> Iterator[str]:
+def _describe_classes(thaw: Thaw, classes: Sequence[ThawSummary]) -> Iterator[str]:
     for group in classes:
         name = printable(group.storage_class)
         requested = f"{group.asked} {'would be requested' if thaw.dry_run else 'requested now'}"
@@ -105,7 +105,7 @@ def _describe_short_copies(count: int, days: int) -> str:
     )
 
 
-def _describe_next_step(thaw: "Thaw", classes: Sequence[ThawSummary], needed: NeededObjects) -> Iterator[str]:
+def _describe_next_step(thaw: Thaw, classes: Sequence[ThawSummary], needed: NeededObjects) -> Iterator[str]:
     if not all(group.ready for group in classes):
         if needed.blocking:
             yield "another round may follow, because these objects decide what else the command reads"

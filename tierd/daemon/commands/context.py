@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.broker.broker import Broker
 from tierd.config.modes import Mode, mode_of
-from tierd.ipc.rpc import Reply
 from tierd.ipc.rpc import Request as TiererRequest
 from tierd.tierer.client import TiererClient
 
@@ -31,5 +30,5 @@ class CommandContext:
             raise RemoteUnavailable("the tierer is restarting; try again")
         return self.tierer
 
-    async def call_tierer(self, request: TiererRequest[Reply]) -> Reply:
+    async def call_tierer[Reply](self, request: TiererRequest[Reply]) -> Reply:
         return await self.require_tierer().call_while_responsive(request)

@@ -49,7 +49,7 @@ def read_directory_topic_id(directory: Path) -> Uuid | None:
     """Return the topic id of a partition directory, or None if it has no valid one. Raises OSError."""
     try:
         return parse_partition_metadata((directory / PARTITION_METADATA).read_bytes())
-    except (FileNotFoundError, NotADirectoryError, CorruptFile):
+    except FileNotFoundError, NotADirectoryError, CorruptFile:
         return None
 
 

@@ -72,7 +72,7 @@ def _replay_retrying(directory: Path) -> tuple[_Replay, LogPosition]:
     for _ in range(_ATTEMPTS - 1):
         try:
             return _replay(directory)
-        except (FileNotFoundError, CorruptFile):
+        except FileNotFoundError, CorruptFile:
             time.sleep(_RETRY_PAUSE_S)  # the cleaner of a running broker replaces a segment's files one by one
     return _replay(directory)
 

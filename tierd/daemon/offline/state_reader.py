@@ -250,7 +250,7 @@ def _closed_segment(files: SegmentFiles) -> LocalSegment:
 def _segment_view(segment: LocalSegment, next_base: int) -> SegmentView:
     try:
         last = TimeIndex(segment.files.path(file_names.Suffix.TIME_INDEX).read_bytes(), segment.base).last
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         last = None
     return SegmentView(
         base=segment.base,

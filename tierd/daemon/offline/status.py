@@ -151,7 +151,7 @@ def _directory_row(path: Path, partitions: int, error: OSError | None) -> Direct
         directory_id = None if meta is None or meta.directory_id is None else str(meta.directory_id)
         free_bytes = None if meta is None else stat.f_bavail * stat.f_frsize
         total_bytes = None if meta is None else stat.f_blocks * stat.f_frsize
-    except (OSError, CorruptFile):
+    except OSError, CorruptFile:
         directory_id, free_bytes, total_bytes = None, None, None
     return {
         "path": str(path),

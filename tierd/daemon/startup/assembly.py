@@ -6,7 +6,6 @@ from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock, SystemClock
@@ -74,7 +73,6 @@ from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
 
 log = logging.getLogger(__name__)
 
-Opened = TypeVar("Opened")
 ScanContext = Callable[[], AbstractAsyncContextManager[None]]
 """Returns the context in which the bucket is scanned. It may end the scan with LoadCancelled."""
 
@@ -399,7 +397,7 @@ def _create_tierer_client(storage: LocalStorage) -> TiererClient:
     return TiererClient(options, storage.clock, command=command, spawned=storage.spawned_tierer)
 
 
-async def _start_tierer(tierer: TiererClient, session: Session[Opened], scan_context: ScanContext) -> Opened:
+async def _start_tierer[Opened](tierer: TiererClient, session: Session[Opened], scan_context: ScanContext) -> Opened:
     try:
         async with scan_context():
             return await tierer.start(session)

@@ -41,7 +41,7 @@ def _list_transactional_producers(local_log: Log, start: int) -> set[int]:
     """The batches are read because the producer state expires."""
     try:
         return {header.producer_id for header, _ in local_log.batches(start) if header.transactional}
-    except (CorruptFile, OSError):
+    except CorruptFile, OSError:
         return {producer.producer_id for producer in local_log.producers}
 
 

@@ -176,14 +176,14 @@ def _read_last_epoch(directory: LogDirectory, name: TopicPartition) -> int:
     try:
         raw = (directory.path / partition_directory(name) / LEADER_EPOCH_CHECKPOINT).read_bytes()
         return max((entry.epoch for entry in parse_epochs(raw, LEADER_EPOCH_CHECKPOINT)), default=-1)
-    except (OSError, CorruptFile):
+    except OSError, CorruptFile:
         return -1
 
 
 def _read_checkpoint(directory: LogDirectory, file: str) -> Mapping[TopicPartition, int]:
     try:
         return read_checkpoint(directory.path / file) or {}
-    except (OSError, CorruptFile):  # loading the directory reports it
+    except OSError, CorruptFile:  # loading the directory reports it
         return {}
 
 

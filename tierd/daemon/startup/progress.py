@@ -85,7 +85,7 @@ class StartupProgress:
             text += f", {counted(segments, 'segment')} and {left_bytes / MIB:.0f} MiB left to recover"
         return text
 
-    async def report_until_done(self, phase: "asyncio.Future[Any]") -> None:
+    async def report_until_done(self, phase: asyncio.Future[Any]) -> None:
         """Report progress and extend the start timeout until *phase* is done."""
         reported, quiet_s, poll_s = "", 0.0, FIRST_POLL_S
         while not phase.done():

@@ -53,7 +53,7 @@ class RuntimeEnds:
             raw = register_runtime_file(self._state_dir).read_bytes()
             magic, holder_id, cluster_digest, epoch = _HEADER.unpack_from(raw)
             rows = _ROW.iter_unpack(raw[_HEADER.size :])
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return None
         ends = {PartitionId(Uuid(topic_id), number): end for end, topic_id, number in rows if any(topic_id)}
         is_own = magic == _MAGIC and (holder_id == self._holder_id.raw or cluster_digest == self._cluster_digest)

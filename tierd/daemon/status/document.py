@@ -4,7 +4,6 @@ import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
-from typing import TypeVar
 
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
@@ -22,9 +21,6 @@ from tierd.status.document import BucketRow, FleetStatus, Row, StatusDocument
 from tierd.status.outage import build_failure_row
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
-
-Item = TypeVar("Item")
-Built = TypeVar("Built")
 
 
 async def collect_status(
@@ -103,7 +99,7 @@ async def collect_status(
     }
 
 
-async def _build_rows(items: Sequence[Item], build: Callable[[Item], Built]) -> list[Built]:
+async def _build_rows[Item, Built](items: Sequence[Item], build: Callable[[Item], Built]) -> list[Built]:
     return [build(item) async for item in iter_yielding(items, PARTITIONS_PER_TURN)]
 
 

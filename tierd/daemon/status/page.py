@@ -63,7 +63,7 @@ class SnapshotSource:
         try:
             async with asyncio.timeout(TIERER_WAIT_S):
                 return await query_cost(self._broker, self._tierer, month=None, by_topic=False)
-        except (TierdError, TimeoutError):
+        except TierdError, TimeoutError:
             return None
 
     async def _query_stored_fleet(self) -> m.Fleet:

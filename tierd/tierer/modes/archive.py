@@ -39,7 +39,7 @@ def serve_inventory(
     is_skippable_gap: GapPredicate,
     *,
     skip_gaps: bool = True,
-    wal: "WalFollower | None" = None,
+    wal: WalFollower | None = None,
 ) -> tuple[RemoteReader, BucketPoller]:
     """Serve reads of all partitions in the bucket, and create the poller that keeps *inventory* up to date."""
     process.cleanup.callback(inventory.catalog.close)

@@ -31,7 +31,7 @@ GapPredicate = Callable[[PartitionId, int, int], bool]
 """Returns whether reads may skip the offsets [start, stop) of a partition, which no segment has."""
 
 
-def connect_outages(resources: Resources, tierer: "BaseTierer") -> None:
+def connect_outages(resources: Resources, tierer: BaseTierer) -> None:
     tierer.context.outages = resources.outages
     call_after_outages(resources, tierer.retry_after_outage)
 
@@ -40,7 +40,7 @@ def call_after_outages(resources: Resources, callback: Callable[[], None]) -> No
     resources.outages.listeners.append(partial(asyncio.get_running_loop().call_soon_threadsafe, callback))
 
 
-def register_erase_handlers(process: TiererProcess, eraser: "OwnEraser | WatchEraser") -> None:
+def register_erase_handlers(process: TiererProcess, eraser: OwnEraser | WatchEraser) -> None:
     process.rpc.register(
         m.RecordErasure.handled_by(lambda request, _: eraser.record(request.erasure)),
         m.EraseObjects.handled_by(lambda request, call: eraser.erase(request.erasure, call.send_progress)),

@@ -193,7 +193,7 @@ def _format_time(at_ms: int) -> str:
     """Format a timestamp, including one beyond the range of the calendar."""
     try:
         return format_utc(at_ms)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return "the distant future"
 
 

@@ -15,7 +15,7 @@ class UnwrittenCommits:
     points: Mapping[int, CommitPoint] = field(default_factory=dict)
     ranges: Mapping[int, CommitRange] = field(default_factory=dict)
 
-    def advance(self, complete: Iterable[FollowedPartition], time_ms: int) -> "UnwrittenCommits":
+    def advance(self, complete: Iterable[FollowedPartition], time_ms: int) -> UnwrittenCommits:
         """Return the state in which these partitions were *complete* at *time_ms*."""
         points, ranges = dict(self.points), dict(self.ranges)
         for item in complete:

@@ -55,7 +55,7 @@ async def require_ranged_reads(context: TiererContext) -> None:
         )
 
 
-async def _complete_probe(context: TiererContext, prober: "Prober") -> bool:
+async def _complete_probe(context: TiererContext, prober: Prober) -> bool:
     """Run the remaining capability checks, and publish the results so far in the log and in `status`.
 
     Return False if a check has to be repeated.
@@ -110,12 +110,12 @@ async def check_bucket_config(context: TiererContext) -> None:
         context.config_warnings = found
 
 
-def _own_prober(bucket: Bucket) -> "Prober | None":
+def _own_prober(bucket: Bucket) -> Prober | None:
     """The prober of an S3 store from `open_store`, below any wrappers; None for other stores."""
     return getattr(backend_of(bucket.store), "prober", None)
 
 
-def _prober_of(bucket: Bucket) -> "Prober":
+def _prober_of(bucket: Bucket) -> Prober:
     """Return the store's capability prober, or a new one if it has none. Blocks, because it may import boto3."""
     from tierd.remote.s3.capability_probe import Prober
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field, replace
-from typing import TypeVar
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
@@ -32,8 +31,6 @@ from tierd.tiering.core.upload_pause import Pause, read_pause
 from tierd.tiering.model.local_tier import LocalTier
 from tierd.tiering.model.options import TiererOptions
 
-Result = TypeVar("Result")
-
 
 @dataclass(slots=True)
 class TiererContext:
@@ -49,7 +46,7 @@ class TiererContext:
     local: LocalTier
     clock_guard: ClockGuard
     losses: LostSegments
-    create_ownership: InitVar[Callable[["TiererContext"], Ownership]]
+    create_ownership: InitVar[Callable[[TiererContext], Ownership]]
     drop_cached: Callable[[Uuid], None] = lambda _: None
     """Removes a segment from the read caches."""
     failures: FailureTracker = field(default_factory=FailureTracker)
@@ -81,7 +78,7 @@ class TiererContext:
     config_warnings: tuple[str, ...] = ()
     """Warnings about harmful bucket configuration, such as lifecycle rules."""
 
-    def __post_init__(self, create_ownership: Callable[["TiererContext"], Ownership]) -> None:
+    def __post_init__(self, create_ownership: Callable[[TiererContext], Ownership]) -> None:
         self.outages = OutageDetector(self.bucket.url, self.clock)
         self.policies = SourcePolicies(self.clock, lambda: self.options)
         self.delete_retention = DeleteRetentionHistory(self.bucket)
@@ -94,7 +91,7 @@ class TiererContext:
         self.unverified = UnverifiedRecorder(self.bucket, self.catalog, self.clock)
         self.paused = read_pause(self.options.state_dir / PAUSED)
 
-    async def blocking(self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
+    async def blocking[Result](self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
         """Run *work*, which accesses the bucket, on the transfer scheduler."""
         return await self.bucket.transfers.run(work, priority)
 

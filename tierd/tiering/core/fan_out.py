@@ -4,13 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import takewhile
-from typing import TypeVar
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.model.options import COMMIT_WITHIN_MS
-
-Item = TypeVar("Item")
 
 
 class FanOut:
@@ -27,7 +24,7 @@ class FanOut:
         self.aborted: RemoteUnavailable | None = None
         """Why work was skipped: the bucket is unreachable, the claim is not held, or the tierer is stopping."""
 
-    async def for_each(
+    async def for_each[Item](
         self,
         items: Iterable[Item],
         work: Callable[[Item], Awaitable[object]],

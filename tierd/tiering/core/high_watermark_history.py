@@ -19,8 +19,8 @@ _RESOLUTION_MS = 10_000
 
 @dataclass(frozen=True, slots=True)
 class _Samples:
-    offsets: "array[int]" = field(default_factory=lambda: array("q"))
-    times_ms: "array[int]" = field(default_factory=lambda: array("q"))
+    offsets: array[int] = field(default_factory=lambda: array("q"))
+    times_ms: array[int] = field(default_factory=lambda: array("q"))
 
     def remove(self, indexes: slice) -> None:
         del self.offsets[indexes], self.times_ms[indexes]

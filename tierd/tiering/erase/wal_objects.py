@@ -112,7 +112,7 @@ class WalObjects(ErasableObjects):
             if not error.denied:
                 raise
             return None
-        except (CorruptFile, NotFound, ObjectArchived, RequestRefused):
+        except CorruptFile, NotFound, ObjectArchived, RequestRefused:
             return None
 
     def _parse_position(self, key: str) -> WalPosition | None:

@@ -84,10 +84,10 @@ class PartitionIndex:
                     return []
                 if check:
                     source.read_hashes(self._bucket, header)
-            except (CorruptFile, ObjectArchived):
+            except CorruptFile, ObjectArchived:
                 self._corrupt.append(source)
                 return []
-            except (KeyMissing, NotFound):
+            except KeyMissing, NotFound:
                 return []
             self._usable[source.key] = UsableObject(header.key_id, header.key_count, len(header.ranges))
             return join_ranges(header.ranges)

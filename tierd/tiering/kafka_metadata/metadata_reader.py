@@ -5,7 +5,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from confluent_kafka import KafkaException
 
@@ -29,8 +28,6 @@ from tierd.tiering.kafka_metadata.metadata_client import (
 )
 from tierd.tiering.kafka_metadata.metadata_merge import Observation
 from tierd.tiering.kafka_metadata.metadata_schedule import ConfigRotation
-
-T = TypeVar("T")
 
 BATCH = 250
 """The number of groups or topics that are queried at once."""
@@ -77,7 +74,7 @@ class MetadataReader:
         self._is_closed = True
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    async def run_in_thread(self, work: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, work: Callable[[], T]) -> T:
         if self._is_closed:
             raise ClusterUnavailable("tierd is shutting down")
         try:
@@ -197,7 +194,7 @@ class MetadataReader:
                 found[name] = DescribedPolicy(topic.kafka_id, SourcePolicy.of(name, config.inherited, config.overrides))
         return found
 
-    async def _query(
+    async def _query[T](
         self, query: Callable[[Collection[str]], Mapping[str, T]], names: Iterable[str]
     ) -> dict[str, T | Unreadable]:
         """Query *names* in batches. Give up if a whole batch fails, because each could take a request timeout."""
@@ -273,7 +270,7 @@ def _is_archived(archived: KafkaTopicSettings | None, config: object) -> bool:
     return archived is not None and (archived.overrides, archived.inherited) == config
 
 
-def _readable(results: Mapping[str, T | Unreadable]) -> dict[str, T]:
+def _readable[T](results: Mapping[str, T | Unreadable]) -> dict[str, T]:
     return {name: value for name, value in results.items() if not isinstance(value, Unreadable)}
 
 

@@ -132,9 +132,9 @@ def describe_groups_backup(bucket: Bucket) -> StoredGroupBackup | None:
         key = bucket.keys.numbered(Series.GROUPS, file.epoch, file.sequence)
         try:
             parsed = parse_groups(bucket.store.get(key), key, max_groups=1)
-        except (NewerFormat, ObjectArchived):
+        except NewerFormat, ObjectArchived:
             return None
-        except (NotFound, CorruptFile):
+        except NotFound, CorruptFile:
             continue
         return StoredGroupBackup(
             file.epoch,

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock_guard import ClockGuard
@@ -27,7 +26,6 @@ from tierd.tiering.metadata.group_and_acl_backups import BackupFile, select_obso
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PRUNE_EVERY = 20
 """The writer of each file whose sequence is a multiple of this deletes the obsolete ones."""
@@ -41,7 +39,7 @@ _PARSERS: dict[KafkaSeries, Callable[[bytes, str], object]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded(Generic[T]):
+class Loaded[T]:
     """The state of a series at one moment."""
 
     next_sequence: int = 0
@@ -51,7 +49,7 @@ class Loaded(Generic[T]):
     """Whether the newest file is unreadable, so that it needs a successor even without a change."""
 
 
-class SnapshotSeries(Generic[T]):
+class SnapshotSeries[T]:
     """Reads the current file of a series and writes its successor.
 
     Call `load` before querying Kafka and `write` afterwards, so that a successful write is never stale. The fields are

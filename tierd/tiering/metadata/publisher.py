@@ -108,7 +108,7 @@ class MetadataPublisher:
         try:
             async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
                 await self.tick()
-        except (TimeoutError, DiskFull):
+        except TimeoutError, DiskFull:
             log.info("some heads or topic files were not written before shutdown; the next startup writes them")
 
     # --- heads -------------------------------------------------------------------------------------------------------
@@ -201,7 +201,7 @@ class MetadataPublisher:
     ) -> bool:
         try:
             await self.store_topic_first(part)
-        except (TierdError, OSError):
+        except TierdError, OSError:
             return False
         return await self._write_head(part, updated_ms, only_dirty=only_dirty, accepted=accepted)
 

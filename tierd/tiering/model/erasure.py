@@ -52,7 +52,7 @@ class EraseTarget:
         return self.topic if self.topic_id is None else f"{self.topic}.{self.topic_id}"
 
     @classmethod
-    def parse_with_id(cls, name: str) -> "EraseTarget | None":
+    def parse_with_id(cls, name: str) -> EraseTarget | None:
         """Parse `NAME.TOPIC_ID`, or return None."""
         topic, _, text = name.rpartition(".")
         try:
@@ -122,7 +122,7 @@ class Erasure:
     def target(self) -> EraseTarget:
         return EraseTarget(self.topic, self.topic_id)
 
-    def includes(self, earlier: "Erasure") -> bool:
+    def includes(self, earlier: Erasure) -> bool:
         """Return whether this erasure also completes *earlier*."""
         is_later = self.before_ms is None or (earlier.before_ms is not None and earlier.before_ms <= self.before_ms)
         return self.topic == earlier.topic and self.target.covers(earlier.topic_id) and is_later

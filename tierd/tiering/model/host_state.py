@@ -13,7 +13,7 @@ class LogBounds:
     start: int = 0
     end: int = 0
 
-    def merge(self, other: "LogBounds") -> "LogBounds":
+    def merge(self, other: LogBounds) -> LogBounds:
         return LogBounds(max(self.start, other.start), max(self.end, other.end))
 
 
@@ -32,7 +32,7 @@ class GroupBaseline:
     is_claimed: bool = False
     """Whether the run that began with this state is known to have held its claim."""
 
-    def merge_earlier(self, earlier: "GroupBaseline") -> "GroupBaseline":
+    def merge_earlier(self, earlier: GroupBaseline) -> GroupBaseline:
         return GroupBaseline(
             epoch=min(self.epoch, earlier.epoch),
             ends={number: min(end, self.ends.get(number, end)) for number, end in earlier.ends.items()},

@@ -98,7 +98,7 @@ class TiererOptions:
         source = self.watch or self.mirror
         return {} if source is None else source.client
 
-    def with_client_properties(self, properties: Mapping[str, str]) -> "TiererOptions":
+    def with_client_properties(self, properties: Mapping[str, str]) -> TiererOptions:
         watch = self.watch and replace(self.watch, client=properties)
         mirror = self.mirror and replace(self.mirror, client=properties)
         return replace(self, watch=watch, mirror=mirror)

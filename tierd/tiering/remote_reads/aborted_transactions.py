@@ -67,7 +67,7 @@ class _ScannedRange:
 
     start: int
     stop: int
-    bases: "array[int]"
+    bases: array[int]
     end: int
     """The highest end offset of the scanned segments."""
     last: RemoteSegment | None = None

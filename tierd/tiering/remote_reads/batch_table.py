@@ -36,10 +36,10 @@ class ExtentBatchTable:
     There is at least one batch, and all have passed their CRC check.
     """
 
-    bases: "array[int]"
-    nexts: "array[int]"
+    bases: array[int]
+    nexts: array[int]
     """The offset after each batch."""
-    stops: "array[int]"
+    stops: array[int]
     """The end position of each batch, relative to the start of the extent."""
 
     @property

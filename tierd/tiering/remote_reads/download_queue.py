@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import RemoteUnavailable
@@ -19,15 +19,13 @@ from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.tiering.remote_reads.download_rate import BUDGET_MS, DownloadRate
 
-T = TypeVar("T")
-
 _MIN_RANGES = 4
 """A range is at most this fraction of the budget."""
 STALLED_MS = 2 * BUDGET_MS
 """A download that takes longer may be hanging, so it no longer holds back others."""
 
 
-class Download(Generic[T]):
+class Download[T]:
     """A blocking call that reads from the bucket. It may be submitted at two priorities, but runs only once."""
 
     def __init__(
@@ -118,7 +116,7 @@ class DownloadQueue:
             self._outstanding.remove(download)
             self._outstanding_bytes -= download.size_bytes
 
-    async def run(self, download: Download[T]) -> T:
+    async def run[T](self, download: Download[T]) -> T:
         """Run *download* and return its result. Cancellation stops it only if it has not started."""
         self.start(download)
         return await asyncio.wrap_future(download.future)

@@ -27,7 +27,7 @@ class ExtentName:
         return f"{self.segment_id}.{self.start}.{self.stop}.{self.first_offset}.{self.next_offset}"
 
     @classmethod
-    def parse(cls, text: str) -> "ExtentName | None":
+    def parse(cls, text: str) -> ExtentName | None:
         """Return None if *text* is not a valid name."""
         head, *numbers = text[ID_CHARS:].split(".")
         if head or len(numbers) != 4 or not all(n.isascii() and n.isdigit() for n in numbers):

@@ -25,7 +25,7 @@ class BatchBoundaries:
     size_bytes: int
 
     @classmethod
-    def unknown(cls, base: int, size_bytes: int) -> "BatchBoundaries":
+    def unknown(cls, base: int, size_bytes: int) -> BatchBoundaries:
         return cls(base, (), (), size_bytes)
 
     def large_batch_at(self, offset: int, min_bytes: int) -> int | None:

@@ -153,7 +153,7 @@ class RemoteIndexCache:
         tasks = [*(load.task for load in self._loading.values()), *self._windows.values()]
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _start_window(self, segment: RemoteSegment, offset: int) -> "asyncio.Task[_Window]":
+    def _start_window(self, segment: RemoteSegment, offset: int) -> asyncio.Task[_Window]:
         def forget_if_failed(done: asyncio.Task[_Window]) -> None:
             if done.cancelled() or done.exception() is not None:
                 self._windows.pop(segment.segment_id, None)

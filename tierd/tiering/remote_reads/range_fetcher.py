@@ -4,7 +4,6 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
-from typing import TypeVar
 
 from tierd.archive.catalog.etag_check import ConditionalReads, EtagRecorder
 from tierd.archive.catalog.remote_segment import RemoteSegment
@@ -30,7 +29,6 @@ from tierd.tiering.remote_reads.leftovers import MAX_CHUNK_BYTES
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _MAX_TRACKED_OBJECTS = 1000
 """The error counters are reset when this many objects are tracked."""
@@ -120,7 +118,7 @@ class RangeFetcher:
         leftovers = iter((leftover, b""))  # the corruption that causes a retry may be in the leftover
         return self.retry(lambda: self._extent(segment, extent, next(leftovers)))
 
-    def request(self, segment: RemoteSegment, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
+    def request[T](self, segment: RemoteSegment, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
         """Run a GET with the Glacier backoff and If-Match. Raises SegmentGone if the object is missing or replaced."""
         key = segment.stem + kind
         try:
@@ -134,7 +132,7 @@ class RangeFetcher:
         self.arrivals += 1
         return result
 
-    def retry(self, attempt: Callable[[], T]) -> T:
+    def retry[T](self, attempt: Callable[[], T]) -> T:
         """Repeat a corrupt read only once, because the client retries as well."""
         try:
             return attempt()
@@ -218,11 +216,11 @@ class _ServedObjects(SegmentObjects):
         super().__init__(fetcher, segment)
         self._fetcher = fetcher
 
-    def retry(self, read: Callable[[], T]) -> T:
+    def retry[T](self, read: Callable[[], T]) -> T:
         return self._fetcher.retry(read)
 
     def _load_decoder(self) -> ChunkDecoder:
         return self._fetcher.decoders.get(self.segment.segment_id, super()._load_decoder)
 
-    def _request(self, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
+    def _request[T](self, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
         return self._fetcher.request(self.segment, kind, position, send)

@@ -43,14 +43,14 @@ class ReadHistory:
     wait_ms: int = 0
     """The time between requests and their responses. It decays in the same way."""
 
-    def after_request(self, think_time_ms: int) -> "ReadHistory":
+    def after_request(self, think_time_ms: int) -> ReadHistory:
         """Return the history after a request that arrived *think_time_ms* after the last response."""
         recent_bytes, total_ms = self.recent_bytes, self.think_time_ms + think_time_ms
         if recent_bytes > DECAY_BYTES or total_ms > DECAY_MS:
             return ReadHistory(self.run_bytes, recent_bytes // 2, total_ms // 2, self.wait_ms // 2)
         return ReadHistory(self.run_bytes, recent_bytes, total_ms, self.wait_ms)
 
-    def after_response(self, size_bytes: int, wait_ms: int = 0) -> "ReadHistory":
+    def after_response(self, size_bytes: int, wait_ms: int = 0) -> ReadHistory:
         run_bytes, recent_bytes = self.run_bytes + size_bytes, self.recent_bytes + size_bytes
         return ReadHistory(run_bytes, recent_bytes, self.think_time_ms, self.wait_ms + wait_ms)
 

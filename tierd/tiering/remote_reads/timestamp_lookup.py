@@ -7,7 +7,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.base.errors import TierdError
@@ -31,7 +30,6 @@ from tierd.tiering.remote_reads.index_cache import RemoteIndexCache
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _FULL_SCAN_FACTOR = 16
 """A segment that is read completely is fetched in ranges that are this much larger."""
@@ -40,7 +38,7 @@ _MARGIN_DIVISOR = 8
 _OPTIONAL_CHECK_S = 2.0
 """A search waits no longer than this for the checks of segments that are not known to have hidden timestamps."""
 
-Scan = Callable[[int, str, ExtentBatchTable, int], T | None]
+type Scan[T] = Callable[[int, str, ExtentBatchTable, int], T | None]
 """Searches an extent, given its descriptor, name, table and first batch number. Runs in a thread."""
 
 
@@ -261,7 +259,7 @@ class TimestampLookup:
         await self._scan(segment, max(start, segment.base), stop, scan)
         return best
 
-    async def _scan(
+    async def _scan[T](
         self, segment: RemoteSegment, begin: int, stop: int, scan: Scan[T], want_bytes: int = 0
     ) -> T | None:
         """Run *scan* over the extents of *segment* from offset *begin* to *stop*, until it finds something."""

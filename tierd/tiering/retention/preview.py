@@ -116,7 +116,7 @@ class RetentionPreview:
         return not (self.rows or self.is_stuck or self.future_segments)
 
     @property
-    def without_rows(self) -> "RetentionPreview":
+    def without_rows(self) -> RetentionPreview:
         return replace(self, rows=(), more=self.more + len(self.rows))
 
 

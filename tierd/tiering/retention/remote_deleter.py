@@ -31,7 +31,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
-from typing import TypeVar
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.kept_segments import without_kept
@@ -55,7 +54,6 @@ from tierd.tiering.retention.cancelled_deletes import DeleteCanceller
 
 log = logging.getLogger(__name__)
 
-Row = TypeVar("Row")
 Results = dict[PartitionId, TierdError | None]
 """The partitions that a tick has worked on, each with its error or None."""
 
@@ -217,7 +215,7 @@ class RemoteDeleter:
                 context.partition_failed(Operation.DELETE, error, part)
 
 
-async def _run_batches(
+async def _run_batches[Row](
     fan_out: FanOut,
     batches: Iterable[Sequence[Row]],
     delete: Callable[[Sequence[Row]], Awaitable[None]],
@@ -256,7 +254,7 @@ def _list_partitions(rows: Iterable[CatalogSegment]) -> list[PartitionId]:
     return list(dict.fromkeys(row.remote.part for row in rows))
 
 
-def _chunks(rows: Sequence[Row], size: int) -> Iterator[Sequence[Row]]:
+def _chunks[Row](rows: Sequence[Row], size: int) -> Iterator[Sequence[Row]]:
     return (rows[start : start + size] for start in range(0, len(rows), size))
 
 

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from types import MappingProxyType
-from typing import TypeVar
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, Catalog
 from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
@@ -84,8 +83,6 @@ from tierd.tiering.startup.witnesses import (
 
 log = logging.getLogger(__name__)
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 HEADS_EPOCH = "heads_epoch"
 """The catalog key of the last run that kept heads dirty until they were written. Earlier releases do not set it."""
@@ -226,7 +223,7 @@ class BucketReconciler:
         """Return the claims, oldest first. Raise StartRefused unless this run may have the bucket."""
         try:
             archive, claims = self._read_identity(request)
-        except (ArchiveMissing, CorruptFile):
+        except ArchiveMissing, CorruptFile:
             restored_key = restore_identity_object(self.bucket, self.catalog, request.identity.holder)
             if restored_key is None:
                 raise
@@ -464,7 +461,7 @@ class BucketReconciler:
     def _read_claim(self, epoch: int) -> OwnerClaim | None:
         try:
             return read_claim(self.bucket.store, self.bucket.keys, epoch)
-        except (NewerFormat, LimitExceeded):
+        except NewerFormat, LimitExceeded:
             raise
         except CorruptFile as error:
             remedy = "restore this object, or make sure that no other tierd uses the bucket and delete it"
@@ -723,7 +720,7 @@ class BucketReconciler:
             by_part.setdefault(found.part, []).append(found)
         return by_part
 
-    def _map_parallel(
+    def _map_parallel[Item, Result](
         self, work: Callable[[Item], Result], items: Iterable[Item], on_done: Callable[[int], None] = lambda done: None
     ) -> list[Result]:
         """Run *work* on all items in parallel. Each result is counted to *on_done*."""

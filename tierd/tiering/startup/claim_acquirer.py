@@ -36,7 +36,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
@@ -90,7 +90,6 @@ from tierd.tiering.startup.run_record import (
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 _MAX_CLAIM_WRITES = 6
 _MAX_WAL_FAILURES = 5
@@ -209,7 +208,7 @@ class ClaimAcquirer:
             await self._wait_after_fence()
         return None
 
-    async def _reconcile_and_recover_wal(self) -> "asyncio.Task[Reconciliation]":
+    async def _reconcile_and_recover_wal(self) -> asyncio.Task[Reconciliation]:
         """Return the task of a reconciliation. It is done, unless the bucket is unavailable.
 
         If the WAL has more than this host and this run's fence has stopped its writer, recover it and reconcile again.
@@ -251,7 +250,7 @@ class ClaimAcquirer:
         """Wait until the fenced owner can no longer reuse an ownership check that passed before the fence."""
         await asyncio.sleep(self._fence_wait_ms / 1000)
 
-    async def _start_without_bucket(self, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
+    async def _start_without_bucket(self, reconciling: asyncio.Future[Reconciliation]) -> ClaimResult:
         """Begin a run from the local state alone. Raise RemoteUnavailable if it could not serve clients."""
         is_promotion = self._request.role is Role.PROMOTION
         if self._request.continues_from_bucket or is_promotion:
@@ -295,7 +294,7 @@ class ClaimAcquirer:
         return self._return_pending(run, deciding)
 
     # --- for a run that already serves clients ------------------------------------------------------------------------
-    def _return_pending(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> ClaimResult:
+    def _return_pending(self, run: Run, deciding: asyncio.Future[ClaimResult]) -> ClaimResult:
         """Return a pending claim now, and report the result of *deciding* later."""
         self._background = asyncio.ensure_future(self._report_when_decided(run, deciding))
         self._background.add_done_callback(_raise_unexpected)
@@ -309,7 +308,7 @@ class ClaimAcquirer:
         claim = Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail, awaits_bucket=awaits_bucket)
         return ClaimResult(claim, run, reconciliation=None, repairs=self._local_repairs)
 
-    async def _report_when_decided(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> None:
+    async def _report_when_decided(self, run: Run, deciding: asyncio.Future[ClaimResult]) -> None:
         """Starts over if the disk is too full to record the result."""
         while True:
             try:
@@ -321,7 +320,7 @@ class ClaimAcquirer:
             await asyncio.sleep(self._retry_ms / 1000)
             deciding = self._start_deciding(run, self._start_reconciling())
 
-    async def _retry_until_decided(self, run: Run, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
+    async def _retry_until_decided(self, run: Run, reconciling: asyncio.Future[Reconciliation]) -> ClaimResult:
         """Retry until the claim is held or lost. Every attempt uses this run's epoch and first appends."""
         delays_s = self._retries.iter_delays_s()
         while True:
@@ -427,13 +426,13 @@ class ClaimAcquirer:
         return ClaimResult(claim, held_run, reconciliation=found, repairs=found.repairs)
 
     # --- tasks --------------------------------------------------------------------------------------------------------
-    def _start_reconciling(self) -> "asyncio.Task[Reconciliation]":
+    def _start_reconciling(self) -> asyncio.Task[Reconciliation]:
         return self._spawn(self._retries.run(lambda: self._reconciler.run(self._request), retried=_TRANSIENT))
 
-    def _start_deciding(self, run: Run, reconciling: "asyncio.Future[Reconciliation]") -> "asyncio.Task[ClaimResult]":
+    def _start_deciding(self, run: Run, reconciling: asyncio.Future[Reconciliation]) -> asyncio.Task[ClaimResult]:
         return self._spawn(self._retry_until_decided(run, reconciling))
 
-    def _spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
+    def _spawn[Result](self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -477,7 +476,7 @@ def _lost(run: Run, detail: str, *, is_outdated: bool = False) -> ClaimResult:
     return ClaimResult(claim, run, reconciliation=None)
 
 
-def _raise_unexpected(task: "asyncio.Task[None]") -> None:
+def _raise_unexpected(task: asyncio.Task[None]) -> None:
     """Pass an unexpected exception to the loop's handler, so that the claim does not stay pending unnoticed."""
     if not task.cancelled():
         task.result()

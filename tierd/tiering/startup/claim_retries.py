@@ -14,7 +14,6 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TypeVar
 
 from tierd.base.backoff import Backoff
 from tierd.base.errors import TierdError
@@ -25,7 +24,6 @@ from tierd.tiering.startup.response_timer import ResponseTimer
 
 log = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 OnClaimError = Callable[[TierdError, int | None], None]
 """Receives each error. If a full bucket is all that prevents the claim, it also receives the epoch of this catalog's
 previous run, which still owns the bucket. Expired segments can be deleted under that epoch to free space."""
@@ -54,7 +52,7 @@ class ClaimRetries:
         self._is_waiting_pointless = False
         self._paused_since_ms: int | None = None
 
-    async def run(
+    async def run[Result](
         self, work: Callable[[], Result], *, retried: tuple[type[TierdError], ...], owned_epoch: int | None = None
     ) -> Result:
         """Run *work* in a thread until it raises none of the *retried* errors. See `OnClaimError` for *owned_epoch*."""
@@ -93,7 +91,7 @@ class ClaimRetries:
         self._is_waiting_pointless = is_bucket_full or permanent_for_ms > self._timeout_ms
         self._on_error(error, owned_epoch if is_bucket_full else None)
 
-    async def wait_for(self, work: "asyncio.Future[Result]", *, limits_retries: bool = False) -> bool:
+    async def wait_for[Result](self, work: asyncio.Future[Result], *, limits_retries: bool = False) -> bool:
         """Return True once *work* is done, or False if the startup should continue without it. It is not cancelled.
 
         With *limits_retries*, work that has failed gets only the timeout, even if some of its requests succeed.

@@ -72,6 +72,6 @@ def _can_decrypt(bucket: Bucket, segment: RemoteSegment) -> bool | None:
         SegmentObjects(bucket, segment).decoder()
     except KeyMissing:
         return False
-    except (NotFound, RequestRefused, CorruptFile):
+    except NotFound, RequestRefused, CorruptFile:
         return None
     return True

@@ -26,7 +26,7 @@ class HeadListing:
     """The remaining objects of the folder by key, among them the pages."""
 
     @classmethod
-    def of(cls, keys: Keys, listed: Iterable[ObjectInfo]) -> "HeadListing":
+    def of(cls, keys: Keys, listed: Iterable[ObjectInfo]) -> HeadListing:
         heads, others = {}, {}
         for info in listed:
             if isinstance(key := keys.parse(info.key), HeadKey):

@@ -88,7 +88,7 @@ def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:
     """Read the local leader epoch checkpoint. Return no entries if it is missing or corrupt."""
     try:
         entries = parse_epochs((view.directory / LEADER_EPOCH_CHECKPOINT).read_bytes(), LEADER_EPOCH_CHECKPOINT)
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         return ()
     return tuple(EpochStart(entry.epoch, entry.start_offset) for entry in entries)
 

@@ -24,7 +24,7 @@ def merge_topic(
     def keeps_more(first: Config, second: Config) -> bool:
         try:
             old, new = (defaults.resolve(local.topic, one, adopted=bool(local.adopted)) for one in (first, second))
-        except (TopicConfigError, KeyError, ValueError):  # settings of a later release
+        except TopicConfigError, KeyError, ValueError:  # settings of a later release
             return False
         stops_tiering = old.remote_storage_enable and not new.remote_storage_enable
         return stops_tiering or any(find_risks(old, new))

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby
-from typing import TypeVar
 
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_memory import reserve_for_segments
@@ -60,7 +59,6 @@ from tierd.tiering.sweep.wal_versions import (
 
 log = logging.getLogger(__name__)
 
-Item = TypeVar("Item")
 Views = Mapping[PartitionId, PartitionView]
 
 _SWEPT_MS = "swept_ms"
@@ -232,7 +230,7 @@ class Sweeper:
         obstacle = refusal or (why_kept if kept_bytes >= _MIN_REPORTED_BYTES else None)
         return replace(wal, obstacle=obstacle, kept_bytes=kept_bytes)
 
-    async def _delete_batches(
+    async def _delete_batches[Item](
         self, batches: Iterable[list[Item]], delete: Callable[[list[Item]], list[SweptRow]], tally: SweepTally
     ) -> None:
         """Run *delete* for all *batches* in parallel, each after an ownership check. Raises ClaimLost if that fails."""
@@ -245,7 +243,7 @@ class Sweeper:
 
         await context.bucket.transfers.for_each(batches, run)
 
-    async def _in_background(self, work: Callable[[], Item]) -> Item:
+    async def _in_background[Item](self, work: Callable[[], Item]) -> Item:
         return await self._context.blocking(work, Priority.BACKGROUND)
 
     def _record_sweep(self, result: SweepResult, tally: SweepTally) -> None:
@@ -406,7 +404,7 @@ def _count_versions(old: OldVersions) -> int:
     return len(old.versions) + len(old.markers)
 
 
-def _chunks(items: Iterable[Item], size_of: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
+def _chunks[Item](items: Iterable[Item], size_of: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
     """Yield runs of *items* whose sizes add up to at most *limit*. A larger item is yielded alone."""
     chunk: list[Item] = []
     total = 0

@@ -84,7 +84,7 @@ def _offset_and_time_indexes(
     try:
         offsets = OffsetEntries.from_bytes(read_file(index), base, str(index), segment.size_bytes)
         times = TimeEntries.from_bytes(read_file(time_index), base, str(time_index), segment.next_base)
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         offset, timestamp = rebuild_indexes(directory, segment, view.settings.index_interval_bytes)
         return offset, timestamp + _entry_after_log(time_index, segment, validator)
     has_timestamps = validator.largest_ms is not None and validator.largest_ms >= 0
@@ -108,7 +108,7 @@ def _entry_after_log(time_index: Path, segment: SegmentView, validator: BatchVal
     """
     try:
         last = TimeEntries.from_bytes(read_file(time_index), segment.base, "", segment.next_base).last
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         return b""
     if last is None or last[1] < validator.next_offset or last[0] <= max(validator.largest_ms or 0, 0):
         return b""
@@ -157,7 +157,7 @@ def read_source_aborts(directory: Path, segment: SegmentView) -> list[AbortedEnt
     try:
         raw = read_file(directory / file_names.txn_index_file(locate_data(segment)[0]))
         entries = parse_txn_index(raw[: len(raw) - len(raw) % ENTRY_BYTES])
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         return []
     return select_aborts(entries, segment.base, segment.next_base)
 
@@ -186,7 +186,7 @@ def _leader_epochs(
     try:
         stored = parse_epochs(read_file(path), path.name)
         entries = [entry for entry in stored if entry.start_offset < segment.next_base]
-    except (FileNotFoundError, CorruptFile):
+    except FileNotFoundError, CorruptFile:
         entries = []
     known = {entry.epoch: entry.start_offset for entry in entries}
     # Kafka drops the epochs below its own log start offset, which can be higher than the archive's.

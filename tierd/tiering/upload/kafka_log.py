@@ -73,5 +73,5 @@ class KafkaLogView(PartitionView):
     kafka_log: KafkaLog
 
     @classmethod
-    def of(cls, view: PartitionView, kafka_log: KafkaLog) -> "KafkaLogView":
+    def of(cls, view: PartitionView, kafka_log: KafkaLog) -> KafkaLogView:
         return cls(**{item.name: getattr(view, item.name) for item in fields(PartitionView)}, kafka_log=kafka_log)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
@@ -14,8 +14,6 @@ from tierd.remote.errors import AccessRefused, BucketMissing, TransferCorrupted
 from tierd.remote.store import ObjectInfo, ObjectStore, Upload, UploadData
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.upload.upload_window import UploadWindow
-
-Result = TypeVar("Result")
 
 _MIN_PARTS_IN_FLIGHT = 2
 _MIN_PART_BYTES = 5 * MIB
@@ -126,7 +124,7 @@ class ObjectUpload:
         multipart = self._multipart
         return self.tasks.submit(self._send, part, lambda: multipart.put_part(number, part.data, crc32c=part.crc))
 
-    def _send(self, part: Part, request: Callable[[], Result]) -> Result:
+    def _send[Result](self, part: Part, request: Callable[[], Result]) -> Result:
         self.check_cancelled()
         started_ms = self.clock.monotonic_ms()
         result = request()

@@ -550,7 +550,7 @@ class UploadScheduler:
             await self._context.blocking(staged.write_manifest)
             upload.has_manifest.set_result(None)
             await self._context.blocking(staged.confirm)
-        except (TierdError, OSError):
+        except TierdError, OSError:
             attempt.streak = 0
             await _require_committed(previous)
             raise

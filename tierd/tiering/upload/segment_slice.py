@@ -24,7 +24,7 @@ class LogBoundary:
     crc: int
 
     @classmethod
-    def after(cls, position: int, header: BatchHeader) -> "LogBoundary":
+    def after(cls, position: int, header: BatchHeader) -> LogBoundary:
         """Return the end of the batch that starts at *position*."""
         return cls(header.next_offset, position + header.size_bytes, header.size_bytes, header.leader_epoch, header.crc)
 

@@ -198,7 +198,7 @@ class SegmentUploader:
     def _discard_on_error(self) -> Iterator[None]:
         try:
             yield
-        except (TierdError, OSError):
+        except TierdError, OSError:
             self.discard()
             raise
 

@@ -54,7 +54,7 @@ def _find_last_missing(store: ObjectStore, tail: WalTail) -> WalPosition | None:
         if previous not in tail.objects:
             try:
                 previous = read_preamble(store, tail.objects[position], position).header.previous or WAL_START
-            except (NotFound, CorruptFile):
+            except NotFound, CorruptFile:
                 return position
         if previous >= position:
             return position

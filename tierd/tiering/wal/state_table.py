@@ -22,7 +22,7 @@ class StateTable:
     unlogged: frozenset[PartitionId] = frozenset()
     """The rows of the partitions that the broker does not log now."""
 
-    def apply(self, cut: Cut, epoch: int, names: Mapping[Uuid, str], left_out: Container[PartitionId]) -> "StateTable":
+    def apply(self, cut: Cut, epoch: int, names: Mapping[Uuid, str], left_out: Container[PartitionId]) -> StateTable:
         """Return the table after *cut*. A partition whose topic is not in *names* is ignored."""
         if not cut.partitions and not cut.removed:
             return self
@@ -42,7 +42,7 @@ class StateTable:
             unlogged = unlogged.difference(update.part for update in cut.partitions)
         return StateTable(rows, unlogged)
 
-    def prune(self, keeps_row: Callable[[PartitionState], bool]) -> "StateTable":
+    def prune(self, keeps_row: Callable[[PartitionState], bool]) -> StateTable:
         """Return the table without the unlogged rows that are no longer needed."""
         dropped = {part for part in sorted(self.unlogged) if not keeps_row(self.rows[part])}
         if not dropped:

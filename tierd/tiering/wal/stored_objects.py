@@ -9,7 +9,6 @@ Event loop thread only.
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TypeVar
 
 from tierd.archive.wal.tail import is_void, list_wal_objects
 from tierd.base.errors import CorruptFile
@@ -22,8 +21,6 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class StoredObjects:
@@ -95,7 +92,7 @@ class StoredObjects:
         self.listed = listed
         self.is_stale = False
 
-    async def read(self, position: WalPosition, parse: Callable[[Preamble], T]) -> T | None:
+    async def read[T](self, position: WalPosition, parse: Callable[[Preamble], T]) -> T | None:
         """Apply *parse* in a thread. Return None unless the object is listed, readable and not void."""
         context = self._context
         info = self.listed.get(position)

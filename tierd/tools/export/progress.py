@@ -64,7 +64,7 @@ class ExportJob:
         """The name that selects the topic even after its own name has been reused."""
         return f"{self.topic.removesuffix(f'.{self.topic_id}')}.{self.topic_id}"
 
-    def differences(self, other: "ExportJob") -> Iterator[str]:
+    def differences(self, other: ExportJob) -> Iterator[str]:
         """Describe how this job, which is the stored one, differs from *other*. A relative time equals itself."""
         if self.archive_id not in (None, other.archive_id):
             yield f"archive {self.archive_id}, not {other.archive_id or 'this one'}"
@@ -129,7 +129,7 @@ class Commit:
     def __bool__(self) -> bool:
         return bool(self.files or self.positions or self.skipped)
 
-    def apply(self, later: "Commit") -> None:
+    def apply(self, later: Commit) -> None:
         self.files += later.files
         self.positions |= later.positions
         self.run = later.run

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogSegment
@@ -69,8 +68,6 @@ from tierd.tools.importing.source_logs import (
 )
 from tierd.tools.importing.source_protection import archive_protection
 from tierd.tools.importing.staging import Upload, Workspace
-
-Result = TypeVar("Result")
 
 _ATTEMPTS = 3
 _PROGRESS_S = 0.2
@@ -205,7 +202,7 @@ class _Importer:
         async def describe(topic: SourceTopic) -> None:
             try:
                 topic_id = await self._resolve_id(topic, dry_run=True)
-            except (CorruptFile, OSError):
+            except CorruptFile, OSError:
                 return  # reported when the topic is registered
             views = await self._blocking(lambda: [_view(partition, topic_id) for partition in topic.partitions])
             self._views.update((view.name, view) for view in views)
@@ -428,7 +425,7 @@ class _Importer:
         if reasons:
             self.report.undeleted = f"superseded objects could not be deleted: {reasons[0]}"
 
-    async def _guarded(
+    async def _guarded[Result](
         self, partitions: Iterable[SourcePartition], work: Callable[[], Awaitable[Result]]
     ) -> Result | None:
         """Run *work*, and report a failure for each of *partitions*."""
@@ -444,7 +441,7 @@ class _Importer:
         self.report.errors += (Notice(partition.name, f"not completely imported: {reason}") for partition in partitions)
         return None
 
-    async def _retried(self, work: Callable[[], Result]) -> Result:
+    async def _retried[Result](self, work: Callable[[], Result]) -> Result:
         for attempt in range(1, _ATTEMPTS):
             try:
                 return await self._blocking(work)
@@ -458,7 +455,7 @@ class _Importer:
         options = self._context.options
         await asyncio.sleep(min(options.retry_ms * attempt, options.remote.retry_max_ms) / 1000)
 
-    async def _blocking(self, work: Callable[[], Result]) -> Result:
+    async def _blocking[Result](self, work: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._tasks, work)
 
 
@@ -471,7 +468,7 @@ def _view(partition: SourcePartition, topic_id: Uuid) -> PartitionView:
         files = resolve_files(partition.directory)
         start, last = files.bases[0], files.bases[-1]
         end = measure_segment(files.segment(last)).next_offset
-    except (IndexError, OSError):
+    except IndexError, OSError:
         start = end = 0
     return PartitionView(
         name=partition.name,

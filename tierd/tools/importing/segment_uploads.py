@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -19,13 +19,11 @@ from tierd.tiering.upload.scheduler import MAX_UPLOADS_PER_PARTITION
 from tierd.tools.importing.report import ImportReport
 from tierd.tools.importing.staging import Upload, Workspace
 
-Result = TypeVar("Result")
-
 _MIN_SENDING = 2
 
 
 class ThreadRunner(Protocol):
-    def __call__(self, work: Callable[[], Result], /) -> Awaitable[Result]: ...
+    def __call__[Result](self, work: Callable[[], Result], /) -> Awaitable[Result]: ...
 
 
 class SegmentUploads:
@@ -85,7 +83,7 @@ class SegmentUploads:
                 replaced = await self._blocking((await sent.popleft()).commit)
                 upload = pending.popleft()
                 self._count(view, upload, upload.size_bytes, replaced)
-        except (TierdError, OSError):
+        except TierdError, OSError:
             for staged in await asyncio.gather(*sent, return_exceptions=True):
                 if isinstance(staged, StagedUpload):
                     await self._blocking(staged.discard)

@@ -116,7 +116,7 @@ class TopicOffsets(NamedTuple):
     history: TargetHistory
     translations: Mapping[SourceOffset, Translation | None]
 
-    def select(self, *, is_share: bool) -> "TopicOffsets":
+    def select(self, *, is_share: bool) -> TopicOffsets:
         """Return those of the share groups, or of the others."""
         selected = {source: item for source, item in self.translations.items() if source.is_share == is_share}
         return self._replace(translations=selected)

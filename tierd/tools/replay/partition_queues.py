@@ -6,16 +6,13 @@ these queues, most connections would be idle while the partition with the longes
 
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 _FULL_BATCHES, _FULL_BYTES = 2, 2 << 20
 """A partition with both this many batches and bytes unacknowledged has enough to keep its connection busy."""
 
 
 @dataclass(slots=True)
-class _Queue(Generic[T]):
+class _Queue[T]:
     waiting: deque[tuple[T, int]] = field(default_factory=deque)
     released_batches: int = 0
     released_bytes: int = 0
@@ -25,7 +22,7 @@ class _Queue(Generic[T]):
         return self.released_batches >= _FULL_BATCHES and self.released_bytes >= _FULL_BYTES
 
 
-class PartitionQueues(Generic[T]):
+class PartitionQueues[T]:
     """Moves items to `ready`, in order within each partition. Use it from one thread."""
 
     def __init__(self) -> None:

@@ -161,7 +161,7 @@ class ReplayedRange(NamedTuple):
         """False if another producer's records, duplicates or, in a summary, commit markers are among the records."""
         return self.target_stop - self.target_start == self.records
 
-    def join(self, later: "ReplayedRange") -> "ReplayedRange":
+    def join(self, later: ReplayedRange) -> ReplayedRange:
         return self._replace(
             source_stop=later.source_stop,
             target_stop=later.target_stop,
@@ -219,7 +219,7 @@ class Progress:
             by_partition[span.partition].append(span)
         return dict(by_partition)
 
-    def add(self, later: "Progress") -> None:
+    def add(self, later: Progress) -> None:
         """Add the step of the next checkpoint."""
         self.positions |= later.positions
         self.spans += later.spans
@@ -233,7 +233,7 @@ class Progress:
         self.after_unknown |= later.after_unknown
         self.plain_from = later.plain_from if self.plain_from is None else self.plain_from
 
-    def replace_with(self, summary: Iterable["Progress"]) -> None:
+    def replace_with(self, summary: Iterable[Progress]) -> None:
         """Continue with the checkpoints of a *summary* that has been stored."""
         self.first_checkpoint = self.checkpoints
         self.positions = {}

@@ -43,7 +43,7 @@ class _CommandShape(NamedTuple):
     has_until: bool
 
     @classmethod
-    def of(cls, key: ReplayKey) -> "_CommandShape":
+    def of(cls, key: ReplayKey) -> _CommandShape:
         return cls(
             key.transactional_id,
             has_since=key.selection.since_ms is not None,

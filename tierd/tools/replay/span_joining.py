@@ -13,11 +13,9 @@ Within a transaction, `SpanJoiner` joins the batches of each partition. A summar
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from tierd.tools.replay.progress import SKIPPED_ENTRIES, Progress, ReplayedRange
 
-T = TypeVar("T")
 Cuts = Mapping[int, Sequence[int]]
 """By partition, ascending."""
 
@@ -93,5 +91,5 @@ def _join_old_spans(spans: list[ReplayedRange], cuts: Cuts, recent_spans: int) -
     return joined + spans[old_count:]
 
 
-def _split(items: list[T], size: int) -> list[list[T]]:
+def _split[T](items: list[T], size: int) -> list[list[T]]:
     return [items[start : start + size] for start in range(0, len(items), size)]

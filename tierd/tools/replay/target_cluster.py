@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from confluent_kafka import (
     IsolationLevel,
@@ -22,8 +22,6 @@ from tierd.kafka_client.admin import DENIED, KafkaAdmin, attempt, require
 from tierd.kafka_client.jaas import JAAS
 from tierd.tools.replay.target_policy import TargetTopic
 
-K = TypeVar("K")
-T = TypeVar("T")
 Offsets = dict[str, dict[int, int]]
 """By topic and partition."""
 
@@ -97,7 +95,7 @@ class TargetCluster:
         logging = {} if "debug" in self.properties else _SILENT
         return {**_DEFAULTS, **logging, **defaults, **self.properties, **required, "bootstrap.servers": self.servers}
 
-    def new_client(self, kind: Callable[[Any], T], defaults: Mapping[str, str], required: Mapping[str, str]) -> T:
+    def new_client[T](self, kind: Callable[[Any], T], defaults: Mapping[str, str], required: Mapping[str, str]) -> T:
         settings = self._settings(defaults, required)
         return self.call("connect to the cluster", lambda: self._admin.create_client(kind, settings))
 
@@ -132,7 +130,7 @@ class TargetCluster:
         self.broker_ids = [node.id for node in cluster.nodes]
         return str(cluster.cluster_id)
 
-    def call(self, action: str, request: Callable[[], T]) -> T:
+    def call[T](self, action: str, request: Callable[[], T]) -> T:
         """Repeat *request* while it fails with a transient error, until the timeout."""
         results: dict[None, T | KafkaError] = self.call_each([None], lambda _: {None: attempt(request)})
         result = results[None]
@@ -140,7 +138,7 @@ class TargetCluster:
             raise self.explain(action, result)
         return result
 
-    def call_each(
+    def call_each[K, T](
         self,
         keys: Iterable[K],
         request: Callable[[list[K]], Mapping[K, T | KafkaError]],
@@ -333,7 +331,7 @@ class TargetCluster:
             time.sleep(4 * POLL_S)
 
 
-def unless_error(outcome: T | TierdError) -> T:
+def unless_error[T](outcome: T | TierdError) -> T:
     """Return one topic's result of a request about many, or raise its error."""
     if isinstance(outcome, TierdError):
         raise outcome

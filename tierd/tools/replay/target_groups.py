@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
 
@@ -14,8 +14,6 @@ from tierd.tools.replay.target_requests import TargetRequests
 
 log = logging.getLogger(__name__)
 
-K = TypeVar("K")
-T = TypeVar("T")
 _Commits = Mapping[tuple[str, str], Mapping[int, tuple[int, str]]]
 
 
@@ -106,7 +104,7 @@ class TargetGroups:
 
         return self._cluster.call_each(commits, request)
 
-    def _explain_each(self, action: str, results: Mapping[K, T | KafkaError]) -> dict[K, T | TargetError]:
+    def _explain_each[K, T](self, action: str, results: Mapping[K, T | KafkaError]) -> dict[K, T | TargetError]:
         return {
             key: self._cluster.explain(action, item) if isinstance(item, KafkaError) else item
             for key, item in results.items()

@@ -1,15 +1,12 @@
 """Sends the target cluster the requests that librdkafka lacks, with the retries and errors of the others. Blocking."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 from confluent_kafka import KafkaError, KafkaException
 
 from tierd.kafka_client.cluster_requests import ClusterRequests, ErrorResponse, ListedGroup, UnsupportedLogin
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
-
-T = TypeVar("T")
 
 _STATES_WITHOUT_MEMBERS = ("Empty", "Dead", "")
 
@@ -21,11 +18,11 @@ class TargetRequests:
         self._cluster = cluster
         self._client = ClusterRequests({**cluster.properties, "bootstrap.servers": cluster.servers}, cluster.timeout_s)
 
-    def call(self, action: str, request: Callable[[ClusterRequests], T]) -> T:
+    def call[T](self, action: str, request: Callable[[ClusterRequests], T]) -> T:
         """Like `TargetCluster.call`. Raises TargetError."""
         return self._cluster.call(action, lambda: self.send_once(request))
 
-    def send_once(self, request: Callable[[ClusterRequests], T]) -> T:
+    def send_once[T](self, request: Callable[[ClusterRequests], T]) -> T:
         """Raises KafkaException."""
         try:
             return request(self._client)

@@ -4,7 +4,6 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Generic, TypeVar
 
 from tierd.config.topic_definitions import json_value
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -26,7 +25,6 @@ _TIMESTAMP_LIMITS = [f"message.timestamp.{name}.max.ms" for name in ("before", "
 _KEEP_TIMESTAMPS = {_TIMESTAMP_TYPE: "CreateTime", **dict.fromkeys(_TIMESTAMP_LIMITS, str(2**63 - 1))}
 REFUSED = "the cluster refuses it, so its default applies"
 _EXISTS = "the topic already exists with another value"
-_Value = TypeVar("_Value", str, str | None)
 
 SettingChanges = Mapping[str, str | None]
 """The new values by name. None returns a setting to the cluster's default."""
@@ -78,16 +76,16 @@ def plan_target_settings(config: Mapping[str, str], source: KafkaTopicSettings |
     return ArchivedSettings(requested, values, reasons, None if source is None else source.replication_factor)
 
 
-class SettingsSearch(Generic[_Value]):
+class SettingsSearch[Value: (str, str | None)]:
     """Finds the settings that a cluster accepts for a topic, from its responses to validate-only requests.
 
     A setting that the error names costs one more request. Otherwise the settings are bisected.
     """
 
-    def __init__(self, settings: Mapping[str, _Value]) -> None:
-        self._settings: Mapping[str, _Value] = settings
+    def __init__(self, settings: Mapping[str, Value]) -> None:
+        self._settings: Mapping[str, Value] = settings
         self._untested = [list(settings)]
-        self.accepted: dict[str, _Value] | None = None
+        self.accepted: dict[str, Value] | None = None
         """None until a request has succeeded, and at the end if the cluster refuses the topic itself."""
         self.refused: dict[str, str] = {}
         """The error for each refused setting."""
@@ -97,7 +95,7 @@ class SettingsSearch(Generic[_Value]):
         return not self._untested
 
     @property
-    def candidate(self) -> dict[str, _Value]:
+    def candidate(self) -> dict[str, Value]:
         return (self.accepted or {}) | {name: self._settings[name] for name in self._untested[-1]}
 
     def record(self, error: str | None) -> None:

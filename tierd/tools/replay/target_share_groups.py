@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TypeVar
 
 from confluent_kafka import KafkaError
 
@@ -11,8 +10,6 @@ from tierd.kafka_client.cluster_requests import NO_START_OFFSET, ClusterRequests
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.tools.replay.target_cluster import UNREACHABLE, TargetCluster, TargetError
 from tierd.tools.replay.target_requests import TargetRequests
-
-T = TypeVar("T")
 
 
 class TargetShareGroups:
@@ -37,7 +34,7 @@ class TargetShareGroups:
                 errors[group, topic] = error
         return errors
 
-    def _call(self, action: str, request: Callable[[ClusterRequests], T]) -> T | TargetError:
+    def _call[T](self, action: str, request: Callable[[ClusterRequests], T]) -> T | TargetError:
         try:
             return self._requests.call(action, request)
         except TargetError as error:

@@ -63,14 +63,14 @@ class ReplayContext:
     archive: ArchiveReader
     cluster: TargetCluster
     request: ReplayRequest
-    cut: "ReplayCut | None"
+    cut: ReplayCut | None
     """With `--consistent`, where each partition ends. It is unrelated to the `cuts` at which spans end."""
     metadata: Future[ArchivedMetadata] | None
     """None with a cut, which decides the time of the group offsets."""
     access: Future[ArchivedAccess]
     clock: Clock
     warn: Callable[[str], None]
-    new_decoder: Callable[[str], "RecordDecoder"] | None = None
+    new_decoder: Callable[[str], RecordDecoder] | None = None
     """Set if the filters see decoded records. It takes the name that a topic had in Kafka."""
 
 

@@ -35,7 +35,7 @@ def predict_dropped(bucket: Bucket, plan: PartitionRestorePlan) -> tuple[Dropped
     for at in ends:
         try:
             found += open_transactions(producers_after(bucket, prefixes, at).entries())
-        except (NotFound, CorruptFile):
+        except NotFound, CorruptFile:
             continue  # the restore will report the segment as lost
     return _describe(found, prefixes, plan.log_end)
 

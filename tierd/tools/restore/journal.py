@@ -217,7 +217,7 @@ class ConsistentTime:
     def list_inexact(self) -> list[str]:
         return sorted({item.group for item in self.inexact_groups})
 
-    def with_inexact(self, groups: Iterable[str], reason: InexactReason, age_ms: int | None) -> "ConsistentTime":
+    def with_inexact(self, groups: Iterable[str], reason: InexactReason, age_ms: int | None) -> ConsistentTime:
         added = (InexactGroup(group=group, age_ms=age_ms, reason=reason) for group in sorted(set(groups)))
         return replace(self, inexact_groups=(*self.inexact_groups, *added))
 
@@ -271,7 +271,7 @@ class RestoreJournal:
     tails: tuple[LogTail, ...] = ()
     """One for each partition, once a run has used the write-ahead log."""
 
-    def with_wal(self, wal: WalReport | None) -> "RestoreJournal":
+    def with_wal(self, wal: WalReport | None) -> RestoreJournal:
         """Return the journal with the report *wal*.
 
         Unless an end was requested, a resumed run moves to the new cut, to which the group offsets belong.
@@ -293,7 +293,7 @@ class RestoreJournal:
         """The restored topic ids by source topic id."""
         return {mapping.source: mapping.topic_id for mapping in self.topics}
 
-    def with_ids(self, sources: Iterable[Uuid]) -> "RestoreJournal":
+    def with_ids(self, sources: Iterable[Uuid]) -> RestoreJournal:
         """Return a journal with an id for each of *sources*, keeping the ids already assigned."""
         known = {mapping.source for mapping in self.topics}
         new = (TopicIdMapping(source=old, topic_id=self._id_for(old)) for old in sources if old not in known)

@@ -126,7 +126,7 @@ class PartitionRestorePlan:
     def _without_purged(self, spans: Iterable[Span]) -> tuple[Span, ...]:
         return tuple(subtract(spans, self.purged_spans))
 
-    def without_consumed(self, start: int) -> "PartitionRestorePlan":
+    def without_consumed(self, start: int) -> PartitionRestorePlan:
         """Return the plan without the offsets below *start*, which an application had consumed and purged."""
         return replace(
             self,
@@ -136,13 +136,13 @@ class PartitionRestorePlan:
             consumed=(self.log_start, start),
         )
 
-    def start_at(self, offset: int) -> "PartitionRestorePlan":
+    def start_at(self, offset: int) -> PartitionRestorePlan:
         """Return the plan without the offsets below *offset*, the bucket's new log start offset."""
         start = min(offset, self.log_end)
         prefixes = tuple(item for item in self.prefixes if item.stop > start)
         return replace(self, log_start=start, source_start=offset, prefixes=prefixes, expired=(self.log_start, start))
 
-    def cut_at(self, offset: int, position: int | None, *, is_lowered: bool) -> "PartitionRestorePlan":
+    def cut_at(self, offset: int, position: int | None, *, is_lowered: bool) -> PartitionRestorePlan:
         """Return the plan truncated before *offset*, which is at byte *position* of its segment."""
         end = max(offset, self.log_start)
         prefixes = [item for item in self.prefixes if item.base < end] if offset > self.log_start else []
@@ -224,7 +224,7 @@ class RestorePlan:
             misdated=tuple(str(plan.name) for plan in self.partitions if plan.has_misdated),
         )
 
-    def with_end_findings(self, findings: EndFindings) -> "RestorePlan":
+    def with_end_findings(self, findings: EndFindings) -> RestorePlan:
         """Return the plan with the findings of the earlier run whose end offsets it has."""
         lowered = set(findings.lowered)
         misdated = set(findings.misdated)
@@ -246,7 +246,7 @@ class RestorePlan:
             for item in self.topics
         )
 
-    def with_partitions(self, partitions: Iterable[PartitionRestorePlan]) -> "RestorePlan":
+    def with_partitions(self, partitions: Iterable[PartitionRestorePlan]) -> RestorePlan:
         """Return the plan with each partition replaced by the one in *partitions* that has the same source, if any."""
         by_source = {plan.source: plan for plan in partitions}
         topics = (
@@ -369,7 +369,7 @@ def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[Seg
             continue
         try:
             yield prefix_below(bucket, before, after.base)
-        except (NotFound, CorruptFile):  # the download will report the error
+        except NotFound, CorruptFile:  # the download will report the error
             yield SegmentPrefix(before, after.base, before.size_bytes)
     if segments:
         yield whole_segment(segments[-1])

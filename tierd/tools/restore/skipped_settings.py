@@ -3,18 +3,18 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from textwrap import wrap
-from typing import TypeVar
 
 from tierd.base.text import printable
 from tierd.tools.restore.topic_settings import SkippedSetting
 
 _MAX_NAMES_CHARS = 1_000
-_Setting = TypeVar("_Setting", SkippedSetting, str)
 
 
-def group_topics(skipped: Mapping[str, Sequence[_Setting]]) -> Iterator[tuple[list[str], Sequence[_Setting]]]:
+def group_topics[Setting: (SkippedSetting, str)](
+    skipped: Mapping[str, Sequence[Setting]],
+) -> Iterator[tuple[list[str], Sequence[Setting]]]:
     """Yield the topics that lack the same settings, as many at a time as fit in a line."""
-    similar: dict[tuple[_Setting, ...], list[str]] = defaultdict(list)
+    similar: dict[tuple[Setting, ...], list[str]] = defaultdict(list)
     for name, settings in skipped.items():
         similar[tuple(settings)].append(name)
     for settings, names in similar.items():

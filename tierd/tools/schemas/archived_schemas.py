@@ -74,7 +74,7 @@ class ArchivedSchemas:
                 for row in zip(records.offsets, records.timestamps, records.keys, records.values, strict=True):
                     try:
                         self._add(topic, *row)
-                    except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+                    except ValueError, KeyError, TypeError, OverflowError, RecursionError:
                         invalid += 1
                 if invalid > _MAX_LEADING_INVALID and not self._by_id:
                     break

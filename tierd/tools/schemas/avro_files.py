@@ -120,7 +120,7 @@ class AvroFile:
     def _load_neighbor(self, path: Path) -> dict[str, Definition]:
         try:
             return dict(_iter_definitions(self._parse(self._read_neighbors()[path]), ""))
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        except ValueError, KeyError, TypeError, AttributeError, RecursionError:
             return {}
 
 

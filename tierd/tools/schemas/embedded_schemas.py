@@ -33,7 +33,7 @@ class EmbeddedSchemas:
         return self._connect_json.has_schema(data)
 
     @cached_property
-    def _containers(self) -> "ContainerFormat":
+    def _containers(self) -> ContainerFormat:
         from tierd.tools.schemas.avro_container import ContainerFormat  # slow to import
 
         return ContainerFormat(self._options)

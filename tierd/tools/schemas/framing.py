@@ -119,6 +119,6 @@ def _find_prefix(data: bytes) -> Frame | None:
 def _find_length_prefix(data: bytes) -> Frame | None:
     try:
         length, at = read_varint(data, 0)
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
     return Frame(Framing.LENGTH_PREFIX, data[at:]) if length == len(data) - at else None

@@ -13,7 +13,7 @@ class JsonFormat:
         try:
             schema = _unwrap_optional(json.loads(text))
             self._plan = _plan_conversions(schema, options.unconverted) if options.connect_types else None
-        except (ValueError, RecursionError):  # the data can be read without it
+        except ValueError, RecursionError:  # the data can be read without it
             schema = {}
             self._plan = None
         title = schema.get("title")

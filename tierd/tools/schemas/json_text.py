@@ -21,8 +21,8 @@ _read_value = json.JSONDecoder(parse_float=Decimal).raw_decode
 
 
 class _Members(NamedTuple):
-    listed: Mapping[str | int, "Plan"]
-    others: "Plan"
+    listed: Mapping[str | int, Plan]
+    others: Plan
 
 
 Plan = Conversion | _Members | None

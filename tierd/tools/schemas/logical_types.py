@@ -102,7 +102,7 @@ def choose_connect_conversion(name: object, parameters: Any, failed: set[str]) -
 def _read_scale(parameters: Any) -> int | None:
     try:
         return int(str(parameters["scale"]))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
 
 

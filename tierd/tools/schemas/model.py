@@ -39,7 +39,7 @@ class Schema:
     registered_ms: int = -1
 
     @classmethod
-    def parse(cls, document: Any, **position: Any) -> "Schema":
+    def parse(cls, document: Any, **position: Any) -> Schema:
         """Convert a registry's response or record. Raises ValueError."""
         try:
             subject = document.get("subject") or ""
@@ -49,7 +49,7 @@ class Schema:
                 for item in document.get("references") or ()
             )
             kind, text = str(document.get("schemaType") or "AVRO"), sys.intern(document["schema"])
-        except (AttributeError, KeyError, TypeError, OverflowError):
+        except AttributeError, KeyError, TypeError, OverflowError:
             raise ValueError("not a schema") from None
         return cls(kind=kind, text=text, subject=subject, references=references, **position)
 
@@ -96,7 +96,7 @@ class Reading(NamedTuple):
     def to_decoded(self, schema_id: int | str | None = None) -> Decoded:
         return Decoded(self.json, schema_id, self.type, self.branches, self.caveats)
 
-    def with_caveat(self, caveat: Caveat, detail: str = "") -> "Reading":
+    def with_caveat(self, caveat: Caveat, detail: str = "") -> Reading:
         return Reading(self.json, self.type, self.branches, {**self.caveats, caveat: detail})
 
 

@@ -43,7 +43,7 @@ class BodyParser:
             if len(distinct) > _MAX_VERSIONS:
                 return []
             versions = [MessageTypes(compile_files(*definition)) for definition in distinct]
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             return []
         return [types for types in versions if name in types.names]
 

@@ -77,7 +77,7 @@ def parse_descriptor_set(raw: bytes) -> list[Any]:
     try:
         descriptors = list(split_descriptor_set(raw, TokenBudget()))
         sources = {FileDescriptorProto.FromString(descriptor).name: descriptor for descriptor in descriptors}
-    except (DecodeError, IndexError, ValueError):
+    except DecodeError, IndexError, ValueError:
         return []
     if not all(sources):
         return []
@@ -141,7 +141,7 @@ class _FileTree:
     def _parse_descriptor(self, descriptor: bytes) -> Any:
         try:
             return FileDescriptorProto.FromString(check_descriptor(descriptor, self._budget))
-        except (DecodeError, IndexError, ValueError):
+        except DecodeError, IndexError, ValueError:
             raise ValueError("it is neither .proto text nor a descriptor") from None
 
     def _compile(self, name: str, text: str) -> bytes:

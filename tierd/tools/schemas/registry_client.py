@@ -66,7 +66,7 @@ class RegistryClient:
             document = json.loads(body)
             if status == 200 or (status == 404 and document["error_code"] in _NOT_FOUND_CODES):
                 return document if status == 200 else None
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             pass
         raise TierdError(f"{self.name} gave an unexpected response to GET /{path} (HTTP {status}); check its URL")
 

@@ -24,7 +24,7 @@ class NormalLag:
     """Snapshots are written only after a change, so an old one may still have been current at this time."""
 
     @classmethod
-    def of_reports(cls, reports: Sequence[NodeReport], now_ms: int) -> "NormalLag":
+    def of_reports(cls, reports: Sequence[NodeReport], now_ms: int) -> NormalLag:
         intervals = [report.intervals for report in reports if not is_stale(report, now_ms)]
         covered_ms = find_covered_ms(report.commit_history for report in reports)
         return cls(now_ms, find_max_record_lag_ms(intervals), find_max_group_lag_ms(intervals), covered_ms)

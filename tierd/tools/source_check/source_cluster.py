@@ -5,7 +5,6 @@ import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing
 from functools import partial
-from typing import TypeVar
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException
 from confluent_kafka.admin import OffsetSpec
@@ -16,9 +15,6 @@ from tierd.kafka_client.cluster_requests import NO_START_OFFSET, SHARE, ClusterR
 from tierd.kafka_client.group_offset_client import GroupOffsetClient, GroupResult
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.tools.source_check.inputs import ReadFailure, SourceGroup, SourceLog, SourceTopic
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 _ATTEMPTS = 3
 _RETRY_S = 0.5
@@ -177,7 +173,7 @@ class SourceCluster:
             found[name] = SourceLog(start, stable, stop, has_open_transaction=stable == later_stable < stop)
         return found
 
-    def _query(
+    def _query[Key, Value](
         self, query: Callable[[Collection[Key]], Mapping[Key, Value | KafkaError]], keys: Iterable[Key]
     ) -> dict[Key, Value | KafkaError]:
         """Repeat the query for the keys that have failed, because a leader or a coordinator may have moved."""
@@ -193,7 +189,7 @@ class SourceCluster:
             remaining = [key for key in remaining if _may_succeed_later(found[key])]
         return found
 
-    def _call(self, request: Callable[[], Value]) -> Value:
+    def _call[Value](self, request: Callable[[], Value]) -> Value:
         try:
             return request()
         except KafkaException as error:

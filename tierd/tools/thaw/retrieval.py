@@ -58,7 +58,7 @@ class ThawSummary:
     def ready(self) -> bool:
         return self.readable == self.objects
 
-    def add(self, cold: ColdObject, outcome: "_Outcome") -> None:
+    def add(self, cold: ColdObject, outcome: _Outcome) -> None:
         self.objects += 1
         self.bytes += cold.size
         if outcome.state is GlacierState.READABLE:

@@ -8,7 +8,7 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.grace_period import GracePeriod
@@ -126,9 +126,6 @@ class EndOffsetCache:
 
 def _sort_key(ends: EndOffsets) -> tuple[int, int, int, int]:
     return ends.leader_epoch, ends.last_stable, ends.high_watermark, ends.log_start
-
-
-Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
@@ -296,5 +293,5 @@ class ClusterPoller:
         if replicas:
             self.end_offsets.update(await self.run_in_thread(lambda: ends_from_checkpoints(replicas)))
 
-    async def run_in_thread(self, work: Callable[[], Result]) -> Result:
+    async def run_in_thread[Result](self, work: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self.threads, work)

@@ -54,7 +54,7 @@ def read_epochs(directory: Path) -> list[EpochStart]:
     path = directory / file_names.LEADER_EPOCH_CHECKPOINT
     try:
         entries = parse_epochs(read_small_file(path), str(path))
-    except (OSError, CorruptFile):
+    except OSError, CorruptFile:
         return []
     return [EpochStart(entry.epoch, entry.start_offset) for entry in entries]
 

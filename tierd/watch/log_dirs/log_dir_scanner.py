@@ -103,7 +103,7 @@ def rescan_directories(before: ScanResult, paths: Iterable[str], now_ms: int) ->
         old = listings[path].replica
         try:
             listings[path] = _scan_partition_dir(path, listings[path], now_ms)
-        except (OSError, CorruptFile):
+        except OSError, CorruptFile:
             return None
         if (new := listings[path].replica) is old:
             continue

@@ -34,7 +34,7 @@ class ErasedRecords:
     """The records of earlier epochs are erased at any offset."""
 
     @classmethod
-    def of(cls, head: HeadFields | None) -> "ErasedRecords":
+    def of(cls, head: HeadFields | None) -> ErasedRecords:
         if head is None:
             return cls()
         if head.erased_all or head.erased_epoch is None:

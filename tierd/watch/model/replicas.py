@@ -119,7 +119,7 @@ class PinnedSegments:
     """Offsets within these segments whose records are missing although Kafka's index files mention them."""
 
     @cached_property
-    def stable(self) -> "PinnedSegments":
+    def stable(self) -> PinnedSegments:
         stable = (segment for segment in self.closed if segment.base not in self.unconfirmed)
         return PinnedSegments(self.directory, tuple(stable))
 

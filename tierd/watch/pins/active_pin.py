@@ -34,7 +34,7 @@ class ActivePin:
     file_bytes: int
 
     @classmethod
-    def measure(cls, file: LogFile, base: int, hint: LogBoundary | None) -> "ActivePin":
+    def measure(cls, file: LogFile, base: int, hint: LogBoundary | None) -> ActivePin:
         """Raises OSError."""
         end, stat = file.find_boundary(hint=hint), os.fstat(file.fd)
         return cls(base, end, stat.st_ino, stat.st_mtime_ns, stat.st_size)

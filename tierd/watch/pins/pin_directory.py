@@ -233,7 +233,7 @@ def read_origin(folder: Path) -> Uuid | None:
     """Return the id of the topic from which an election discarded the folder's pins, or None. Raises OSError."""
     try:
         return Uuid.parse((folder / _ORIGIN).read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

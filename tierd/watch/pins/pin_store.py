@@ -145,7 +145,7 @@ class _PartitionPins:
         )
         return PinnedTail(self.folder, prefixes, active)
 
-    def without_log(self) -> "_PartitionPins":
+    def without_log(self) -> _PartitionPins:
         """Return the state once the broker no longer has the log, which closes the active segment. Raises OSError."""
         last = {} if self.active is None else {self.active.base: close_pin(self.folder, self.active)}
         prefixes = keep_valid_prefixes(self.folder, self.prefixes)

@@ -88,7 +88,7 @@ class Pin:
         is_truncated = self.stable and self.records_end < self.indexed_to <= self.view.next_base
         return (self.records_end, self.view.next_base) if is_truncated else None
 
-    def confirmed(self, next_base: int) -> "Pin":
+    def confirmed(self, next_base: int) -> Pin:
         return replace(self, view=replace(self.view, next_base=next_base), stable=True)
 
 

@@ -88,7 +88,7 @@ class WatchKeyRotation(KeyRotation):
             try:
                 stored = read_head(bucket.store, bucket.keys, key.topic, key.topic_id, key.partition)
                 rows = [] if stored is None else list(rows_from_head(bucket.keys, stored.head, except_for=()))
-            except (CorruptFile, NotFound):
+            except CorruptFile, NotFound:
                 if is_displaced(key.topic, key.topic_id):
                     raise
                 return []  # its leader reports the damage, which must not stop this node's rotation

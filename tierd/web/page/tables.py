@@ -1,7 +1,6 @@
 """The page's tables of topics and partitions. Each shows a bounded number of rows, those with problems first."""
 
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from tierd.base.text import counted
 from tierd.remote.status.views import WaitReason
@@ -12,8 +11,6 @@ from tierd.status.text import format_lag, format_wait, shorten, size
 from tierd.web.page.bars import render_legend, render_ranges, render_shares
 from tierd.web.page.markup import Html, join, tag
 from tierd.web.page.view import View
-
-_T = TypeVar("_T")
 
 PAGE_ROWS = 100
 _SMALL_TOPIC_PARTITIONS = 12
@@ -73,7 +70,7 @@ def _render_legend(summary: Summary) -> Html:
     return render_legend(summary.totals.offsets)
 
 
-def _paginate(items: Sequence[_T], view: View) -> tuple[Sequence[_T], Html | None]:
+def _paginate[T](items: Sequence[T], view: View) -> tuple[Sequence[T], Html | None]:
     """Return the items of the requested page, or of the last one, and the links to its neighbors."""
     if len(items) <= PAGE_ROWS:
         return items, None

@@ -97,7 +97,7 @@ def _summary(answer: Any) -> list[Any]:
 
 
 Step = tuple[int, int, dict[str, Any]]
-Conversation = Callable[[], Generator[Step, Any, None]]
+Conversation = Callable[[], Generator[Step, Any]]
 """Yields each request and receives its response."""
 
 
@@ -120,7 +120,7 @@ def _converse(client: Client, talk: Conversation) -> Iterator[Any]:
 
 
 def _script(*steps: Step) -> Conversation:
-    def talk() -> Generator[Step, Any, None]:
+    def talk() -> Generator[Step, Any]:
         for step in steps:  # noqa: UP028  (`yield from` would send the responses to a tuple)
             yield step
 
@@ -144,7 +144,7 @@ def _plain(token: bytes, *more: Step, version: int = 2) -> Conversation:
 
 
 def _scram(user: str, password: str, mechanism: str) -> Conversation:
-    def talk() -> Generator[Step, Any, None]:
+    def talk() -> Generator[Step, Any]:
         yield _handshake(mechanism)
         scram = Scram(user, password, f"sha{mechanism[-3:]}")
         answer = yield _token(scram.first())

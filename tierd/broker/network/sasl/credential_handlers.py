@@ -106,7 +106,7 @@ def _parse_changes(
     return upserts, [key for key in deletes if key[0] not in errors], errors
 
 
-def _validate_key(user: str, mechanism: int, counts: "Counter[tuple[str, int]]") -> CredentialKey:
+def _validate_key(user: str, mechanism: int, counts: Counter[tuple[str, int]]) -> CredentialKey:
     if not user:
         raise ApiError(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Username must not be empty")
     if mechanism not in list(Mechanism):

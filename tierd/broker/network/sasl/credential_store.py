@@ -4,14 +4,12 @@ import asyncio
 import os
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.network.sasl.decoy_credentials import DecoyCredentials
 from tierd.broker.network.sasl.scram import Credential, Mechanism, verify_password
 from tierd.broker.partitions.registry import Registry
 
-_T = TypeVar("_T")
 CredentialKey = tuple[str, Mechanism]
 _DECOY_SEED_KEY = "decoys"
 """Registry key of the secret from which decoys are derived. It is stored so that they survive a restart."""
@@ -93,10 +91,10 @@ class CredentialStore:
             self._decoys = DecoyCredentials(read_credentials(self._registry), secret)
         return self._decoys
 
-    async def _in_registry_thread(self, work: Callable[[], _T]) -> _T:
+    async def _in_registry_thread[T](self, work: Callable[[], T]) -> T:
         return await self._run_in(self._registry_thread, work)
 
-    async def _run_in(self, threads: ThreadPoolExecutor, work: Callable[[], _T]) -> _T:
+    async def _run_in[T](self, threads: ThreadPoolExecutor, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(threads, work)
 
 

@@ -28,7 +28,7 @@ class CredentialProfile:
     """Whether the salt consists of `_SALT_ALPHABET` characters only."""
 
     @classmethod
-    def of(cls, mechanism: Mechanism, credential: Credential) -> "CredentialProfile":
+    def of(cls, mechanism: Mechanism, credential: Credential) -> CredentialProfile:
         return cls(mechanism, credential.iterations, len(credential.salt), set(credential.salt) <= set(_SALT_ALPHABET))
 
 

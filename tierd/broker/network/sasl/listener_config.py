@@ -22,7 +22,7 @@ _MAX_LIFETIME_MS: Final = 3650 * DAY_MS
 """Upper limit on a session's lifetime, because a token can carry an arbitrarily large expiry time."""
 
 
-def load_token_validator(settings: Sasl) -> "TokenValidator | None":
+def load_token_validator(settings: Sasl) -> TokenValidator | None:
     """Return a token validator if OAUTHBEARER is enabled. Refuse to start if its key file is unusable."""
     if "OAUTHBEARER" not in settings.mechanisms:
         return None
@@ -37,7 +37,7 @@ class SaslListenerConfig:
 
     settings: Sasl
     users: CredentialStore
-    tokens: "TokenValidator | None"
+    tokens: TokenValidator | None
     clock: Clock
     counters: Counters
     log_limiter: LogRateLimiter

@@ -39,7 +39,7 @@ class Mechanism(IntEnum):
         return f"sha{self.text[-3:]}"
 
     @classmethod
-    def named(cls, text: str) -> "Mechanism":
+    def named(cls, text: str) -> Mechanism:
         """Parse a name such as SCRAM-SHA-256. Raise KeyError if it is unknown."""
         return cls[text.replace("-", "_")]
 
@@ -123,7 +123,7 @@ class ScramExchange:
         self._challenge = _Challenge(name, credential, known, match["gs2"], f"{match['bare']},{response}", nonce)
         return response.encode()
 
-    async def _final(self, message: str, challenge: "_Challenge") -> bytes:
+    async def _final(self, message: str, challenge: _Challenge) -> bytes:
         match = _CLIENT_FINAL.fullmatch(message)
         if match is None:
             raise AuthenticationFailed("malformed SCRAM client-final message", user=challenge.name)

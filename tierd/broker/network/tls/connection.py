@@ -11,7 +11,7 @@ from typing import Final
 
 from tierd.broker.network.connection import Connection
 from tierd.broker.network.receiver import Receiver, ReceiveResult
-from tierd.broker.network.request_memory import Owner, RequestMemoryPool
+from tierd.broker.network.request_memory import RequestMemoryPool
 from tierd.broker.network.sender import WINDOW_BYTES, ReadFailed, Sender, SendResult, SpanTruncated, resident_until
 from tierd.storage.view import FileSpan
 
@@ -59,7 +59,7 @@ class TlsSocket:
         self.tls.close()
 
 
-class TlsReceiver(Receiver[Owner]):
+class TlsReceiver[Owner](Receiver[Owner]):
     """The receive side of a TLS connection. Event loop thread only."""
 
     __slots__ = ("_tls",)
@@ -164,5 +164,5 @@ class TlsConnection(Connection):
 
     __slots__ = ()
 
-    def _create_streams(self, sock: TlsSocket, max_frame_bytes: int) -> "tuple[TlsReceiver[Connection], TlsSender]":
+    def _create_streams(self, sock: TlsSocket, max_frame_bytes: int) -> tuple[TlsReceiver[Connection], TlsSender]:
         return TlsReceiver(sock.tls, max_frame_bytes, self._host.memory_pool, self), TlsSender(sock)

@@ -41,11 +41,11 @@ def distinguished_name(name: x509.Name) -> str:
     return ",".join(_format_rdn(part) for part in reversed(name.rdns))
 
 
-def _format_rdn(attributes: "Iterable[NameAttribute[str | bytes]]") -> str:
+def _format_rdn(attributes: Iterable[NameAttribute[str | bytes]]) -> str:
     return "+".join(map(_format_attribute, attributes))
 
 
-def _format_attribute(attribute: "NameAttribute[str | bytes]") -> str:
+def _format_attribute(attribute: NameAttribute[str | bytes]) -> str:
     oid = attribute.oid.dotted_string
     keyword, value = _KEYWORDS.get(oid), attribute.value
     if keyword is None or isinstance(value, bytes):
@@ -56,7 +56,7 @@ def _format_attribute(attribute: "NameAttribute[str | bytes]") -> str:
     return keyword + "=" + "\\ " * leading + text[leading : len(text) - trailing] + "\\ " * trailing
 
 
-def _der(attribute: "NameAttribute[str | bytes]") -> bytes:
+def _der(attribute: NameAttribute[str | bytes]) -> bytes:
     """Return the DER encoding of the attribute's value, by encoding a name that has only this attribute."""
     raw = x509.Name([x509.RelativeDistinguishedName([attribute])]).public_bytes()
     for _ in range(3):  # SEQUENCE of SET of SEQUENCE

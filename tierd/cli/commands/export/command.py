@@ -364,9 +364,7 @@ def _resume_notices(target: ExportTarget, requested: ExportJob) -> Iterator[str]
             yield f"{name} {stored.options[name]} means {format_utc(first_ms)}, as in the first run"
 
 
-def _run(
-    exporter: Exporter, reader: RecordReader, events: Generator[Event, None, None], bars: Progress, label: str
-) -> None:
+def _run(exporter: Exporter, reader: RecordReader, events: Generator[Event], bars: Progress, label: str) -> None:
     task = bars.add_task(label, total=reader.total_bytes, detail="")
 
     def track() -> Iterator[Event]:

@@ -293,7 +293,7 @@ class _ReplayCommand:
             return *wanted, decoding.schemas_topic
         return wanted
 
-    def _create_cut(self, reader: ArchiveReader) -> "ReplayCut":
+    def _create_cut(self, reader: ArchiveReader) -> ReplayCut:
         from tierd.tools.replay.consistent_cut import ReplayCut  # slow to import
 
         options = self._options

@@ -33,7 +33,7 @@ class ReplaySteps:
     options: ReplayOptions
     results: Sequence[ReplayResult]
     access: AccessResult | None
-    cut: "ReplayCut | None"
+    cut: ReplayCut | None
 
     def build(self) -> list[NextStep]:
         """A standby has none, because its next step is the next run."""

@@ -64,7 +64,7 @@ class ReplayOptions:
     def cut_flags(self) -> CutFlags:
         return CutFlags(consistent=self.consistent, live_only=self.live_only)
 
-    def with_cut(self, default: CutChoice) -> "ReplayOptions":
+    def with_cut(self, default: CutChoice) -> ReplayOptions:
         """Return the options with *default* in place of the flags that are not given."""
         choice = self.cut_flags.choose(default, needs_cut=self.standby or bool(self.assume_archived))
         is_cut_needed = choice.live_only or self.apply_settings is None  # for settings, it only decides the topics

@@ -64,7 +64,7 @@ class Report:
 
     request: ReplayRequest
     results: Sequence[ReplayResult]
-    cut: "CutReport | None"
+    cut: CutReport | None
     notes: Sequence[str]
     """They were printed during the run, so only the JSON document has them."""
     is_single: bool

@@ -180,7 +180,7 @@ def _load(options: CommandLineOptions) -> Settings:
     return load(options)
 
 
-def _stored_topics(settings: Settings) -> "StoredTopics":
+def _stored_topics(settings: Settings) -> StoredTopics:
     from tierd.daemon.offline.topics import StoredTopics  # slow to import
 
     if mode_of(settings).owns_logs:

@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from tierd.archive.segments.remote_batches import Batches, remote_batches
 from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
@@ -27,8 +26,6 @@ from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.tiering.download.segment_prefix import producers_before
 from tierd.tools.restore.plan import PartitionRestorePlan
 from tierd.tools.restore.restorer import RestoreProgress
-
-T = TypeVar("T")
 
 SPREAD_MS = 60_000
 """Markers that are further apart than this belong to different transactions."""
@@ -71,7 +68,7 @@ class Transaction:
         """Return whether a log that ends at *offset* lacks all or part of the transaction."""
         return self.marker_offset >= offset
 
-    def with_marker(self, offset: int, time_ms: int, epoch: int, *, is_commit: bool = False) -> "Transaction":
+    def with_marker(self, offset: int, time_ms: int, epoch: int, *, is_commit: bool = False) -> Transaction:
         return replace(
             self,
             marker_offset=offset,
@@ -94,7 +91,7 @@ class TransactionScan:
     last_marker_ms: int = -1
     """The time of the latest marker of any producer, or -1. All later batches were appended after it."""
 
-    def load(self, producers: Iterable[ProducerEntry]) -> "TransactionScan":
+    def load(self, producers: Iterable[ProducerEntry]) -> TransactionScan:
         """Start from the state in a producer snapshot."""
         for entry in producers:
             if entry.txn_first_offset is not None:
@@ -170,7 +167,7 @@ class CutSegmentReader:
             self._report(RestoreProgress(self._segments, self._segments, self._bytes, self._bytes, detail))
 
 
-def read_each(group: TaskGroup, read: Callable[[T], object], items: Iterable[T]) -> None:
+def read_each[T](group: TaskGroup, read: Callable[[T], object], items: Iterable[T]) -> None:
     """Read *items* in parallel. ObjectArchived is raised last, so that one round of `--thaw` finds all frozen ones."""
 
     def attempt(item: T) -> ObjectArchived | None:

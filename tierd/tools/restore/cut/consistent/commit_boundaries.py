@@ -144,7 +144,7 @@ class CommitBoundaries:
             removal.remove_since(earliest_ms if is_ordered else self._until_ms)
         return CommitCuts(removal.ends, earliest_ms, is_estimate=is_estimate, is_ordered=is_ordered)
 
-    def _find_half_committed(self) -> Iterator["_Marker"]:
+    def _find_half_committed(self) -> Iterator[_Marker]:
         """Yield the last marker of each producer epoch if its transaction may still be open in another partition."""
         for txn in self._unfinished:
             sequence = self._sequences.get((txn.producer_id, txn.epoch))
@@ -158,7 +158,7 @@ def _choose_unless_costly(better: CommitCuts, *, otherwise: CommitCuts) -> Commi
 
 class _Marker(NamedTuple):
     offset: int
-    sequence: "_MarkerSequence"
+    sequence: _MarkerSequence
     sequence_index: int
 
 
@@ -166,7 +166,7 @@ class _CommitRemoval:
     """End offsets that only decrease. Each COMMIT marker that an end passes is added to `pending`, once."""
 
     def __init__(
-        self, ends: Mapping[PartitionId, int], sequences: Iterable["_MarkerSequence"], commits: Iterable[Transaction]
+        self, ends: Mapping[PartitionId, int], sequences: Iterable[_MarkerSequence], commits: Iterable[Transaction]
     ) -> None:
         self.ends = dict(ends)
         self.pending: list[_Marker] = []

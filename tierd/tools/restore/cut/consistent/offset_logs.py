@@ -77,11 +77,11 @@ class OffsetLogs:
     inputs: Inputs = field(default_factory=dict)
     partition_count: int = 0
 
-    def reaching(self, time_ms: int) -> "OffsetLogs":
+    def reaching(self, time_ms: int) -> OffsetLogs:
         """Return only the logs that are complete through *time_ms*."""
         return replace(self, logs={number: log for number, log in self.logs.items() if log.complete_ms >= time_ms})
 
-    def select_usable(self, time_ms: int, *, has_transactions: bool) -> "OffsetLogs":
+    def select_usable(self, time_ms: int, *, has_transactions: bool) -> OffsetLogs:
         """Return the logs that a cut at *time_ms* can use.
 
         Without recent transactions, snapshots can supply the rest of a history that ends shortly before the cut.

@@ -37,7 +37,7 @@ def _find_marker_time(bucket: Bucket, plan: PartitionRestorePlan, offset: int) -
         return None
     try:
         producers = producers_after(bucket, plan.prefixes, earlier[-1]).entries()
-    except (NotFound, CorruptFile):
+    except NotFound, CorruptFile:
         return None
     marker_ms = TransactionScan(plan.source).load(producers).last_marker_ms
     return marker_ms if marker_ms >= 0 else None

@@ -62,7 +62,7 @@ class SegmentTimeline:
     """For each offset at which the log may be cut, the point before the transactional batches that directly precede
     it. Without their markers, there is no reason to restore those."""
 
-    def run(self, batches: Batches) -> "SegmentTimeline":
+    def run(self, batches: Batches) -> SegmentTimeline:
         """Raises whatever *batches* raises."""
         end = (self.segment.base, 0)
         bounds_ahead = [offset for offset in (self.window.stop, self.window.start) if offset >= self.segment.base]

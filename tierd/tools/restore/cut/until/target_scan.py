@@ -46,7 +46,7 @@ class TargetScan:
     _undated: tuple[int, BatchHeader, list[tuple[int, int]]] | None = None
     """The arguments of `_cut_before` for the first of the latest batches that have only impossible timestamps."""
 
-    def run(self, batches: Batches) -> "TargetScan":
+    def run(self, batches: Batches) -> TargetScan:
         """Raises whatever *batches* raises."""
         for position, stored, batch in batches:
             header = self._with_max_timestamp(stored, batch)

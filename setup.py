@@ -22,7 +22,7 @@ setup(
             "tierd.native._compiled",
             sorted(glob("tierd/native/*.c")),
             depends=sorted(glob("tierd/native/*.h")),
-            extra_compile_args=["-O2", "-fvisibility=hidden"],
+            extra_compile_args=["-std=gnu23", "-O2", "-fvisibility=hidden"],
             optional=True,
         )
     ],

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tierd.base.bounded_input import LimitExceeded, describe_excess, read_file
+from tierd.base.files import is_regular_file, open_memory_file
 
 MAX_TOML_BYTES = 4 * 1024 * 1024
 MAX_PROPERTIES_BYTES = 4 * 1024 * 1024
@@ -70,10 +71,10 @@ def read_properties_text(path: Path, encoding: str = "latin-1") -> str:
 def bounded_path(path: Path, max_bytes: int) -> Iterator[str]:
     """Yield a name under which a library that reads without a limit, such as OpenSSL, can safely open the file."""
     raw = read_input_file(path, max_bytes)
-    if path.is_file():
+    if is_regular_file(path):
         yield str(path)
         return
-    with open(os.memfd_create("tierd"), "wb") as copy:
+    with open_memory_file() as copy:
         copy.write(raw)
         copy.flush()
         yield f"/proc/self/fd/{copy.fileno()}"

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from tierd.base.files import is_directory, path_exists
 from tierd.config.mirror import Mirror
 from tierd.config.model import ARCHIVE, MIRROR, OWN, WATCH, Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, MIRROR_MARKER
@@ -79,10 +80,12 @@ def log_dirs_of(settings: Settings) -> tuple[Path, ...]:
 
 def find_stored_mode(settings: Settings) -> Mode:
     """Return the mode in which the state directory was used, because a command may be given nothing but its path."""
-    if (settings.state_dir / COPIES).exists():
+    if path_exists(settings.state_dir / COPIES):
         return _MODES[WATCH]
-    if (settings.state_dir / MIRROR_MARKER).exists():
+    if path_exists(settings.state_dir / MIRROR_MARKER):
         return _MODES[MIRROR]
     return (
-        _MODES[ARCHIVE] if settings.mode == OWN and (settings.state_dir / ARCHIVE_DATA).is_dir() else mode_of(settings)
+        _MODES[ARCHIVE]
+        if settings.mode == OWN and is_directory(settings.state_dir / ARCHIVE_DATA)
+        else mode_of(settings)
     )

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from tierd.base.files import is_directory
 from tierd.config.encryption import Encryption
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
@@ -179,7 +180,7 @@ def _check_directories(settings: Settings) -> Iterator[SettingProblem]:
     only_data_dir = settings.data_dirs if len(settings.data_dirs) == 1 else ()
     for path, directory in [("state", settings.state_dir), *(("data", data) for data in only_data_dir)]:
         existing = next(filter(os.path.lexists, (directory, *directory.parents)), directory)
-        if not existing.is_dir():
+        if not is_directory(existing):
             yield SettingProblem(path, quote_value(directory), f"{existing} is not a directory")
 
 

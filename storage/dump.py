@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.base.files import is_directory
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
 from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
@@ -67,7 +68,7 @@ def dump_file(path: Path, *, records: bool = False) -> Iterator[DumpLine]:
 
 def files_under(path: Path) -> Iterator[Path]:
     """Yield *path* if it is a file, or else all files below it in name order. Symbolic links are not followed."""
-    if not path.is_dir():
+    if not is_directory(path):
         yield path
         return
     for folder, folders, files in os.walk(path):

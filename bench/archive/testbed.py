@@ -25,6 +25,7 @@ from bench.archive.scenario import Scenario
 from bench.archive.stores import S3Store, open_store
 from bench.archive.usage import ProcessTreeMonitor, attach_profiler
 from bench.archive.workload import Workload
+from kit.pidfd import pidfd_open, pidfd_send_signal
 from kit.servers.daemon import LEAN, Daemon
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY
 
@@ -64,11 +65,11 @@ class _SelectedDaemon(Daemon):
         pidfds = []
         with suppress(OSError):  # the broker or the tierer has exited
             if self._process is not None and self._process.poll() is None:
-                pidfds = [os.pidfd_open(pid) for pid in self.tierer_pids()]
+                pidfds = [pidfd_open(pid) for pid in self.tierer_pids()]
         super().kill()
         for pidfd in pidfds:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                pidfd_send_signal(pidfd, signal.SIGKILL)
             select.select([pidfd], [], [])
             os.close(pidfd)
 

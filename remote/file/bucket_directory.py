@@ -11,6 +11,7 @@ from pathlib import Path
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
+from tierd.base.files import is_directory, path_exists
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RemoteUnavailable, RequestRefused
 from tierd.remote.file.key_paths import META_FOLDER, locate, path_parts
@@ -77,7 +78,7 @@ class BucketDirectory:
         bucket."""
         seen = self._has_existed  # read before the check, because another thread may be creating the directory
         with map_os_errors(str(self.root)):
-            exists = (self.root / META_FOLDER).is_dir()
+            exists = is_directory(self.root / META_FOLDER)
         if seen and not exists:
             raise self._missing_error()
         if exists:
@@ -110,11 +111,11 @@ class BucketDirectory:
         Raise BucketMissing instead of recreating a bucket that has disappeared, which can happen at any moment.
         """
         seen = self._has_existed  # read before the check, as in `check_there`
-        if path.is_dir():
+        if is_directory(path):
             return
         if seen and path in (self.root, self.root / META_FOLDER):
             raise self._missing_error()
-        if not path.parent.is_dir():
+        if not is_directory(path.parent):
             self.make_folder(path.parent)
         self.disk.mkdir(path)
         if self.root.is_relative_to(path):  # a new bucket does not inherit the access to its surroundings
@@ -161,7 +162,7 @@ class BucketDirectory:
     def _remove_keyless_upload(self, upload: Path) -> None:
         """Remove an upload whose `info.json` is missing or empty after a crash. No upload listing shows it."""
         info = upload / "info.json"
-        if not info.exists() or not info.stat().st_size:
+        if not path_exists(info) or not info.stat().st_size:
             self.remove(upload / "data")
             self.remove(info)
             self.disk.rmdir(upload)

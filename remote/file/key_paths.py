@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from tierd.base.files import path_exists
 from tierd.remote.errors import RequestRefused
 
 NAME_PIECE_BYTES = 240
@@ -39,7 +40,7 @@ def locate(root: Path, key: str) -> Path:
     for part in key.split("/"):
         cut = root.joinpath(*_split_name(part))
         may_be_uncut = NAME_PIECE_BYTES < len(os.fsencode(part)) <= _NAME_MAX_BYTES
-        root = root / part if may_be_uncut and not cut.exists() and (root / part).exists() else cut
+        root = root / part if may_be_uncut and not path_exists(cut) and path_exists(root / part) else cut
     return root
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tierd.base.bounded_input import parse_json, read_file
 from tierd.base.errors import CorruptFile
+from tierd.base.files import is_directory
 from tierd.remote import crc
 from tierd.remote.errors import NotFound, RequestRefused
 from tierd.remote.file.bucket_directory import BucketDirectory, map_os_errors
@@ -39,7 +40,7 @@ def create_upload(
 
 def find_uploads(folders: BucketDirectory, prefix: str) -> Iterator[UploadInfo]:
     """Yield the uploads in progress. One whose creation was interrupted by a crash has no key and is skipped."""
-    if not folders.uploads.is_dir():
+    if not is_directory(folders.uploads):
         return
     for folder in sorted(folders.uploads.iterdir()):
         with suppress(FileNotFoundError, CorruptFile, ValueError, KeyError):

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
+from tierd.base.files import is_directory, is_regular_file, path_exists
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused, NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
 from tierd.remote.file import multipart
@@ -82,9 +83,9 @@ class FileStore:
         return _object_info(key, stat, meta)
 
     def _check_conditions(self, key: str, path: Path, *, if_none_match: bool, if_match: str | None) -> None:
-        if if_none_match and path.exists():
+        if if_none_match and path_exists(path):
             raise PreconditionFailed(key, "the object already exists")
-        if if_match is not None and not (path.is_file() and self._has_etag(key, path, if_match)):
+        if if_match is not None and not (is_regular_file(path) and self._has_etag(key, path, if_match)):
             raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
 
     def _has_etag(self, key: str, path: Path, etag: str) -> bool:
@@ -223,7 +224,7 @@ class FileStore:
             return DeleteOutcome(key, None)  # such a key was never stored
         try:
             with map_os_errors(key), self._folders.locked(key):
-                if not data.is_dir():
+                if not is_directory(data):
                     self._folders.remove(data)
                     self._folders.remove(meta)
         except AccessRefused as error:
@@ -266,7 +267,7 @@ def _object_info(key: str, stat: os.stat_result, meta: ObjectMeta | None) -> Obj
 def _is_file(path: Path) -> bool:
     """Return whether *path* is an existing file. Raises OSError if the file system cannot answer."""
     try:
-        return path.is_file()
+        return is_regular_file(path)
     except OSError as error:
         if error.errno == errno.ENAMETOOLONG:
             return False

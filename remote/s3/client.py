@@ -20,6 +20,7 @@ from botocore.hooks import HierarchicalEmitter
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
+from tierd.base.files import is_directory, is_regular_file, path_exists
 from tierd.config.input_files import MAX_CREDENTIAL_BYTES, read_input_file
 from tierd.config.model import RemoteSettings
 from tierd.config.s3 import CUSTOMER, NONE
@@ -174,9 +175,9 @@ def _check_endpoint(client: Any, options: S3Options) -> None:
 
 def _check_ca_bundle(path: Path | None) -> None:
     """Refuse what OpenSSL would read without end."""
-    if path is None or path.is_dir() or not path.exists():
+    if path is None or is_directory(path) or not path_exists(path):
         return
-    if not path.is_file():
+    if not is_regular_file(path):
         raise UsageError(f"remote.s3.ca.bundle: {path} is not a regular file")
     try:
         read_input_file(path, MAX_CREDENTIAL_BYTES)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.offset_ranges import PendingGap
 from tierd.config.topic_settings import TopicSettings
@@ -258,7 +259,7 @@ class FollowedLog(Log):
     def _next_tail(self, end: ActiveSegmentTail) -> ActiveSegmentTail | None:
         """Close the old segment and return the new tail, if Kafka has rolled a new segment at the tail's end offset."""
         old = end.segment
-        if end.offset == old.base or not (old.directory / segment_file(end.offset, Suffix.LOG)).exists():
+        if end.offset == old.base or not path_exists(old.directory / segment_file(end.offset, Suffix.LOG)):
             return None
         old.builder = old.aborted = None
         old.checked = False

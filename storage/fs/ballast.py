@@ -9,6 +9,7 @@ import logging
 import os
 from pathlib import Path
 
+from tierd.base.files import path_exists
 from tierd.config.state_files import BALLAST
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,7 @@ def ballast_bytes(folder: Path) -> int:
 
 def reserve_bytes(folder: Path, data: Path, wanted_bytes: int) -> int:
     """Return the space that appends in *data* must leave free, which includes a released ballast. Raises OSError."""
-    existing = next(path for path in (data, *data.parents) if path.exists())
+    existing = next(path for path in (data, *data.parents) if path_exists(path))
     if existing.stat().st_dev != folder.stat().st_dev:
         return wanted_bytes
     return max(wanted_bytes, ballast_bytes(folder))
@@ -62,7 +63,7 @@ def update_ballast(folder: Path) -> None:
     path = folder / BALLAST
     if free_bytes < size_bytes:
         release(folder)
-    elif not is_low_on_space(folder) and not path.exists():
+    elif not is_low_on_space(folder) and not path_exists(path):
         _create(path, size_bytes)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.errors import DiskFull, StartRefused, TierdError
+from tierd.base.files import path_exists
 from tierd.config.file_access import advise_on_denied_access, stat_nearest
 from tierd.storage.fs import ballast
 from tierd.storage.fs.file_modes import PRIVATE_FILE
@@ -69,7 +70,7 @@ def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if access is denied.
     """
     # A read-only connection would create missing WAL files and leave them behind. Without them, there is no writer.
-    mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
+    mode = "mode=ro" if path_exists(path.with_name(f"{path.name}-wal")) else "immutable=1"
     if mode == "mode=ro":
         _require_mappable(path)
     try:
@@ -172,7 +173,7 @@ def quarantine_database(path: Path, mark: str = "broken") -> Path:
     """Rename a corrupt or obsolete database and its WAL files, adding *mark*. Return the new path. Raises OSError."""
     target = path.with_name(f"{path.name}.{mark}-{os.getpid()}")
     for suffix in _WAL_SUFFIXES:  # first, so that a new database never finds the old WAL
-        if (old := path.with_name(path.name + suffix)).exists():
+        if path_exists(old := path.with_name(path.name + suffix)):
             old.replace(target.with_name(target.name + suffix))
     path.replace(target)
     return target

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, StartRefused, WrongStartOptions
+from tierd.base.files import path_exists
 from tierd.base.ids import ID_BYTES, NO_ID, Uuid
 from tierd.storage.format.file_names import META_PROPERTIES, PARTITION_METADATA, TIERD_PROPERTIES
 from tierd.storage.format.metadata_files import (
@@ -84,7 +85,7 @@ def load_or_assign_identity(directory: Path, disk: Disk, node_id: int, cluster_i
     found = read_matching_identity(directory, node_id, cluster_id)
     if found is None:
         found = MetaProperties(node_id=None, cluster_id=None, directory_id=None)
-        if (directory / TIERD_PROPERTIES).exists():
+        if path_exists(directory / TIERD_PROPERTIES):
             disk.unlink(directory / TIERD_PROPERTIES)
     complete = replace(
         found,

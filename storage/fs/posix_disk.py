@@ -10,6 +10,7 @@ from pathlib import Path
 from tierd import native
 from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.storage.fs.file_modes import choose_directory_mode, choose_file_mode
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -157,7 +158,7 @@ class PosixDisk:
 
 def make_directory(disk: Disk, path: Path) -> None:
     """Durably create *path* and its missing parents, without access for the group. Raises DiskFull, OSError."""
-    missing = [folder for folder in (path, *path.parents) if not folder.exists()]
+    missing = [folder for folder in (path, *path.parents) if not path_exists(folder)]
     disk.mkdir(path)
     for folder in reversed(missing):
         if (mode := folder.stat().st_mode) & stat.S_IRWXG:

@@ -9,6 +9,8 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from tierd.base.files import path_exists
+
 _UNIT_DIRECTORY = Path("/run/tierd")
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - `open_runtime_directory` checks the owner
 _LINK_SUFFIX = ".state"
@@ -55,6 +57,6 @@ def remove_orphaned_files(now_ms: int) -> None:
     with suppress(OSError):
         for link in open_runtime_directory().glob(f"*{_LINK_SUFFIX}"):
             is_old = now_ms - link.lstat().st_mtime * 1000 > _ORPHAN_AGE_MS
-            if is_old and not link.exists():
+            if is_old and not path_exists(link):
                 link.with_suffix("").unlink(missing_ok=True)
                 link.unlink()

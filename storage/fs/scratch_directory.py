@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from tierd.base.files import path_exists
+
 _PREFIX = ".tierd-scratch-"
 _NAME = re.compile(re.escape(_PREFIX) + "[a-z0-9_]{8}")
 _LARGE_FILES = Path("/var/tmp")  # noqa: S108 - it only gets directories from `mkdtemp`
@@ -31,7 +33,7 @@ def open_scratch_directory(parent: Path) -> Iterator[Path]:
     remove_abandoned_scratch(parent)
     with ExitStack() as cleanup:
         path = _create_locked(parent, cleanup)
-        while not path.exists():  # another run has removed it before it was locked
+        while not path_exists(path):  # another run has removed it before it was locked
             path = _create_locked(parent, cleanup)
         cleanup.callback(shutil.rmtree, path, ignore_errors=True)
         yield path

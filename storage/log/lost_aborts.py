@@ -7,6 +7,7 @@ would otherwise read as committed. Event loop thread only.
 from contextlib import suppress
 
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.base.offset_ranges import intersect
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.log.log import Log
@@ -20,7 +21,7 @@ def needs_remote_snapshot(target: Log, copied_to: int | None) -> bool:
     """Return whether `restore_lost_aborts` must run before the gaps from *copied_to* on are recorded as lost."""
     if copied_to is None or not target.found_gaps or copied_to <= target.log_start:
         return False
-    return not target._snapshots.path(copied_to).exists() and bool(_list_unindexed(target, copied_to))
+    return not path_exists(target._snapshots.path(copied_to)) and bool(_list_unindexed(target, copied_to))
 
 
 def restore_lost_aborts(target: Log, copied_to: int, snapshot: bytes) -> None:
@@ -50,9 +51,9 @@ def _list_unindexed(target: Log, copied_to: int) -> list[tuple[Segment, int]]:
     for segment, stop in target._segments.ranges():
         if segment.base < copied_to:
             continue
-        if target._snapshots.path(segment.base).exists():
+        if path_exists(target._snapshots.path(segment.base)):
             break
-        has_lost_index = segment.has_txn_index and not segment.path(Suffix.TXN_INDEX).exists()
+        has_lost_index = segment.has_txn_index and not path_exists(segment.path(Suffix.TXN_INDEX))
         if has_lost_index and intersect(target.found_gaps, segment.base, stop):
             found.append((segment, stop))
     return found

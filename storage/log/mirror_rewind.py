@@ -3,6 +3,7 @@
 import logging
 
 from tierd.base.errors import CorruptFile, DiskFull
+from tierd.base.files import path_exists
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.log.log import Log
@@ -55,9 +56,9 @@ def _replace_tail(target: Log, offset: int, producers: ProducerStateManager) -> 
         segment.handle.drop()
         target._snapshots.forget(segment.base)
         for path in segment.files():
-            if path.exists() and path.suffix in (Suffix.INDEX, Suffix.TIME_INDEX):
+            if path_exists(path) and path.suffix in (Suffix.INDEX, Suffix.TIME_INDEX):
                 context.disk.unlink(path)  # they can be rebuilt, and are large while they are preallocated
-            elif path.exists():
+            elif path_exists(path):
                 context.set_aside.move(target.name, path)
     context.disk.fsync_dir(target.directory)
     target._gaps.forget_found_from(offset)

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
 
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format.batch_header import parse_header
@@ -116,7 +117,7 @@ def quarantine_segments(
         comparison = comparisons.get((segment.base, segment.size_bytes))
         deletable = _keep_lacking_batches(context.set_aside, name, segment, comparison)
         for path in segment.files():
-            if not path.exists():
+            if not path_exists(path):
                 continue
             if path.suffix in deletable:
                 context.disk.unlink(path)
@@ -130,7 +131,7 @@ def _keep_lacking_batches(
 ) -> frozenset[Suffix]:
     """Quarantine the part of *segment* that the bucket lacks, if any. Return which of its files can then be deleted."""
     path = segment.handle.path
-    if not path.exists():
+    if not path_exists(path):
         return frozenset()
     if not segment.size_bytes:
         return frozenset() if quarantine.holds(path) else _CREATED_WITH_SEGMENT

@@ -38,6 +38,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, DiskFile, write_atomically
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.storage.format.file_names import COMMIT_JOURNAL
 from tierd.storage.format.journal_file import (
     EMPTY_BLOCK_BYTES,
@@ -152,7 +153,7 @@ class CommitJournal:
     def wipe_spare(self) -> None:
         """Remove all batches from the released spare, and give back the space by which it has grown."""
         spare = self._spare
-        if not spare.has_records and spare.path.exists():
+        if not spare.has_records and path_exists(spare.path):
             return
         with closing(self._disk.open(spare.path, create=True)) as file:
             spare.size_bytes = RESERVED_BYTES

@@ -12,6 +12,7 @@ from uuid import uuid4
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
+from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.config.topic_precedence import is_internal
@@ -203,7 +204,7 @@ class LogDirectory:
         """
         started_ms = self._clock.monotonic_ms()
         marker = self.path / file_names.CLEAN_SHUTDOWN
-        clean = marker.exists()
+        clean = path_exists(marker)
         points = self._files.read(file_names.RECOVERY_POINT_CHECKPOINT)
         starts = self._files.read(file_names.LOG_START_CHECKPOINT)
         cleaned = self._files.read(file_names.CLEANER_CHECKPOINT)
@@ -335,7 +336,7 @@ class LogDirectory:
         """Create an empty log for a topic that is durably registered; `adopt` then adds it to `logs`. Safe in any
         thread. Raises FileExistsError, DiskFull, OSError."""
         directory = self.path / file_names.partition_directory(tp)
-        if tp in self.logs or (directory.is_dir() and any(directory.glob(f"*{file_names.Suffix.LOG}"))):
+        if tp in self.logs or (is_directory(directory) and any(directory.glob(f"*{file_names.Suffix.LOG}"))):
             raise FileExistsError(f"{directory} already contains a log")
         for name in CHECKPOINTS:  # entries of an earlier partition with this name must not apply to the new one
             self._files.strike(name, tp)
@@ -412,7 +413,7 @@ class LogDirectory:
 
     def discard(self, tp: TopicPartition, name: str) -> None:
         """Delete the directory *name* of an abandoned move, if it exists. Raises OSError."""
-        if (self.path / name).is_dir():
+        if is_directory(self.path / name):
             self.doomed.doom(PendingDeletion(tp, name, 0))
 
     # -- checkpoints --

@@ -10,6 +10,7 @@ from uuid import uuid4
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
+from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import TopicPartition
 from tierd.storage.format import file_names
 
@@ -73,7 +74,7 @@ class PartitionDeleter:
                 due_ms, directory = self._waiting.popleft()
                 if due_ms > now_ms and not without_delay:
                     self._waiting.append((due_ms, directory))
-                elif directory.exists():
+                elif path_exists(directory):
                     count += self._remove(directory)
         return count
 
@@ -91,7 +92,7 @@ class PartitionDeleter:
         because a failed unlink would take the data directory offline."""
         count = 0
         for path in list(directory.iterdir()):
-            if path.is_dir() and not path.is_symlink():
+            if is_directory(path) and not path.is_symlink():
                 count += self._remove(path)
             else:
                 self._disk.unlink(path)

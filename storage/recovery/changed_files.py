@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tierd.base.disk import Disk
+from tierd.base.files import path_exists
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.recovery.txn_index_rebuild import abort_undecided
@@ -68,7 +69,7 @@ def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker,
         gaps.note((end, stop))
         gaps.keep()
     has_txn_index = old.has_txn_index
-    if has_txn_index and not old.path(Suffix.TXN_INDEX).exists():
+    if has_txn_index and not path_exists(old.path(Suffix.TXN_INDEX)):
         is_replaced = abort_undecided(context.disk, old.directory, old.base, stop, gaps.add_undecided)
         # Otherwise the remaining batches rebuild it, or the bucket's snapshot does (`lost_aborts`).
         has_evicted_records = log_start < segments.first.base

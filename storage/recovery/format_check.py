@@ -5,6 +5,7 @@ from bisect import bisect_right
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.base.files import is_regular_file
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch_header import HEADER_BYTES, refuse_unknown_format
 from tierd.storage.format.file_names import Mark, Suffix, index_file, parse_segment_file
@@ -48,7 +49,7 @@ def check_formats(directory: Path, recover_from: int | None) -> None:
 def _check_tail(fd: int, index: Path, path: str, base: int, size_bytes: int) -> None:
     """Raise UnknownFormat if a batch from the last index entry on has an unknown format. A wrong entry may point at
     bytes that only look like an unknown batch, so a finding is confirmed by a walk from the start of the segment."""
-    last = OffsetIndex(read_index_tail(index, ENTRY_BYTES), base).last if index.is_file() else None
+    last = OffsetIndex(read_index_tail(index, ENTRY_BYTES), base).last if is_regular_file(index) else None
     position = 0 if last is None else max(last.position, 0)
     if position and _find_unknown(fd, position, path, base, size_bytes) is None:
         return

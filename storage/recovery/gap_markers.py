@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.offset_ranges import Span
 from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches
 from tierd.storage.format.file_names import Suffix, segment_file
@@ -181,7 +182,7 @@ class GapMarkerWriter:
 
     def _read_index(self, base: int) -> list[AbortedEntry]:
         path = self.directory / segment_file(base, Suffix.TXN_INDEX)
-        return parse_txn_index(path.read_bytes(), str(path)) if path.exists() else []
+        return parse_txn_index(path.read_bytes(), str(path)) if path_exists(path) else []
 
     def _write_index(self, base: int, entries: Sequence[AbortedEntry]) -> None:
         path = self.directory / segment_file(base, Suffix.TXN_INDEX)

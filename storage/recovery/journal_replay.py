@@ -15,6 +15,7 @@ from pathlib import Path
 
 from tierd.base.disk import DiskFile
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.file_names import COMMIT_JOURNAL, Suffix, segment_file
@@ -90,7 +91,7 @@ def replay_log(context: LogContext, partition: PartitionToLoad, journal: Journal
 
 def _replay_segment(context: LogContext, path: Path, base: int, entries: list[JournalEntry]) -> list[JournalEntry]:
     """Return the entries that do not continue the segment."""
-    before = path.stat() if path.exists() else None
+    before = path.stat() if path_exists(path) else None
     if before is None and entries[0].position:
         return entries
     refused = []

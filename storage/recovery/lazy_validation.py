@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.file_names import Suffix
@@ -262,7 +263,7 @@ class _SegmentRepair:
         repair on the event loop. After CorruptFile, DiskFull or OSError the repair can be retried."""
         for duplicate in self._contained:
             for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX):
-                if (path := duplicate.path(suffix)).exists():
+                if path_exists(path := duplicate.path(suffix)):
                     self._context.set_aside.move(self._name, path)
         self._gaps.keep()
         if not self._torn:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tierd.base.disk import write_atomically
 from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import UnknownFormat
@@ -327,7 +328,7 @@ class _Loader:
             except CorruptFile as error:
                 log.error("cannot write missing abort markers: %s", error, extra={"partition": str(self._name)})
             segment.size_bytes = self._stat_log(segment.base).size_bytes
-            segment.has_txn_index = segment.path(Suffix.TXN_INDEX).exists()
+            segment.has_txn_index = path_exists(segment.path(Suffix.TXN_INDEX))
 
     def _create_empty(self, files: PartitionFiles) -> LoadedLog:
         """Create an empty segment at the log start offset, for a directory without segments."""
@@ -508,7 +509,7 @@ class _Loader:
         while segments.active is not last:
             snapshots.forget(segments.active.base)
             for path in segments.drop_last().files():
-                if path.exists():
+                if path_exists(path):
                     self._context.set_aside.move(self._name, path)
         self._disk.fsync_dir(self._directory)
 

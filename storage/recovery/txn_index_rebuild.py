@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.offset_ranges import Span
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_partition_directory, parse_segment_file, segment_file
@@ -38,7 +39,7 @@ def abort_undecided(disk: Disk, directory: Path, base: int, stop: int, report: C
     `tierd restore` does. *report* first receives the remaining offsets that this affects. Raises DiskFull, OSError.
     """
     path = directory / segment_file(base, Suffix.LOG)
-    extent = measure_segment(SegmentFiles(directory, base)) if path.exists() else None
+    extent = measure_segment(SegmentFiles(directory, base)) if path_exists(path) else None
     lost_start = base if extent is None else extent.next_offset
     try:
         producers = load_producers_at(directory, base)
@@ -112,7 +113,7 @@ def rebuild_txn_index(disk: Disk, set_aside: Quarantine, segment: Segment, why: 
     log.warning("rebuilding a corrupt transaction index", extra={"log": segment.where, "why": why.reason})
     entries = AbortedTransactions(find_aborted(segment.directory, segment.base, segment.size_bytes))
     path = segment.path(Suffix.TXN_INDEX)
-    if path.exists():
+    if path_exists(path):
         tp = parse_partition_directory(segment.directory.name)
         assert tp is not None
         set_aside.cut(tp, path, 0, path.stat().st_size)

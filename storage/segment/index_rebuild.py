@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch import BatchHeader
 from tierd.storage.format.file_names import TMP, Suffix, segment_file
@@ -66,7 +67,7 @@ class RebuiltTxnIndex:
         segment = self.file.segment
         if not self.file.put():
             return False
-        if not len(self.entries) and (path := segment.path(Suffix.TXN_INDEX)).exists():
+        if not len(self.entries) and path_exists(path := segment.path(Suffix.TXN_INDEX)):
             self.file.disk.unlink(path)
         segment.has_txn_index = bool(len(self.entries))
         return True

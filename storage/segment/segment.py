@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
@@ -326,7 +327,7 @@ def is_sealed(segment: Segment) -> bool:
     """Return whether a closed segment's time index ends with the entry that `seal` writes. Other corruption is not
     detected. Raises OSError."""
     path = segment.path(Suffix.TIME_INDEX)
-    if not path.exists():
+    if not path_exists(path):
         return True
     last = read_index_tail(path, TIME_ENTRY_BYTES)
     return any(last[-TIME_ENTRY_BYTES:]) if last else not (segment.size_bytes and _has_timestamp(segment))

@@ -9,6 +9,7 @@ from pathlib import Path
 from crc32c import crc32c
 
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.files import path_exists
 
 OUTCOMES_FILE = "tierd-fetched-outcomes"
 _ENTRY = struct.Struct(">qqbI")
@@ -29,7 +30,7 @@ class FetchedOutcome(IntEnum):
 
 
 def is_mirrored(directory: Path) -> bool:
-    return (directory / OUTCOMES_FILE).exists()
+    return path_exists(directory / OUTCOMES_FILE)
 
 
 def end_mirroring(directory: Path, disk: Disk) -> None:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.file_names import partition_directory
 from tierd.storage.fs.posix_disk import make_directory
@@ -127,7 +128,7 @@ class GapFile:
 
     def take_over(self, other: GapFile) -> None:
         """Merge the gaps of *other* into this file and delete *other*. Raises DiskFull, OSError."""
-        if any(path.exists() for path in other._paths):
+        if any(path_exists(path) for path in other._paths):
             mine, theirs = self.load(), other.load()
             found, lost = _merge_overlapping((*mine.found, *theirs.found)), merge_gaps((*mine.lost, *theirs.lost))
             reserved_end = max(mine.reserved_end, theirs.reserved_end)
@@ -138,7 +139,7 @@ class GapFile:
     def forget(self) -> None:
         """Delete the file and its copy if they exist. Raises OSError."""
         for path in self._paths:
-            if path.exists():
+            if path_exists(path):
                 self.disk.unlink(path)
 
     def save(self, gaps: RecordedGaps) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.file_names import partition_directory
 from tierd.storage.fs.posix_disk import make_directory
@@ -128,7 +129,7 @@ def _only_zeros(fd: int, position: int, stop: int) -> bool:
 
 def _unused_path(folder: Path, name: str) -> Path:
     target, number = folder / name, 1
-    while target.exists():
+    while path_exists(target):
         target = folder / f"{name}.{number}"
         number += 1
     return target

@@ -17,6 +17,7 @@ from crc32c import crc32c
 
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.storage.format.file_names import TMP
 from tierd.storage.segment.segment import Segment
 
@@ -83,6 +84,6 @@ def write_inventory(disk: Disk, directory: Path, ranges: Iterable[tuple[Segment,
             log.warning("cannot write the segment inventory", extra={"directory": str(directory), "why": str(error)})
         else:
             return
-    if path.exists():
+    if path_exists(path):
         with suppress(FileNotFoundError):
             disk.unlink(path)

@@ -15,6 +15,7 @@ from zlib import crc32
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.fs.posix_disk import make_directory
 from tierd.storage.segment.segment import Segment
@@ -111,7 +112,7 @@ class TxnIndexInventory:
     def forget(self) -> None:
         """Delete the inventory file of a deleted log."""
         try:
-            if self._path.exists():
+            if path_exists(self._path):
                 self._disk.unlink(self._path)
         except OSError as error:
             log.warning(

@@ -165,10 +165,7 @@ def test_clean_request_survives_a_round_trip(written: tuple[LogDirectory, Log, K
     assert decode(m.Clean, unpack(pack("Clean", 7, encode(m.Clean, message)))[2]) == message
 
 
-@pytest.mark.parametrize("memfd", [True, False])
-def test_validation_in_the_worker_matches_local_validation(memfd: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not memfd:
-        monkeypatch.delattr(os, "memfd_create")
+def test_validation_in_the_worker_matches_local_validation() -> None:
     keyless = [Record(n, n, None if n == 7 else b"k", b"v" * 100) for n in range(3000)]
     good, bad = (bytes(encode_batch(rows, codec=Codec.ZSTD)) for rows in (keyless[:7], keyless))
     broken = good[:-5] + bytes(5)

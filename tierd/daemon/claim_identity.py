@@ -20,6 +20,7 @@ import os
 import socket
 from pathlib import Path
 
+from tierd.base.files import path_exists
 from tierd.base.ids import ID_BYTES, Uuid
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.tiering.model.options import RunIdentity
@@ -38,4 +39,4 @@ def new_identity(directory_id: Uuid, inode: int) -> RunIdentity:
 
 
 def _read_machine_id() -> str:
-    return _MACHINE_ID.read_text().strip() if _MACHINE_ID.exists() else ""
+    return _MACHINE_ID.read_text().strip() if path_exists(_MACHINE_ID) else ""

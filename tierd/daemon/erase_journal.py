@@ -6,6 +6,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.files import path_exists
 from tierd.remote.metadata.json_document import DocumentCodec
 from tierd.remote.object_limits import MAX_PROGRESS_BYTES
 from tierd.tiering.model.erasure import Erasure
@@ -25,7 +26,7 @@ class EraseJournal:
         self._path = path
         self._disk = disk
         try:
-            self.pending = _CODEC.load(path).erasures if path.exists() else ()
+            self.pending = _CODEC.load(path).erasures if path_exists(path) else ()
         except CorruptFile as error:
             raise StartRefused(f"{error}; delete the file, start tierd, and repeat `tierd erase`") from error
 
@@ -42,7 +43,7 @@ class EraseJournal:
             write_atomically(
                 self._disk, self._path, _CODEC.encode_within_limits(_Document(tuple(erasures)), str(self._path))
             )
-        elif self._path.exists():
+        elif path_exists(self._path):
             self._disk.unlink(self._path)
             self._disk.fsync_dir(self._path.parent)
         self.pending = tuple(erasures)

@@ -15,6 +15,7 @@ from typing import Any
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HELD_EPOCH
 from tierd.base.errors import StartRefused, WrongStartOptions
+from tierd.base.files import path_exists
 from tierd.broker.partitions.registry import Registry
 from tierd.config.azure import CONNECTION_STRING, read_account_url
 from tierd.config.model import RemoteSettings, Settings
@@ -74,7 +75,7 @@ def with_stored_remote(settings: Settings) -> Settings:
     Raise StartRefused if the registry is corrupt or locked, or OSError.
     """
     path = settings.state_dir / REGISTRY
-    if not path.exists():
+    if not path_exists(path):
         return settings
     with closing(Registry.open(path)) as registry:
         return apply_stored_remote(registry, settings)
@@ -130,7 +131,7 @@ def bind_as_of(registry: Registry, settings: Settings) -> None:
         raise StartRefused(
             f"{state_dir} has served the bucket {describe_as_of(stored_ms)}: start it that way, or use another --state"
         )
-    if (state_dir / CATALOG).exists():  # from a start that was refused
+    if path_exists(state_dir / CATALOG):  # from a start that was refused
         quarantine_database(state_dir / CATALOG, "before")
     registry.put(_AS_OF, json.dumps(settings.as_of_ms))
 
@@ -199,6 +200,6 @@ def read_catalog_value(path: Path, key: str) -> str | None:
 def _catalog_has(path: Path, key: str) -> bool | None:
     """Whether the catalog has *key*, or None if the catalog is missing or corrupt."""
     try:
-        return read_catalog_value(path, key) is not None if path.exists() else None
+        return read_catalog_value(path, key) is not None if path_exists(path) else None
     except DatabaseDamaged:
         return None

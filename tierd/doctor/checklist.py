@@ -15,6 +15,7 @@ from pydantic import SecretStr
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, TierdError
+from tierd.base.files import path_exists
 from tierd.config import azure
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import DEFAULT_CONFIG
@@ -252,7 +253,7 @@ class _Checklist:
         if state.mode != settings.mode:
             return failed(f"{state_dir} was used in {state.mode} mode, not in {settings.mode} mode", _SERVE_OPTIONS)
         for path in settings.data_dirs:
-            if path in state.data_dirs.values() and not (path / META_PROPERTIES).exists():
+            if path in state.data_dirs.values() and not path_exists(path / META_PROPERTIES):
                 return failed(
                     f"data directory {path} was in use, but has no {META_PROPERTIES}",
                     "mount its disk, or start once with --lost DIR if it is permanently lost",

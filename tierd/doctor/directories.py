@@ -12,6 +12,7 @@ from enum import Enum
 from pathlib import Path
 
 from tierd.base.disk import Disk
+from tierd.base.files import is_directory
 from tierd.config import state_files
 from tierd.config.file_access import stat_nearest, user_name
 from tierd.config.model import Settings, daemon_settings, get_value
@@ -101,7 +102,7 @@ def check_files(paths: Iterable[Path], user: User) -> Result:
 def check_directory(directory: Directory, user: User, unit: Unit | None) -> Result:
     role, path = directory.role, directory.path
     existing = nearest_existing(path)
-    if not existing.is_dir():
+    if not is_directory(existing):
         return failed(f"{directory}: {existing} is not a directory", "correct the path")
     if role.is_written and unit is not None and (directive := unit.find_missing_directive(path)) is not None:
         return failed(

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base import fd_limits
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
 from tierd.config.model import Settings
@@ -31,7 +32,7 @@ class LogContents:
 
 def list_logs(paths: Iterable[Path]) -> LogContents:
     """A directory that does not exist counts as empty. Raises OSError."""
-    listings = [list_log_directory(path) for path in paths if path.exists()]
+    listings = [list_log_directory(path) for path in paths if path_exists(path)]
     return LogContents(
         frozenset(name for listing in listings for name in listing.partitions),
         sum(1 + len(listing.partitions) + len(listing.marked) + len(listing.other) for listing in listings),

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID
+from tierd.base.files import path_exists
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
 from tierd.config.model import Settings
@@ -48,7 +49,7 @@ def read_stored_state(settings: Settings) -> StoredState:
 def _read_catalog_archive_id(settings: Settings) -> Uuid | None:
     path = settings.state_dir / mode_of(settings).catalog_file
     try:
-        value = read_catalog_value(path, ARCHIVE_ID) if path.exists() else None
+        value = read_catalog_value(path, ARCHIVE_ID) if path_exists(path) else None
     except DatabaseDamaged:
         return None  # startup rebuilds the catalog
     return None if value is None else Uuid.parse(value)

@@ -15,6 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from tierd.base.errors import UsageError
+from tierd.base.files import open_memory_file
 from tierd.kafka_client.client_certificate import load_client_certificate
 from tierd.kafka_client.pem import format_pem
 from tierd.kafka_client.properties_file import explain_invalid
@@ -211,6 +212,7 @@ def _explain_refusal(problem: str) -> Iterator[None]:
 @contextmanager
 def _in_memory(content: bytes) -> Iterator[str]:
     """Yield the name of a file that is never on a disk."""
-    with open(os.memfd_create("tierd"), "wb", buffering=0) as file:
+    with open_memory_file() as file:
         file.write(content)
+        file.flush()
         yield f"/proc/self/fd/{file.fileno()}"

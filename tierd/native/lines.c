@@ -1,7 +1,8 @@
 /* Formats packed records as lines. tierd/tools/export/record_formats.py is the reference. */
-#include <time.h>
 
 #include "packed.h"
+
+#include <time.h>
 
 /* The values of `_Style` in record_formats.py. */
 typedef enum { RAW, TEXT, TEXT_BASE64, JSON, JSON_BASE64 } Style;

@@ -5,14 +5,13 @@ The worker is started on first use and then reused. If it dies, the calls in pro
 
 import asyncio
 import logging
-import os
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
-from typing import IO, Final
+from typing import Final
 
 from tierd.base.clock import Clock
 from tierd.base.errors import WorkerGone
+from tierd.base.files import open_memory_file
 from tierd.ipc.child_process import ChildProcess
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.record_validation import RecordChecks, ValidationResult
@@ -56,7 +55,7 @@ class WorkerClient:
         """Validate the records of *batch* in the worker. Raises WorkerGone or CallFailed."""
         await self._ensure_started()
         try:
-            with _open_shared_file() as shared:
+            with open_memory_file() as shared:
                 shared.write(batch)
                 shared.seek(0)
                 return await self._call_with_pings(ValidateBatch(checks), shared.fileno())
@@ -96,10 +95,3 @@ class WorkerClient:
         """Stop the worker. The next startup removes any files that it was writing."""
         self._child.disconnect()
         await self._child.reap()
-
-
-def _open_shared_file() -> IO[bytes]:
-    """Return a memfd, or an unnamed temporary file if Python was built without memfd support, as conda's is."""
-    if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("batch"), "wb+")
-    return tempfile.TemporaryFile()

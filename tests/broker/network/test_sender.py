@@ -63,7 +63,6 @@ def test_sending_works_without_preadv2(file: tuple[int, bytes], monkeypatch: pyt
         return real_preadv(fd, buffers, offset)
 
     monkeypatch.setattr(os, "preadv", preadv)
-    monkeypatch.delattr(os, "RWF_NOWAIT")
     test_spans_are_sent_between_header_and_tail(file, [(5, 100)])
     test_spans_are_sent_between_header_and_tail(file, [(100, 20_000), (3, 5_000_000)])
 

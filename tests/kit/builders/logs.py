@@ -18,7 +18,7 @@ from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.records import Record
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
-from tierd.storage.log.time_lookup import Result, Search
+from tierd.storage.log.time_lookup import Search
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.segment.load_progress import OnProgress, no_progress
 from tierd.storage.view import TimestampOffset
@@ -218,7 +218,7 @@ def log_bytes(log: Log) -> bytes:
     return b"".join(out)
 
 
-def run_search(search: Search[Result]) -> Result:
+def run_search[Result](search: Search[Result]) -> Result:
     """Run a timestamp search to completion, executing its scans in this thread."""
     try:
         scan = next(search)

@@ -24,6 +24,7 @@ from typing import Any
 from kit.fakes.clock import FakeClock
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.fault_injection import crashing_tierer
+from kit.pidfd import pidfd_open
 from kit.servers import fork_server
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.exit_codes import Exit
@@ -212,7 +213,7 @@ class MachineRun:
         self.broker, self.tierer = recovery.broker, recovery.tierer
         assert self.tierer is not None
         assert self.tierer.pid is not None
-        self._watched = os.pidfd_open(self.tierer.pid)
+        self._watched = pidfd_open(self.tierer.pid)
         self._loop.add_reader(self._watched, self._tierer_gone)
         return await self.broker.start()
 

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import IO, Any, NoReturn
 
 from kit.paths import KIT, REPOSITORY, TESTS
+from kit.pidfd import pidfd_open
 
 _SUBREAPER = 36
 """PR_SET_CHILD_SUBREAPER of prctl(2)."""
@@ -123,7 +124,7 @@ class ForkedProcess:
         self.pid = pid
         self.stdout = stdout
         self.returncode: int | None = None
-        self._ended = os.pidfd_open(pid)
+        self._ended = pidfd_open(pid)
 
     def wait(self, timeout: float | None = None) -> int:
         if self.returncode is None:

@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.storage.format.file_names import snapshot_file
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
@@ -35,7 +36,7 @@ def read_snapshot(directory: Path, offset: int) -> bytes | None:
 
 def read_txn_index(path: Path) -> list[AbortedEntry]:
     """Return the entries of a transaction index, or none if the file does not exist. Raises CorruptFile."""
-    return parse_txn_index(read_file(path), str(path)) if path.exists() else []
+    return parse_txn_index(read_file(path), str(path)) if path_exists(path) else []
 
 
 def read_valid_txn_index(path: Path, base: int = 0, next_base: int | None = None) -> list[AbortedEntry] | None:

@@ -7,6 +7,7 @@ with a changelog, would otherwise wait forever. It gets an empty batch, like tho
 import os
 from functools import partial
 
+from tierd.base.files import open_memory_file
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import parse_header
@@ -29,7 +30,7 @@ def read_trailing_gap(partition: Partition, empty_to: int | None) -> LogSlice:
         return EMPTY_SLICE
     header = parse_header(encode_batch([Record(end - 1, _UNKNOWN, None, None)], leader_epoch=_UNKNOWN))
     batch = rebuild_batch(header, [])
-    with open(os.memfd_create("gap"), "wb") as file:
+    with open_memory_file() as file:
         file.write(batch)
         fd = os.dup(file.fileno())
     return LogSlice((FileSpan(fd, 0, len(batch)),), len(batch), (), on_release=partial(os.close, fd))

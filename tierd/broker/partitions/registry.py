@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tierd.base.errors import StartRefused
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.setting_revisions import RevisedConfig, Revisions
 from tierd.config.topic_precedence import TopicDefaults
@@ -177,7 +178,7 @@ class Registry:
 
         Raise DatabaseDamaged, OSError, or StartRefused if it is inaccessible or too new.
         """
-        if not path.exists():
+        if not path_exists(path):
             yield None
             return
         with open_read_only(path) as db:
@@ -446,5 +447,5 @@ def _restrict_permissions(path: Path) -> None:
     Group access is left unchanged, because it may be intentional.
     """
     for file in (path, path.with_name(f"{path.name}-wal"), path.with_name(f"{path.name}-shm")):
-        if file.exists() and (mode := file.stat().st_mode) & _OTHERS and file.stat().st_uid == os.geteuid():
+        if path_exists(file) and (mode := file.stat().st_mode) & _OTHERS and file.stat().st_uid == os.geteuid():
             file.chmod(stat.S_IMODE(mode) & ~_OTHERS)

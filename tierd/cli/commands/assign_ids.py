@@ -8,6 +8,7 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
+from tierd.base.files import path_exists
 from tierd.base.text import counted, printable
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.file_ownership import act_as_service_user
@@ -93,7 +94,7 @@ def assign_ids(options: CommandLineOptions, topics: tuple[str, ...], dry_run: bo
 
 def _check_bucket(settings: Settings) -> None:
     """Raise StartRefused if the state directory is bound to another bucket."""
-    if (path := settings.state_dir / REGISTRY).exists():
+    if path_exists(path := settings.state_dir / REGISTRY):
         with closing(Registry.open(path)) as registry:
             stored = stored_remote(registry)
             if stored not in (None, settings.remote.url) and is_bound(registry, settings):

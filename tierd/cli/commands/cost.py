@@ -11,6 +11,7 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
+from tierd.base.files import path_exists
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import json_option, location_options
@@ -51,7 +52,7 @@ def cost(options: CommandLineOptions, month: str | None, show_operations: bool, 
     try:
         document = send_request(settings.control_socket, "cost", month=month).result
     except NotRunning:
-        if not settings.state_dir.exists():
+        if not path_exists(settings.state_dir):
             raise  # a mistyped path must not be reported as free of cost
         document = _offline_document(settings, month)
     if not no_listing:
@@ -68,7 +69,7 @@ def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
     wanted = month or month_of(time.time_ns() // 1_000_000)
     stored = []
     rows = _read_usage(settings.state_dir / USAGE, wanted)
-    if (settings.state_dir / CATALOG).exists() and mode_of(settings).writes_bucket:
+    if path_exists(settings.state_dir / CATALOG) and mode_of(settings).writes_bucket:
         with closing(Catalog.open(settings.state_dir / CATALOG)) as catalog:
             stored = [StoredRow(*row) for row in catalog.stored_by_topic()]
     storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
@@ -103,7 +104,7 @@ def _price_by_class(document: dict[str, Any], settings: Settings) -> dict[str, A
 def _read_usage(path: Path, month: str) -> list[UsageRow]:
     from tierd.tiering.core.bucket_usage import UsageDatabase
 
-    if not path.exists():
+    if not path_exists(path):
         return []
     try:
         with closing(UsageDatabase.open(path)) as usage:

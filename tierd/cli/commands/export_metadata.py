@@ -15,6 +15,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
+from tierd.base.files import is_directory
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.base.text import counted
 from tierd.cli.common.bucket_scan import scan_bucket
@@ -174,7 +175,7 @@ def _write_partitions(
 
 def _remove_leftovers(disk: Disk, directory: Path) -> None:
     """Remove the temporary directory of an interrupted run."""
-    if directory.is_dir():
+    if is_directory(directory):
         for path in sorted(directory.iterdir()):
             disk.unlink(path)
         disk.rmdir(directory)

@@ -16,6 +16,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
+from tierd.base.files import path_exists
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.base.text import counted, printable
 from tierd.cli.common.file_ownership import act_as_service_user, file_bucket
@@ -90,7 +91,7 @@ def import_logs(
     settings = load(replace(options, is_standalone=True))
     if problems := [refusal.problem for refusal in settings.refusals if refusal.problem.path == ACTIVE_KEY]:
         raise SettingsError(problems)
-    if (settings.state_dir / REGISTRY).exists():
+    if path_exists(settings.state_dir / REGISTRY):
         raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --state")
     directories = tuple(path.absolute() for path in sources)
     require_directories(directories)
@@ -132,7 +133,7 @@ def _check_outside_sources(directories: Sequence[Path], settings: Settings) -> N
     )
     for option, path in written.items():
         for directory in directories:
-            if not path.exists() and path.resolve().is_relative_to(directory.resolve()):
+            if not path_exists(path) and path.resolve().is_relative_to(directory.resolve()):
                 raise UsageError(f"{option} {path} is inside the source {directory}, which an import must not change")
 
 
@@ -158,7 +159,7 @@ def _import(settings: Settings, sources: Sources, offsets: SourceOffsets) -> Imp
 def _dry_run(settings: Settings, sources: Sources, offsets: SourceOffsets, *, as_json: bool) -> int:
     clock, disk, path = SystemClock(), PosixDisk(), settings.state_dir / CATALOG
     with ExitStack() as stack:
-        catalog = stack.enter_context(closing(Catalog.open(path))) if path.exists() else None
+        catalog = stack.enter_context(closing(Catalog.open(path))) if path_exists(path) else None
 
         @cache
         def open_once() -> Bucket:

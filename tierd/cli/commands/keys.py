@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from tierd.base.errors import UsageError
+from tierd.base.files import is_directory
 from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.file_ownership import Owner, act_as_owner, find_owner
@@ -65,7 +66,7 @@ def add(file: Path, as_json: bool) -> int:
     public = file.with_name(f"{file.name}.pub")
     if ":" in file.stem:
         raise UsageError(f"{file.stem!r}: a key id must not contain a colon")
-    if not file.parent.is_dir():
+    if not is_directory(file.parent):
         raise FileNotFoundError(f"cannot create {file}: directory {file.parent} does not exist; create it first")
     act_as_owner([file.parent])
     owner = _find_service_user(file)

@@ -12,6 +12,7 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
+from tierd.base.files import is_directory
 from tierd.base.ids import Uuid
 from tierd.base.text import counted
 from tierd.cli.common.file_ownership import act_as_service_user
@@ -50,7 +51,7 @@ def _stored_bucket(settings: Settings) -> tuple[str, Uuid | None]:
     from tierd.daemon import registry_state
 
     require_registry(settings)
-    if (settings.state_dir / ARCHIVE_DATA).is_dir():
+    if is_directory(settings.state_dir / ARCHIVE_DATA):
         raise UsageError(f"{settings.state_dir} is used in archive mode, which rescans the bucket at every startup")
     with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
         url, archive_id = registry_state.stored_remote(registry), registry_state.archive_id(registry)

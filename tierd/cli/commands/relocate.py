@@ -9,6 +9,7 @@ from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
+from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import Uuid
 from tierd.base.text import counted, printable
 from tierd.broker.partitions.registry import Registry
@@ -74,12 +75,12 @@ def _check_new_bucket(settings: Settings, url: str, registry: Registry) -> dict[
     state_dir, old_url = settings.state_dir, stored_remote(registry)
     if old_url is None:
         raise UsageError(f"{state_dir} has no bucket yet: start tierd with --remote {url}")
-    if not (state_dir / CATALOG).exists():
+    if not path_exists(state_dir / CATALOG):
         raise StartRefused(f"{state_dir} has no catalog to check the copy against: run `tierd rebuild` first")
-    is_owner = not (state_dir / COPIES).exists() and not (state_dir / ARCHIVE_DATA).is_dir()
+    is_owner = not path_exists(state_dir / COPIES) and not is_directory(state_dir / ARCHIVE_DATA)
     with ExitStack() as stack:
         paths = [state_dir / name for name in (CATALOG, COPIES)]
-        catalogs = [stack.enter_context(closing(Catalog.open(path))) for path in paths if path.exists()]
+        catalogs = [stack.enter_context(closing(Catalog.open(path))) for path in paths if path_exists(path)]
         known = next(filter(None, (catalog.get(ARCHIVE_ID) for catalog in catalogs)), None)
         if known is None and archive_id(registry) is not None:
             raise StartRefused(f"the catalog in {state_dir} has not been loaded yet: run `tierd rebuild` first")

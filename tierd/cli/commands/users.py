@@ -15,6 +15,7 @@ import click
 
 from tierd.base.bounded_input import describe_excess
 from tierd.base.errors import UsageError
+from tierd.base.files import path_exists
 from tierd.broker.network.sasl.credential_store import CredentialKey, read_credentials, write_credentials
 from tierd.broker.network.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, new_credential
 from tierd.broker.partitions.registry import Registry
@@ -127,7 +128,7 @@ def list_(options: CommandLineOptions, as_json: bool) -> int:
 
 def _warn_if_no_state_directory(settings: Settings) -> None:
     """Warn if the state directory is missing. That is normal before the first startup, but may be a mistyped path."""
-    if not settings.state_dir.exists():
+    if not path_exists(settings.state_dir):
         click.echo(f"warning: {NoStateDirectory(settings.state_dir)}", err=True)
 
 
@@ -166,7 +167,7 @@ def _list_credentials(settings: Settings) -> dict[CredentialKey, int]:
     try:
         rows: list[Any] = send_request(settings.control_socket, "users").result
     except NotRunning:
-        if not (settings.state_dir / REGISTRY).exists():
+        if not path_exists(settings.state_dir / REGISTRY):
             return {}
         with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
             return {key: credential.iterations for key, credential in sorted(read_credentials(registry).items())}

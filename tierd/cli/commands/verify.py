@@ -28,6 +28,7 @@ from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import exit_code_for
+from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans
 from tierd.base.text import counted
@@ -264,7 +265,7 @@ def _load_settings(options: CommandLineOptions) -> Iterator[tuple[Settings, bool
     """Yield the settings and whether a state directory exists. With only --remote, no local file is read."""
     if selects_installation(options) or not (options.remote or options.environment.get("TIERD_REMOTE_URL")):
         settings = add_stored_remote(load(options))
-        yield settings, settings.state_dir.is_dir()
+        yield settings, is_directory(settings.state_dir)
         return
     with TemporaryDirectory(prefix="tierd-") as empty_state:
         yield load(replace(options, state=Path(empty_state), is_standalone=True)), False
@@ -272,7 +273,7 @@ def _load_settings(options: CommandLineOptions) -> Iterator[tuple[Settings, bool
 
 def _local_state(settings: Settings) -> LocalState | None:
     path = settings.state_dir / CATALOG
-    if not path.exists():
+    if not path_exists(path):
         return None
 
     def reread_log_start(part: PartitionId, head_epoch: int) -> int | None:

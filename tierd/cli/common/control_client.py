@@ -9,6 +9,7 @@ from typing import Any
 
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit
+from tierd.base.files import is_directory
 from tierd.config.file_access import advise_on_denied_access
 from tierd.ipc.socket_address import socket_address
 
@@ -77,7 +78,7 @@ def _connect(path: Path) -> socket.socket:
             connection.connect(address)
     except FileNotFoundError, NotADirectoryError, ConnectionRefusedError:
         connection.close()
-        if not path.parent.is_dir():
+        if not is_directory(path.parent):
             raise NoStateDirectory(path.parent) from None
         raise NotRunning(path) from None
     except PermissionError as error:

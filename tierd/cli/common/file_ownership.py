@@ -18,6 +18,7 @@ from typing import NamedTuple
 import click
 
 from tierd.base.errors import StartRefused, UsageError
+from tierd.base.files import is_directory, path_exists
 from tierd.config.default_location import DEFAULT_CONFIG
 from tierd.config.file_access import group_name, stat_nearest, user_name
 from tierd.config.location_types import FilePath, FilePaths
@@ -228,7 +229,7 @@ def _entries(path: Path) -> list[Path]:
 
 
 def _is_unused(path: Path) -> bool:
-    return not os.path.exists(path) or (path.is_dir() and not _entries(path))
+    return not os.path.exists(path) or (is_directory(path) and not _entries(path))
 
 
 def _components(path: Path) -> Iterator[os.stat_result]:
@@ -292,7 +293,7 @@ def _give_directory(path: Path, owner: Owner, *, is_private: bool) -> None:
 
 
 def _create_directory(path: Path) -> Path:
-    for directory in reversed([directory for directory in path.parents if not directory.exists()]):
+    for directory in reversed([directory for directory in path.parents if not path_exists(directory)]):
         directory.mkdir()
         directory.chmod(0o755)
     path.mkdir(0o700, exist_ok=True)

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from tierd.base.errors import UsageError
+from tierd.base.files import path_exists
 from tierd.cli.common.control_client import NoStateDirectory
 from tierd.cli.common.environment_file import apply_environment_file, find_environment_file
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType, ListType, LocalPathType, PathListType, flatten
@@ -144,14 +145,14 @@ def daemon_options(command: Callable[..., int]) -> Callable[..., int]:
 
 def has_files(settings: Settings) -> bool:
     """Whether the state directory or a data directory exists. A mistyped path must not be reported as empty."""
-    return settings.state_dir.exists() or any(path.exists() for path in settings.data_dirs)
+    return path_exists(settings.state_dir) or any(path_exists(path) for path in settings.data_dirs)
 
 
 def require_registry(settings: Settings) -> None:
     """Raise UsageError unless the state directory exists and has a registry."""
-    if not settings.state_dir.exists():
+    if not path_exists(settings.state_dir):
         raise NoStateDirectory(settings.state_dir)
-    if not (settings.state_dir / REGISTRY).exists():
+    if not path_exists(settings.state_dir / REGISTRY):
         raise UsageError(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
 
 

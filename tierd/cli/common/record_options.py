@@ -1,6 +1,5 @@
 """The options of the commands that read records from a bucket: where the archive is, and which records to select."""
 
-import binascii
 import os
 import signal
 from base64 import b64decode
@@ -15,6 +14,7 @@ from tierd.api import Archive
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
+from tierd.base.files import is_directory
 from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.cli.common.as_of_option import as_of_option, print_as_of_note
 from tierd.cli.common.control_client import NoStateDirectory
@@ -183,8 +183,8 @@ def _take_single(expressions: Sequence[str], error: str) -> str | None:
 
 def _parse_base64(text_option: str, encoded: str) -> bytes:
     try:
-        return b64decode(encoded.rstrip("=") + "=" * (-len(encoded.rstrip("=")) % 4), altchars=b"-_", validate=True)
-    except binascii.Error, ValueError:
+        return b64decode(encoded.rstrip("=").replace("-", "+").replace("_", "/"), validate=True, padded=False)
+    except ValueError:
         raise UsageError(f"{text_option}-base64 {encoded!r} is not base64; use {text_option} for text") from None
 
 
@@ -195,6 +195,6 @@ def locate_archive(options: CommandLineOptions) -> tuple[Settings, str]:
         settings = add_stored_remote(settings)
     if settings.remote.url is not None:
         return settings, settings.remote.url
-    if (options.data or options.state) and not settings.state_dir.is_dir():
+    if (options.data or options.state) and not is_directory(settings.state_dir):
         raise NoStateDirectory(settings.state_dir)
     raise UsageError("no bucket given: pass --remote URL, -c FILE or --data DIR")

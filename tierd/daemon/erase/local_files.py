@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
+from tierd.base.files import is_directory, is_regular_file
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import IMPORT_STAGING, SET_ASIDE
 from tierd.storage.format.file_names import (
@@ -123,13 +124,17 @@ def has_quarantined_files(state_dir: Path, topic: str) -> bool:
 
 
 def _list_quarantine_folders(root: Path, topic: str) -> Iterator[tuple[Path, int]]:
-    for folder in sorted(root.iterdir()) if root.is_dir() else ():
-        if (name := parse_partition_directory(folder.name)) is not None and name.topic == topic and folder.is_dir():
+    for folder in sorted(root.iterdir()) if is_directory(root) else ():
+        if (
+            (name := parse_partition_directory(folder.name)) is not None
+            and name.topic == topic
+            and is_directory(folder)
+        ):
             yield folder, name.partition
 
 
 def _list_files(folder: Path) -> list[Path]:
     try:
-        return sorted(path for path in folder.iterdir() if path.is_file())
+        return sorted(path for path in folder.iterdir() if is_regular_file(path))
     except FileNotFoundError:
         return []

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
@@ -47,7 +48,7 @@ def find_limit_changes(settings: Settings, clock: Clock) -> LimitReport:
         return LimitReport()
     uploads = settings.state_dir / (CATALOG if mode.owns_logs else COPIES)
     try:
-        if not uploads.exists():
+        if not path_exists(uploads):
             return LimitReport(unknown=_NO_CATALOG if has_limits(defaults) else None)
         previous = _read_previous_limits(uploads)
         if previous == encode_limits(defaults) or (previous is None and not has_limits(defaults)):

@@ -15,6 +15,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.archive.catalog.status_queries import read_scanned_partition, read_uploaded_partition
 from tierd.base.errors import CorruptFile, TierdError, UsageError
+from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.model import Settings
@@ -178,7 +179,7 @@ def open_catalog(settings: Settings, name: str = CATALOG) -> Iterator[Catalog | 
     """Open the catalog, if there is one. Raise TierdError if it is corrupt, and StartRefused if it cannot be used."""
     path = settings.state_dir / name
     try:
-        catalog = Catalog.open(path) if path.exists() else None
+        catalog = Catalog.open(path) if path_exists(path) else None
     except DatabaseDamaged as error:
         raise TierdError(f"{error}; tierd rebuilds it at the next startup") from error
     try:
@@ -190,7 +191,7 @@ def open_catalog(settings: Settings, name: str = CATALOG) -> Iterator[Catalog | 
 
 def read_registry(path: Path) -> tuple[list[TopicRow], str | None]:
     """Return the registered topics and the bucket URL."""
-    if not path.exists():
+    if not path_exists(path):
         return [], None
     with closing(Registry.open(path)) as registry:
         return registry.topics(), stored_remote(registry)
@@ -199,13 +200,13 @@ def read_registry(path: Path) -> tuple[list[TopicRow], str | None]:
 def require_directories(directories: Iterable[Path]) -> None:
     """Raise UsageError for a missing directory, so that a mistyped path is not reported as empty."""
     for path in directories:
-        if not path.is_dir():
+        if not is_directory(path):
             raise UsageError(f"{path}: no such directory")
 
 
 def data_dirs_of(settings: Settings) -> tuple[Path, ...]:
     """Return the configured data directories, or else the one that the state directory implies."""
-    if not settings.data_dirs and (settings.state_dir / ARCHIVE_DATA).is_dir():
+    if not settings.data_dirs and is_directory(settings.state_dir / ARCHIVE_DATA):
         return (settings.state_dir / ARCHIVE_DATA,)
     if settings.data_dirs or settings.state_dir.suffix != ".tierd":
         return settings.data_dirs

@@ -15,6 +15,7 @@ from tierd.archive.inventory.open_notices import OpenNotices, load_open_notices,
 from tierd.archive.verify.last_failure import read_failure
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
+from tierd.base.files import is_directory
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.broker.monitoring.source import describe_fetch_state
@@ -61,7 +62,7 @@ def offline_status(settings: Settings) -> StatusDocument:
         raise next(iter(state.errors.values()))
     problems = list(map(Problem.of_refusal, settings.refusals))
     with open_catalog(settings) as catalog:
-        if catalog is not None and (settings.state_dir / ARCHIVE_DATA).is_dir():
+        if catalog is not None and is_directory(settings.state_dir / ARCHIVE_DATA):
             state.topics += _archive_topics(catalog)
         partitions = list(state.partitions(catalog))
         for stored in partitions:

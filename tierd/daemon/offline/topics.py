@@ -11,6 +11,7 @@ from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
+from tierd.base.files import path_exists
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode
@@ -44,7 +45,7 @@ class StoredTopics:
         self._settings = settings
         self.mode, url = settings.mode, settings.remote.url
         self.registered: list[TopicRow] = []
-        if (path := settings.state_dir / REGISTRY).exists():
+        if path_exists(path := settings.state_dir / REGISTRY):
             with closing(Registry.open(path)) as registry:
                 self.mode, url = stored_mode(registry) or self.mode, stored_remote(registry) or url
                 self.registered = registry.topics()

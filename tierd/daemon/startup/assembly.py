@@ -11,6 +11,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, WrongStartOptions
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.broker.broker import Broker
 from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
@@ -163,7 +164,7 @@ class LocalStorage:
                 needs_journal=mode_of(self.settings).accepts_writes,
             )
 
-        self.is_clean = all((directory.path / CLEAN_SHUTDOWN).exists() for directory in self.directories)
+        self.is_clean = all(path_exists(directory.path / CLEAN_SHUTDOWN) for directory in self.directories)
         if mode_of(self.settings).owns_logs:
             power_failure.record_boot(self.registry, [directory.path for directory in self.directories])
         self.log_bounds = LogBoundsRecord(self.registry)

@@ -15,6 +15,7 @@ from tierd.archive.inventory.archive_origin import has_recovery_points
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import RemoteUnavailable
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId
 from tierd.base.text import printable
 from tierd.broker.partitions.offline import NO_DIRECTORY
@@ -125,7 +126,7 @@ class CutStep:
                     directory.remove(name)
             directory.write_checkpoints()
         for suffix in ("-wal", "-shm", ""):
-            if (path := self.options.state_dir / (CATALOG + suffix)).exists():
+            if path_exists(path := self.options.state_dir / (CATALOG + suffix)):
                 self.disk.unlink(path)
         self.disk.fsync_dir(self.options.state_dir)
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused, WrongStartOptions
+from tierd.base.files import path_exists
 from tierd.broker.partitions.data_dirs import DataDir, unusable_data_dir
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.registry import Registry
@@ -272,4 +273,4 @@ def known_directories(registry: Registry) -> dict[str, Path | None]:
 
 
 def open_registry(path: Path) -> Registry | None:
-    return Registry.open(path) if path.exists() else None
+    return Registry.open(path) if path_exists(path) else None

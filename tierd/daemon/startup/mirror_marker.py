@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused, WrongStartOptions
+from tierd.base.files import path_exists
 from tierd.config.model import MIRROR, Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import MIRROR_MARKER
@@ -15,7 +16,7 @@ def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
     """Raise StartRefused if one of the data directories *paths* has logs that the mode must not continue."""
     is_mirror = mode_of(settings).mirrors_cluster
     for path in filter(Path.is_dir, paths):
-        is_marked = (path / MIRROR_MARKER).exists()
+        is_marked = path_exists(path / MIRROR_MARKER)
         if is_marked and not is_mirror:
             raise WrongStartOptions(
                 f"{path} is the data directory of a mirror: start it with its own --state, and with --mode mirror "
@@ -34,12 +35,12 @@ def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
 
 def write_markers(disk: Disk, paths: Iterable[Path]) -> None:
     for path in paths:
-        if not (path / MIRROR_MARKER).exists():
+        if not path_exists(path / MIRROR_MARKER):
             write_atomically(disk, path / MIRROR_MARKER, b"")
 
 
 def remove_markers(disk: Disk, paths: Iterable[Path]) -> None:
     for path in paths:
-        if (path / MIRROR_MARKER).exists():
+        if path_exists(path / MIRROR_MARKER):
             disk.unlink(path / MIRROR_MARKER)
             disk.fsync_dir(path)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.errors import TierdError, WrongStartOptions
+from tierd.base.files import path_exists
 from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
 from tierd.daemon import registry_state, remote_binding
@@ -25,7 +26,7 @@ from tierd.tiering.startup.owner_check import foreign_claim_error, require_no_ar
 
 def complete_advice(refusal: WrongStartOptions, storage: LocalStorage) -> WrongStartOptions:
     """Call this before *storage* is closed."""
-    if not (storage.settings.state_dir / REGISTRY).exists():
+    if not path_exists(storage.settings.state_dir / REGISTRY):
         return refusal
     advice = _Advice(refusal, storage)
     with suppress(TierdError, OSError):

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, TierdError
+from tierd.base.files import is_directory
 from tierd.broker.network.sasl.listener_config import load_token_validator
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.broker.partitions.registry import Registry
@@ -160,7 +161,7 @@ def _reject_pipe(path: Path) -> None:
 
 def _check_store(settings: Settings, url: str) -> None:
     if url.startswith("file:"):
-        if not (existing := _nearest_existing(Path(url.removeprefix("file:")))).is_dir():
+        if not is_directory(existing := _nearest_existing(Path(url.removeprefix("file:")))):
             raise StartRefused(f"{existing} is not a directory")
         return
     if (key_file := settings.remote.s3.sse.customer_key_file) is not None:
@@ -188,15 +189,15 @@ def _nearest_existing(path: Path) -> Path:
 
 
 def _check_audit_file(path: Path) -> None:
-    if path.is_dir():
+    if is_directory(path):
         raise StartRefused(f"{path} is a directory; name a file")
-    if not path.parent.is_dir():
+    if not is_directory(path.parent):
         raise StartRefused(f"the directory {path.parent} does not exist; create it")
 
 
 def _check_data_dirs(settings: Settings) -> None:
     """Check that one directory is usable, and that they belong to this node."""
-    if not any(_nearest_existing(path).is_dir() for path in settings.data_dirs):
+    if not any(is_directory(_nearest_existing(path)) for path in settings.data_dirs):
         paths = ", ".join(map(str, settings.data_dirs))
         raise StartRefused(f"none of the data directories is a directory or can be created as one: {paths}")
     cluster_id: str | None = None
@@ -248,7 +249,7 @@ def _check_log_dirs(settings: Settings) -> None:
         except (TierdError, OSError) as error:
             unreadable.append(f"cannot use log directory {log_dir}: {error}")
             continue
-        if not (existing := _nearest_existing(pin_dir)).is_dir():
+        if not is_directory(existing := _nearest_existing(pin_dir)):
             raise StartRefused(
                 f"cannot create the pin directory {pin_dir}: {existing} is not a directory; check watch.pin.dir"
             )

@@ -14,6 +14,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
+from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.remote.metadata.topic_files import TopicFile, read_topic
@@ -70,7 +71,7 @@ def sibling_source(data_dirs: Iterable[Path]) -> Source:
     dirs = tuple(data_dirs)
 
     def ids(topic: str) -> Iterator[Uuid]:
-        for directory in (entry for path in dirs for entry in sorted(path.iterdir()) if entry.is_dir()):
+        for directory in (entry for path in dirs for entry in sorted(path.iterdir()) if is_directory(entry)):
             partition = parse_partition_directory(directory.name)
             if partition is not None and partition.topic == topic:
                 topic_id = read_topic_id(directory)
@@ -87,7 +88,7 @@ def catalog_source(path: Path) -> Source:
     """
 
     def ids(topic: str) -> list[Uuid]:
-        if not path.exists():
+        if not path_exists(path):
             return []
         with closing(Catalog.open(path)) as catalog:
             live = [row for row in catalog.topics() if row.topic == topic and row.deleted_ms is None]
@@ -135,7 +136,7 @@ def find_deletion(
 ) -> int | None:
     """Return when a topic was deleted according to the catalog or the bucket, or None if neither says so. Blocking."""
     try:
-        if catalog_path.exists():
+        if path_exists(catalog_path):
             with closing(Catalog.open(catalog_path)) as catalog:
                 if (known := catalog.topic(topic_id)) is not None and known[0].deleted_ms is not None:
                     return known[0].deleted_ms

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tierd.base.clock import format_utc
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.files import path_exists
 from tierd.base.text import printable
 
 log = logging.getLogger(__name__)
@@ -58,6 +59,6 @@ def save_pause(path: Path, pause: Pause | None, disk: Disk) -> None:
     """Durably write or remove the pause file. Raises DiskFull, OSError."""
     if pause is not None:
         write_atomically(disk, path, json.dumps(asdict(pause)).encode())
-    elif path.exists():
+    elif path_exists(path):
         disk.unlink(path)
         disk.fsync_dir(path.parent)

@@ -17,6 +17,7 @@ from tierd.archive.segments.transaction_history import (
     outcome_of,
 )
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.files import path_exists
 from tierd.storage.format.file_names import Suffix, log_file, segment_file
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
@@ -93,7 +94,7 @@ def _find_batches(folder: Path, prefix: SegmentPrefix, entries: Sequence[Aborted
 
 def _close_in_snapshot(disk: Disk, path: Path, entries: Sequence[AbortedEntry]) -> None:
     """End the removed transactions, which would otherwise stay open if a broker recovers from this snapshot."""
-    producers = parse_snapshot(path.read_bytes(), str(path)) if path.exists() else []
+    producers = parse_snapshot(path.read_bytes(), str(path)) if path_exists(path) else []
     ended = {transaction.producer_id for transaction in list_open(producers) if transaction.find_entry(entries)}
     if ended:
         changed = [

@@ -16,6 +16,7 @@ from tierd.archive.verify.findings import Verdict
 from tierd.archive.verify.segment_check import expected_segment
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.store_factory import Bucket
@@ -67,7 +68,7 @@ def is_restored(folder: Path, prefix: SegmentPrefix) -> bool:
     """Return whether an earlier run restored the segment. The `.log` gets its name only when that is complete. A
     segment in which that run aborted transactions at a gap is downloaded again, because the gap may have closed."""
     path = folder / log_file(prefix.base)
-    if not path.exists() or path.stat().st_size != prefix.size_bytes:
+    if not path_exists(path) or path.stat().st_size != prefix.size_bytes:
         return False
     return all(entry.marker_offset < prefix.stop for entry in read_txn_index(folder / _name(prefix, Suffix.TXN_INDEX)))
 
@@ -135,7 +136,7 @@ def _link_local_file(bucket: Bucket, disk: Disk, key: str, path: Path) -> bool:
     """A segment that was converted from the WAL is already checked and on disk. Return False if it must be copied."""
     if (source := find_local_file(bucket.store, key)) is None:
         return False
-    if path.exists():
+    if path_exists(path):
         disk.unlink(path)
     try:
         disk.link_new(source, path)
@@ -164,7 +165,7 @@ def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
 
 def _write_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: dict[Suffix, bytes]) -> list[Path]:
     """Write *contents* under their final names. They mean nothing until the `.log` has its name too."""
-    if (txn_index := folder / _name(prefix, Suffix.TXN_INDEX)).exists():
+    if path_exists(txn_index := folder / _name(prefix, Suffix.TXN_INDEX)):
         disk.unlink(txn_index)  # an earlier run may have aborted transactions in it
     paths = [folder / _name(prefix, suffix) for suffix in contents]
     for path, raw in zip(paths, contents.values(), strict=True):

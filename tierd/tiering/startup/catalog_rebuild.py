@@ -12,6 +12,7 @@ from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import StoredHead
 from tierd.remote.store_factory import Bucket
@@ -72,7 +73,7 @@ def rebuild_catalog(
 
 
 def _open_old(old: Path) -> tuple[Catalog | None, str]:
-    if not old.exists():
+    if not path_exists(old):
         return None, "missing"
     try:
         return Catalog.open(old), "used"
@@ -184,7 +185,7 @@ def install_catalog(disk: Disk, new: Path, old: Path) -> Path | None:
 
     After a crash in between there is no catalog, and the next startup rebuilds it.
     """
-    kept = quarantine_database(old, "before") if old.exists() else None
+    kept = quarantine_database(old, "before") if path_exists(old) else None
     disk.replace(new, old)
     disk.fsync_dir(old.parent)
     return kept

@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
+from tierd.base.files import is_directory, is_regular_file, path_exists
 from tierd.config.topic_settings import MIB
 from tierd.storage.fs.posix_disk import make_directory
 from tierd.tools.export.export_target import ExportTarget, HiddenFile
@@ -25,10 +26,10 @@ def open_export_directory(disk: Disk, path: Path, job: ExportJob, *, dry_run: bo
 
     Raises StartRefused if it is in use or has other contents, and TierdError if its files are damaged.
     """
-    if path.exists() and not path.is_dir():
+    if path_exists(path) and not is_directory(path):
         raise StartRefused(f"{path} is not a directory; export to an empty directory")
     directory = ExportDirectory(disk, path, job)
-    if dry_run and not path.exists():
+    if dry_run and not path_exists(path):
         yield directory
         return
     if not dry_run:
@@ -75,8 +76,8 @@ class ExportDirectory(ExportTarget):
     def _list(self, folder: str = "") -> Iterator[tuple[str, int | None]]:
         for name in sorted(set(os.listdir(self._path / folder)) - _IGNORED):
             path = self._path / folder / name
-            yield folder + name, path.stat().st_size if path.is_file() else None
-            if not folder and name.startswith(DATE_FOLDER) and path.is_dir():
+            yield folder + name, path.stat().st_size if is_regular_file(path) else None
+            if not folder and name.startswith(DATE_FOLDER) and is_directory(path):
                 yield from self._list(f"{name}/")
 
     def _create(self, name: str) -> HiddenFile:

@@ -22,6 +22,7 @@ from tierd.archive.listing.request_plan import ListingGroup
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.base.text import counted
@@ -302,7 +303,7 @@ class _Importer:
                 deep |= isinstance(error, CorruptFile)
             finally:
                 self._pending.pop(part, None)
-                if root.exists():
+                if path_exists(root):
                     await asyncio.to_thread(shutil.rmtree, root, ignore_errors=True)
 
     async def _attempt(self, partition: SourcePartition, view: PartitionView, root: Path, *, deep: bool) -> None:

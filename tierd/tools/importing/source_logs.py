@@ -7,6 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.safety import Protection
@@ -91,7 +92,7 @@ def find_sources(
     ignored: list[Notice] = []
     for log_dir in log_dirs:
         listing = list_log_directory(log_dir)
-        include_active = (log_dir / file_names.CLEAN_SHUTDOWN).exists()
+        include_active = path_exists(log_dir / file_names.CLEAN_SHUTDOWN)
         if requires_shutdown and not include_active:
             raise StartRefused(
                 f"{log_dir}: cannot import active segments: Kafka was not shut down cleanly "

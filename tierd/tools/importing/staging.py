@@ -19,6 +19,7 @@ from tierd.archive.segments.batch_replay import select_aborts
 from tierd.archive.segments.local_files import read_snapshot, read_valid_txn_index
 from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
+from tierd.base.files import path_exists
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import BatchHeader
@@ -173,7 +174,7 @@ class Workspace:
         if start > self._log.segments[0].base or start in self._log.files.present[Suffix.SNAPSHOT]:
             self._disk.write_new(staged / file_names.snapshot_file(start), self._snapshot(start))
         archived = self._fetched / file_names.snapshot_file(stop)
-        keep = upload.merge and upload.sources[-1].next_base < stop and archived.exists()
+        keep = upload.merge and upload.sources[-1].next_base < stop and path_exists(archived)
         snapshot = archived.read_bytes() if keep else self._snapshot(stop)
         self._disk.write_new(staged / file_names.snapshot_file(stop), snapshot)
         self._link_epochs(staged)
@@ -199,7 +200,7 @@ class Workspace:
         self._disk.write_new(path, raw)
 
     def _link_source(self) -> None:
-        if self._links.exists():
+        if path_exists(self._links):
             return
         self._links.mkdir(0o700, parents=True)
         files, bases = self._log.files, {segment.base for segment in self._log.segments}

@@ -13,6 +13,7 @@ from pathlib import Path
 from tierd.archive.segments.batch_replay import find_snapshot
 from tierd.archive.segments.remote_batches import iter_batches, replay_producers
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.files import path_exists
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.batch_rewrite import rebuild_batch
 from tierd.storage.format.file_names import Suffix, log_file, segment_file
@@ -126,7 +127,7 @@ class AbortMarkerWriter:
 
         def read(prefix: SegmentPrefix) -> list[ProducerEntry] | None:
             snapshot = self.folder / segment_file(prefix.stop, Suffix.SNAPSHOT)
-            return parse_snapshot(snapshot.read_bytes(), str(snapshot)) if snapshot.exists() else None
+            return parse_snapshot(snapshot.read_bytes(), str(snapshot)) if path_exists(snapshot) else None
 
         entries, later = find_snapshot(back_to_gap(self.prefixes, at), read)  # a gap aborts what was open before it
         producers = ProducerStateManager.from_entries(entries or (), 0)

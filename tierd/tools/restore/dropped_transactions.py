@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tierd.archive.segments.local_files import read_txn_index
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.offset_ranges import uncovered
 from tierd.remote.errors import NotFound
 from tierd.remote.store_factory import Bucket
@@ -59,7 +60,7 @@ def read_dropped(
 def read_last_snapshot(folder: Path, offsets: Sequence[int]) -> list[ProducerEntry]:
     """Return the producer snapshot at the last of *offsets* that has one. Raises CorruptFile, OSError."""
     for offset in reversed(offsets):
-        if (path := folder / segment_file(offset, Suffix.SNAPSHOT)).exists():
+        if path_exists(path := folder / segment_file(offset, Suffix.SNAPSHOT)):
             return parse_snapshot(path.read_bytes(), str(path))
     return []
 

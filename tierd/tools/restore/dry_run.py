@@ -11,6 +11,7 @@ from tierd.archive.segments.transaction_history import TransactionOutcome, outco
 from tierd.archive.verify.findings import Finding
 from tierd.archive.verify.missing_offsets import check_record_count
 from tierd.base.errors import DiskFull
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import Span
 from tierd.base.text import printable
@@ -34,7 +35,7 @@ def predict_failures(
     """Return *result* with the failures that a dry run can foresee."""
     failures = [*result.predicted_failures, *predict_losses(result)]
     try:
-        if not target.journal_file.exists():  # an interrupted restore needs less than its plan
+        if not path_exists(target.journal_file):  # an interrupted restore needs less than its plan
             segments = (item.segment for part in result.plan.partitions for item in part.prefixes if item.is_whole)
             local_bytes = count_local_bytes(bucket, segments, target.data_dir)
             check_free_space(PosixDisk(), target.data_dir, result.plan.size_bytes - local_bytes)

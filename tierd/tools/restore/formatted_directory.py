@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
+from tierd.base.files import is_regular_file
 from tierd.storage.format import file_names
 from tierd.storage.format.metadata_files import parse_meta_properties
 from tierd.tools.restore.access_policy import AccessPlan
@@ -18,7 +19,7 @@ FORMATTED = frozenset({file_names.META_PROPERTIES, BOOTSTRAP, METADATA})
 
 def check_formatted(to: Path) -> None:
     """Raise StartRefused unless *to* is formatted and unused. Kafka reads the checkpoint only at its first start."""
-    missing = sorted(name for name in FORMATTED - {METADATA} if not (to / name).is_file())
+    missing = sorted(name for name in FORMATTED - {METADATA} if not is_regular_file(to / name))
     if missing:
         problem = f"{to} has no {' and no '.join(missing)}"
         raise StartRefused(f"{problem}: format it with kafka-storage.sh first, for a combined broker and controller")

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tierd.base.disk import Disk
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import parse_header
@@ -24,10 +25,10 @@ def remove_partitions(disk: Disk, root: Path, names: Iterable[TopicPartition], t
     for name in names:
         folder = staging_path(root, name, topic_id)
         final = root / partition_directory(name)
-        if final.exists():
+        if path_exists(final):
             disk.replace(final, folder)  # so that a crash leaves no partition without some of its files
             disk.fsync_dir(root)
-        if folder.exists():
+        if path_exists(folder):
             for file in folder.iterdir():
                 disk.unlink(file)
             disk.rmdir(folder)

@@ -17,6 +17,7 @@ from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.missing_offsets import Coverage, check_coverage, indexed_offsets
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers, intersect, uncovered
 from tierd.storage.format import file_names
@@ -58,7 +59,7 @@ def find_missing_offsets(directory: Path, plan: PartitionRestorePlan) -> Iterato
     """Scan the segments in *directory* whose record count is too low or unknown. Raises OSError. The restored files are
     read, not the bucket, so that a resumed restore also covers the segments of earlier runs."""
     for prefix in plan.prefixes:
-        if prefix.segment.segment_id in plan.incomplete and (directory / file_names.log_file(prefix.base)).exists():
+        if prefix.segment.segment_id in plan.incomplete and path_exists(directory / file_names.log_file(prefix.base)):
             yield from check_coverage(
                 _measure(directory, prefix, plan.evidence.losses.recorded), plan.evidence, prefix.segment.segment_id
             )
@@ -148,17 +149,17 @@ class PartitionDirectory:
 
     def has_unplanned_recovered_segments(self) -> bool:
         """Return whether the finished directory has deleted segments that have left the bucket since."""
-        if not (self.plan.is_resumed_recovery and self.final.exists()):
+        if not (self.plan.is_resumed_recovery and path_exists(self.final)):
             return False
         missing = self.plan.missing
         return any(size and covers(missing, base, base + 1) for base, size in _log_sizes(self.final).items())
 
     def reopen(self, disk: Disk, offset: int) -> None:
         """Make the directory unfinished, and remove each segment that extends past *offset*, if only by a marker."""
-        if self.final.exists():
+        if path_exists(self.final):
             disk.replace(self.final, self.path)
             disk.fsync_dir(self.root)
-        if not self.path.exists():
+        if not path_exists(self.path):
             return
         for base in sorted(_log_sizes(self.path), reverse=True):
             with suppress(CorruptFile):  # an interrupted run may have torn a marker

@@ -11,6 +11,7 @@ from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
+from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.config.file_access import stat_nearest
 from tierd.remote.errors import NotFound
@@ -95,7 +96,7 @@ class Restorer:
         jobs, needed = [], 0
         for folder in _list_folders(self.root, self.plan, self.journal):
             is_finished = _is_finished(folder)
-            if folder.final.exists() and not is_finished:
+            if path_exists(folder.final) and not is_finished:
                 self.disk.replace(folder.final, folder.path)
                 self.disk.fsync_dir(self.root)
             missing = {} if is_finished else _find_unrestored(folder.plan, folder.path)
@@ -153,8 +154,8 @@ class Restorer:
     def _finish(self, folder: PartitionDirectory) -> RestoredPartition:
         if folder.failed and not folder.plan.undeleted:
             folder = self._without_expired(folder)
-        if not folder.final.exists():
-            if not folder.path.exists():
+        if not path_exists(folder.final):
+            if not path_exists(folder.path):
                 self.disk.mkdir(folder.path)
             folder.finish(self.disk)
         missing = list(find_missing_offsets(folder.final, folder.plan))
@@ -210,7 +211,9 @@ def list_remaining_segments(root: Path | None, plan: RestorePlan, journal: Resto
         return
     for folder in _list_folders(root, plan, journal):
         if not _is_finished(folder):
-            yield from _find_unrestored(folder.plan, folder.final if folder.final.exists() else folder.path).values()
+            yield from _find_unrestored(
+                folder.plan, folder.final if path_exists(folder.final) else folder.path
+            ).values()
 
 
 def _list_folders(root: Path, plan: RestorePlan, journal: RestoreJournal) -> Iterator[PartitionDirectory]:
@@ -227,7 +230,7 @@ def _list_folders(root: Path, plan: RestorePlan, journal: RestoreJournal) -> Ite
 
 
 def _is_finished(folder: PartitionDirectory) -> bool:
-    if not folder.final.exists():
+    if not path_exists(folder.final):
         return False
     if read_topic_id(folder.final) != folder.topic_id:
         raise StartRefused(f"{folder.final} belongs to another topic with this name; restore elsewhere")
@@ -236,7 +239,7 @@ def _is_finished(folder: PartitionDirectory) -> bool:
 
 def _find_unrestored(plan: PartitionRestorePlan, path: Path) -> dict[int, RemoteSegment]:
     """Return the segments that the directory *path* lacks, by their index in `prefixes`."""
-    is_started = path.exists()
+    is_started = path_exists(path)
     return {at: item.segment for at, item in enumerate(plan.prefixes) if not (is_started and is_restored(path, item))}
 
 
@@ -248,7 +251,7 @@ def count_local_bytes(bucket: Bucket, segments: Iterable[RemoteSegment], root: P
 
 def check_free_space(disk: Disk, root: Path, size_bytes: int) -> None:
     """Raise DiskFull if *size_bytes* of segments do not fit into *root*, which need not exist yet."""
-    free = disk.free_bytes(next(path for path in (root, *root.parents) if path.exists()))
+    free = disk.free_bytes(next(path for path in (root, *root.parents) if path_exists(path)))
     if size_bytes and size_bytes + _SLACK_BYTES > free:
         raise DiskFull(
             f"not enough space in {root}: {size_bytes + _SLACK_BYTES} bytes are needed and {free} are free; free "

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tierd.archive.inventory.archive_origin import has_recovery_points
 from tierd.base.errors import StartRefused
+from tierd.base.files import path_exists
 from tierd.config.state_files import CATALOG, REGISTRY, RESTORE
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
@@ -45,12 +46,12 @@ def open_journal(target: RestoreTarget, request: RestoreRequest, flags: CutFlags
     """
     to = target.data_dir
     saved = load_journal(target.journal_file)
-    entries = {path.name for path in to.iterdir() if not is_scratch_name(path.name)} if to.exists() else set()
+    entries = {path.name for path in to.iterdir() if not is_scratch_name(path.name)} if path_exists(to) else set()
     if request.kafka:
         check_formatted(to)
         entries -= FORMATTED
     if saved is None:
-        if (target.state_dir / REGISTRY).exists():
+        if path_exists(target.state_dir / REGISTRY):
             raise StartRefused(
                 f"{target.state_dir} belongs to a daemon or to a completed restore: use another --to or --state"
             )
@@ -59,7 +60,7 @@ def open_journal(target: RestoreTarget, request: RestoreRequest, flags: CutFlags
         return None
     recorded = CutChoice(saved.asked.consistent, saved.asked.live_only)
     _check_same_request(target, saved, _apply_flags(request, flags, recorded))
-    if file_names.META_PROPERTIES in entries or (target.state_dir / CATALOG).exists():
+    if file_names.META_PROPERTIES in entries or path_exists(target.state_dir / CATALOG):
         raise StartRefused(f"a broker used {to} before its restore was complete: restore to another directory")
     return saved
 

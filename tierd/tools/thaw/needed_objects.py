@@ -8,7 +8,7 @@ needed too, and the result is provisional.
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from os.path import commonprefix
+from itertools import takewhile
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.errors import Archived
@@ -69,7 +69,8 @@ def find_cold_objects(bucket: Bucket, store: GlacierStore, needed: NeededObjects
         by_folder[key.rpartition("/")[0]].add(key)
 
     def list_folder(keys: set[str]) -> list[ColdObject]:
-        prefix = commonprefix(list(keys))  # noqa: RUF071 - a key prefix may end anywhere
+        shared = takewhile(lambda pair: pair[0] == pair[1], zip(min(keys), max(keys), strict=False))
+        prefix = "".join(char for char, _ in shared)
         return [cold for cold in store.list_cold(prefix) if cold.key in keys]
 
     found = {cold.key: cold for cold in _list_metadata(bucket.keys, store, needed)}

@@ -12,6 +12,7 @@ from functools import cache
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
@@ -62,7 +63,7 @@ def read_epochs(directory: Path) -> list[EpochStart]:
 def read_cleaned_end(replica: Replica) -> int:
     """Return the offset below which Kafka's cleaner has compacted the replica, also under an earlier policy."""
     path = replica.directory.parent / file_names.CLEANER_CHECKPOINT
-    return _read(path).get(replica.name, 0) if path.exists() else 0
+    return _read(path).get(replica.name, 0) if path_exists(path) else 0
 
 
 def stat_snapshot_ms(replica: Replica, offset: int) -> int | None:

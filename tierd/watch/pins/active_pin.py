@@ -13,6 +13,7 @@ from pathlib import Path
 
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.base.disk import Disk
+from tierd.base.files import path_exists
 from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.log_boundaries import LogFile, open_log
@@ -65,7 +66,7 @@ def read_prefixes(folder: Path) -> dict[int, LogBoundary]:
 
 
 def _read_recorded(folder: Path) -> dict[int, LogBoundary]:
-    raw = (folder / CONFIRMED).read_bytes() if (folder / CONFIRMED).exists() else b""
+    raw = (folder / CONFIRMED).read_bytes() if path_exists(folder / CONFIRMED) else b""
     lines = (map(int, line.split()) for line in re.findall(rb"(?m)^\d{1,19}(?: -?\d{1,19}){5}$", raw))
     return {base: LogBoundary(*values) for base, *values in lines}
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.disk import Disk
+from tierd.base.files import path_exists
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
@@ -35,10 +36,10 @@ def truncate_pinned_segment(
         disk.set_mtime(scratch / file_names.log_file(segment.base), segment.append_ms)
         files = (file_names.index_file, file_names.time_index_file, file_names.txn_index_file, file_names.log_file)
         for name in (file_names.snapshot_file(stop), *(file(segment.base) for file in files)):
-            if (scratch / name).exists():
+            if path_exists(scratch / name):
                 disk.fsync_file(scratch / name)
                 disk.replace(scratch / name, folder / name)
-            elif (folder / name).exists():
+            elif path_exists(folder / name):
                 disk.unlink(folder / name)
             disk.fsync_dir(folder)
     finally:
@@ -64,7 +65,7 @@ def download_valid_prefix(
     prefixes = [prefix] if before is None else [whole_segment(before), prefix]
     fetch_segment(bucket, disk, folder, prefixes, len(prefixes) - 1, lambda _: None)
     strip_markerless(disk, folder / file_names.txn_index_file(diverged.base))
-    if (source / LEADER_EPOCH_CHECKPOINT).exists():
+    if path_exists(source / LEADER_EPOCH_CHECKPOINT):
         disk.write_new(folder / LEADER_EPOCH_CHECKPOINT, (source / LEADER_EPOCH_CHECKPOINT).read_bytes())
     return SegmentView(
         base=diverged.base,

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.replicas import EndOffsets, Replica
@@ -44,12 +45,12 @@ class FirstStartOffsets:
 
     def load(self, part: PartitionId, folder: Path) -> None:
         """Load the offset that applies to the pins in *folder*. Without a valid one, all of them count."""
-        text = (folder / FIRST_START).read_bytes()[:20].strip() if (folder / FIRST_START).exists() else b""
+        text = (folder / FIRST_START).read_bytes()[:20].strip() if path_exists(folder / FIRST_START) else b""
         self._seen[part] = int(text) if text.isdigit() else 0
 
     def save(self, disk: Disk, part: PartitionId, folder: Path) -> None:
         """Keep the offset with the pins in *folder*. Raises DiskFull, OSError."""
-        if (start := self._seen.get(part)) and not (folder / FIRST_START).exists():
+        if (start := self._seen.get(part)) and not path_exists(folder / FIRST_START):
             write_atomically(disk, folder / FIRST_START, f"{start}\n".encode())
 
     def transfer(self, old: PartitionId, new: PartitionId) -> None:

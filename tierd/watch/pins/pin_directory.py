@@ -14,6 +14,7 @@ from typing import Protocol
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
+from tierd.base.files import is_directory, path_exists
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Suffix
@@ -76,13 +77,13 @@ class DescriptorHolder:
             self._keep_open(source, target)
             return
         content = source.read_bytes()
-        if not target.exists() or target.read_bytes() != content:
+        if not path_exists(target) or target.read_bytes() != content:
             temporary = _temporary_path(self._disk, target)
             self._disk.write_new(temporary, content)
             self._disk.replace(temporary, target)
 
     def _keep_open(self, source: Path, target: Path) -> None:
-        if target.exists() and os.path.samefile(source, target):
+        if path_exists(target) and os.path.samefile(source, target):
             return
         fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
         temporary = _temporary_path(self._disk, target)
@@ -172,17 +173,17 @@ def partition_folder(pin_dir: Path, replica: Replica) -> Path:
 
 def create_partition_folder(disk: Disk, folder: Path) -> None:
     """Durably create *folder* unless it exists. Raises DiskFull, OSError."""
-    if folder.exists():
+    if path_exists(folder):
         return
     with _TOPIC_FOLDERS:
-        if not folder.parent.exists():
+        if not path_exists(folder.parent):
             make_directory(disk, folder.parent)
         disk.mkdir(folder)
     disk.fsync_dir(folder.parent)
 
 
 def list_topic_folders(pin_dir: Path) -> list[Path]:
-    return sorted(path for path in pin_dir.iterdir() if path.is_dir()) if pin_dir.is_dir() else []
+    return sorted(path for path in pin_dir.iterdir() if is_directory(path)) if is_directory(pin_dir) else []
 
 
 def list_partition_folders(topic: Path) -> Iterator[tuple[PartitionId, Path]]:
@@ -209,7 +210,7 @@ def log_bases(folder: Path) -> list[int]:
 
 def read_stable(folder: Path) -> dict[tuple[int, int], int]:
     """Return each stable segment's end offset by base offset and size. A corrupt line makes its pin unconfirmed."""
-    raw = (folder / _STABLE).read_bytes() if (folder / _STABLE).exists() else b""
+    raw = (folder / _STABLE).read_bytes() if path_exists(folder / _STABLE) else b""
     lines = re.findall(rb"(?m)^(\d{1,19}) (\d{1,19}) (\d{1,19})\n", raw)
     return {(int(base), int(size_bytes)): int(next_base) for base, next_base, size_bytes in lines}
 
@@ -221,7 +222,7 @@ def write_stable(disk: Disk, folder: Path, segments: Iterable[SegmentView]) -> N
 
 def read_detached(folder: Path) -> set[int]:
     """Return the base offsets of the pins that are marked `Pin.is_detached`."""
-    raw = (folder / _DETACHED).read_bytes() if (folder / _DETACHED).exists() else b""
+    raw = (folder / _DETACHED).read_bytes() if path_exists(folder / _DETACHED) else b""
     return set(map(int, re.findall(rb"(?m)^\d{1,19}$", raw)))
 
 
@@ -251,7 +252,7 @@ def transfer_segments(
         if (
             path.name not in (_STABLE, CONFIRMED)
             and _belongs(path.name, bases, ends)
-            and not (target / path.name).exists()
+            and not path_exists(target / path.name)
         ):
             if link and _try_link(disk, path, target / path.name):
                 continue
@@ -286,7 +287,7 @@ def remove_unused_files(
 ) -> None:
     """Delete the files that belong to no segment with these *bases* and *ends*, and the folder if none remains. Logs
     are deleted first, because the other files are ignored without them."""
-    if not folder.exists():
+    if not path_exists(folder):
         return
     for path in sorted(folder.iterdir(), key=lambda path: path.suffix != Suffix.LOG):
         if not _belongs(path.name, bases, ends):

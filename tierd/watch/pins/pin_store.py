@@ -18,6 +18,7 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers
 from tierd.remote.segment.manifest import EpochStart
@@ -225,7 +226,7 @@ class PinStore:
         self.pin_dirs[log_dir] = pin_dir
         for topic in list_topic_folders(pin_dir):
             remove_if_empty(self.disk, topic)
-            for part, folder in list_partition_folders(topic) if topic.exists() else ():
+            for part, folder in list_partition_folders(topic) if path_exists(topic) else ():
                 if (confirmed := read_confirmed_range(folder)) is not None:
                     self.confirmed_earlier[part] = confirmed
                 prefixes = read_prefixes(folder)

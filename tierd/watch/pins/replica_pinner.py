@@ -17,6 +17,7 @@ from pathlib import Path
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull
+from tierd.base.files import path_exists
 from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
@@ -95,7 +96,7 @@ class Pin:
 def load_pins(folder: Path, prefixes: Mapping[int, LogBoundary]) -> tuple[dict[int, Pin], ActivePin | None]:
     """Load the pins of an earlier run: the closed ones by base offset, and the active one. Raises OSError."""
     stable, bases, active = read_stable(folder), log_bases(folder), None
-    if bases and not (folder / file_names.index_file(bases[-1])).exists():  # active pins have no index
+    if bases and not path_exists(folder / file_names.index_file(bases[-1])):  # active pins have no index
         active = measure_pinned(folder, bases[-1], prefixes.get(bases[-1]))
         if (active.base, active.view.size_bytes) in stable:
             active = None
@@ -198,7 +199,7 @@ class ReplicaPinner:
         return failure
 
     def _create_folder(self) -> None:
-        if not self.folder.exists():
+        if not path_exists(self.folder):
             with self.turns.give_up():
                 create_partition_folder(self.disk, self.folder)
 
@@ -477,7 +478,7 @@ class ReplicaPinner:
         """
         is_next_superseded = file_names.log_file(segment.next_base) in self.replica.superseded
         between, own = self._get_log_path(segment.next_base), self._get_log_path(segment.base)
-        return segment.next_base == end or ((is_next_superseded or not between.exists()) and own.exists())
+        return segment.next_base == end or ((is_next_superseded or not path_exists(between)) and path_exists(own))
 
     def _pin_segment(self, base: int, next_base: int) -> bool:
         """Pin one segment, its log last because that completes the pin. Return False if Kafka has deleted it."""
@@ -532,13 +533,13 @@ class ReplicaPinner:
         """
         file = file_names.parse_segment_file(path.name)
         is_deleted_index = file is not None and file.mark is Mark.DELETED and file.suffix in _INDEX_SUFFIXES
-        return file is not None and is_deleted_index and self._get_log_path(file.offset).exists()
+        return file is not None and is_deleted_index and path_exists(self._get_log_path(file.offset))
 
     def _is_same_topic(self) -> bool:
         """Return False if the directory belongs to another topic now. One that is gone does not."""
         try:
             return self.replica.is_same_topic()
         except FileNotFoundError:
-            return not self.replica.directory.exists()
+            return not path_exists(self.replica.directory)
         except CorruptFile:
             return False

@@ -22,6 +22,7 @@ from tierd.archive.catalog.segment_loader import list_segments, load_row, row_fr
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import TierdError
+from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
 from tierd.base.text import counted
@@ -329,7 +330,7 @@ def _without_prefixes(pinned: PinnedSegments) -> PinnedSegments:
 
 def _has_torn_batch(directory: Path, segment: SegmentView) -> bool:
     """Return whether Kafka was appending to the file when it removed the log. Only an active pin has no index."""
-    was_active = not (directory / file_names.index_file(segment.base)).exists()
+    was_active = not path_exists(directory / file_names.index_file(segment.base))
     return was_active and (directory / file_names.log_file(segment.base)).stat().st_size > segment.size_bytes
 
 

@@ -24,6 +24,7 @@ from tierd.archive.records.topic_patterns import match_topics
 from tierd.base.clock import SystemClock, format_iso, format_utc
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.files import path_exists
 from tierd.base.text import counted
 from tierd.cli.commands.export.report import TopicResult, report_topic, report_topics
 from tierd.cli.common.damage_advice import may_be_damage, print_damage_advice
@@ -292,7 +293,7 @@ def _check_bucket_target(to: Path | BucketLocation, archive_url: str, file_bytes
 
 def _has_export(to: Path | BucketLocation, archive: Archive) -> bool:
     if isinstance(to, Path):
-        return (to / PROGRESS).exists()
+        return path_exists(to / PROGRESS)
     from tierd.tools.export.export_bucket import has_export  # slow to import
 
     return has_export(to, archive.settings.remote)

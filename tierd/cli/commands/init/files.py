@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from tierd.base.files import path_exists
 from tierd.cli.commands.init.plan import PlannedFile
 from tierd.storage.fs.posix_disk import PosixDisk
 
@@ -47,7 +48,7 @@ def _create_file(file: PlannedFile, undo: ExitStack) -> None:
 
 def _create_parents(path: Path, undo: ExitStack) -> None:
     for parent in reversed(path.parents):
-        if not parent.exists():
+        if not path_exists(parent):
             _create_directory(parent, 0o755, undo)
 
 

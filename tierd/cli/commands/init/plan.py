@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tierd.base.errors import UsageError
+from tierd.base.files import path_exists
 from tierd.cli.commands.init.config_text import ENVIRONMENT_TEXT, Value, render_config
 from tierd.cli.commands.init.program import Program
 from tierd.cli.commands.init.unit import (
@@ -121,7 +122,7 @@ def _plan_unit(
     user, group = _choose_user(settings, user)
     home = STATE_ROOT / unit_name(is_watch=settings.is_watch)
     audit = [path.parent for path in named_files(settings, is_written=True)]
-    directories = [*written_directories(settings), *(path for path in audit if not path.exists())]
+    directories = [*written_directories(settings), *(path for path in audit if not path_exists(path))]
     unit = Unit(
         is_watch=settings.is_watch,
         command=program.command,

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import tierd
+from tierd.base.files import is_directory, is_regular_file, path_exists
 from tierd.cli.commands.init.unit import PACKAGED_SCRIPT
 
 _PACKAGED_UNIT = Path("/lib/systemd/system/tierd.service")
@@ -26,9 +27,9 @@ class Program:
 def find_program() -> Program:
     """Return the `tierd` script with its links resolved, as pipx needs, or else this interpreter with `-m tierd`."""
     script, python = Path(os.path.realpath(sys.argv[0])), Path(sys.executable)
-    if script == PACKAGED_SCRIPT and _PACKAGED_UNIT.exists():
+    if script == PACKAGED_SCRIPT and path_exists(_PACKAGED_UNIT):
         return Program(command=(str(script),), is_packaged=True)
-    is_script = script.name == "tierd" and script.is_file()
+    is_script = script.name == "tierd" and is_regular_file(script)
     sources = Path(tierd.__file__).parent.parent
     searched = [Path(entry).absolute() for entry in sys.path]
     private = {Path(entry).absolute() for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry}
@@ -42,5 +43,5 @@ def find_program() -> Program:
     return Program(
         command=(str(script),) if is_script else (str(python), "-P", "-m", "tierd"),
         python_path=tuple(dict.fromkeys(path for path in searched if path in private)),
-        directories=tuple(path for path in directories if path.is_dir()),
+        directories=tuple(path for path in directories if is_directory(path)),
     )

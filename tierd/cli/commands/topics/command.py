@@ -8,6 +8,7 @@ import click
 
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit
+from tierd.base.files import path_exists
 from tierd.base.text import printable
 from tierd.cli.commands.topics import output
 from tierd.cli.commands.topics.setting_options import TopicChanges, parse_setting_name, setting_options
@@ -175,7 +176,7 @@ def _send_change(settings: Settings, command: str, **fields: Any) -> _Document:
 
 
 def _load(options: CommandLineOptions) -> Settings:
-    if options.config is not None and "=" in options.config.name and not options.config.exists():
+    if options.config is not None and "=" in options.config.name and not path_exists(options.config):
         raise UsageError("--config names the configuration file; give a topic setting as --set KEY=VALUE")
     return load(options)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tierd.base.files import path_exists
 from tierd.config.state_files import BALLAST
+from tierd.storage.fs.disk_space import measure_disk_space
 
 log = logging.getLogger(__name__)
 
@@ -22,8 +23,7 @@ _NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 def ballast_bytes(folder: Path) -> int:
     """Return the ballast's size for the file system of *folder*. Raises OSError."""
-    stat = os.statvfs(folder)
-    return min(BALLAST_BYTES, stat.f_blocks * stat.f_frsize // _FILE_SYSTEM_DIVISOR)
+    return min(BALLAST_BYTES, measure_disk_space(folder).total_bytes // _FILE_SYSTEM_DIVISOR)
 
 
 def reserve_bytes(folder: Path, data: Path, wanted_bytes: int) -> int:
@@ -36,14 +36,12 @@ def reserve_bytes(folder: Path, data: Path, wanted_bytes: int) -> int:
 
 def is_full(folder: Path) -> bool:
     """Return whether the file system has almost no space or no inode left. Raises OSError."""
-    stat = os.statvfs(folder)
-    return stat.f_bavail * stat.f_frsize < _MIN_FREE_BYTES or (stat.f_files > 0 and stat.f_favail == 0)
+    return not measure_disk_space(folder).has_free(_MIN_FREE_BYTES, inodes=1)
 
 
 def is_low_on_space(folder: Path) -> bool:
     """Return whether space is so low that optional writes must be skipped. Raises OSError."""
-    stat = os.statvfs(folder)
-    return stat.f_bavail * stat.f_frsize < 2 * ballast_bytes(folder)
+    return measure_disk_space(folder).free_bytes < 2 * ballast_bytes(folder)
 
 
 def release(folder: Path) -> bool:
@@ -58,8 +56,7 @@ def release(folder: Path) -> bool:
 
 def update_ballast(folder: Path) -> None:
     """Release the ballast if free space is below its size, or create it if twice that is free. Raises OSError."""
-    stat = os.statvfs(folder)
-    size_bytes, free_bytes = ballast_bytes(folder), stat.f_bavail * stat.f_frsize
+    size_bytes, free_bytes = ballast_bytes(folder), measure_disk_space(folder).free_bytes
     path = folder / BALLAST
     if free_bytes < size_bytes:
         release(folder)

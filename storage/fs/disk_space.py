@@ -17,7 +17,7 @@ class DiskSpace:
     total_bytes: int
     free_bytes: int
     total_inodes: int = 0
-    """0 if the file system has no fixed number."""
+    """0 if the file system has no fixed number, or does not know how many are free."""
     free_inodes: int = 0
 
     @property
@@ -39,9 +39,10 @@ class DiskSpace:
 def measure_disk_space(path: Path) -> DiskSpace:
     """Return what is available to this process on the file system of *path*. Raises OSError."""
     stat = os.statvfs(path)
+    has_inode_count = 0 <= stat.f_favail <= stat.f_files  # CephFS reports its number of objects, and -1 as free
     return DiskSpace(
         total_bytes=stat.f_blocks * stat.f_frsize,
         free_bytes=stat.f_bavail * stat.f_frsize,
-        total_inodes=stat.f_files,
-        free_inodes=stat.f_favail,
+        total_inodes=stat.f_files if has_inode_count else 0,
+        free_inodes=stat.f_favail if has_inode_count else 0,
     )

@@ -14,6 +14,7 @@ from tierd.config.state_files import CACHE
 from tierd.config.topic_settings import GIB, MIB
 from tierd.doctor.directories import Directory, Role, nearest_existing
 from tierd.doctor.results import Result, failed, passed, warned
+from tierd.storage.fs.disk_space import measure_disk_space
 
 SLOW_FSYNC_MS, UNUSABLE_FSYNC_MS = 50, 1000
 _FSYNC_SAMPLES, _FSYNC_BUDGET_S, _BLOCK_BYTES = 10, 2, 4096
@@ -39,16 +40,16 @@ def group_by_file_system(directories: Iterable[Directory]) -> list[list[Director
 
 
 def measure_space(directories: Sequence[Directory]) -> Space:
-    info, cached_bytes = os.statvfs(nearest_existing(directories[0].path)), 0
+    space, cached_bytes = measure_disk_space(nearest_existing(directories[0].path)), 0
     for cache in (directory.path / CACHE for directory in directories if directory.role is Role.STATE):
         for parent, _, names in os.walk(cache):
             for name in names:
                 with suppress(OSError):
                     cached_bytes += Path(parent, name).stat().st_blocks * 512
     return Space(
-        free_bytes=info.f_bavail * info.f_frsize,
-        total_bytes=info.f_blocks * info.f_frsize,
-        has_inodes=info.f_files == 0 or info.f_favail > 0,
+        free_bytes=space.free_bytes,
+        total_bytes=space.total_bytes,
+        has_inodes=space.has_free(0, inodes=1),
         cached_bytes=cached_bytes,
     )
 

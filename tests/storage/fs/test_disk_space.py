@@ -1,0 +1,34 @@
+"""An inode count that the file system does not know is no shortage."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tierd.config.topic_settings import GIB
+from tierd.doctor.directories import Directory, Role
+from tierd.doctor.disks import measure_space
+from tierd.storage.fs import ballast
+from tierd.storage.fs.disk_space import measure_disk_space
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "is_exhausted"),
+    [
+        pytest.param(52_000, -1, False, id="CephFS"),
+        pytest.param(52_000, 2**64 - 1, False, id="CephFS, unsigned"),
+        pytest.param(0, 0, False, id="btrfs"),
+        pytest.param(-1, 0, False, id="unknown total"),
+        pytest.param(52_000, 0, True, id="ext4"),
+    ],
+)
+def test_only_a_known_inode_count_can_be_low(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, total: int, free: int, is_exhausted: bool
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((GIB, GIB, 100, 77, 77, total, free, free, 0, 255)))
+    space = measure_disk_space(tmp_path)
+    assert space.is_low(GIB, before=True) is is_exhausted
+    assert space.has_free(GIB, 8) is not is_exhausted
+    assert (space.free_inodes < space.inode_limit) is is_exhausted, "the condition for throttling"
+    assert ballast.is_full(tmp_path) is is_exhausted
+    assert measure_space([Directory(path=tmp_path, role=Role.DATA)]).has_inodes is not is_exhausted

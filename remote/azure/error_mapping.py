@@ -1,7 +1,7 @@
 """Maps Azure's error responses to tierd's error classes, and keeps secrets out of messages.
 
-Callers take NotFound and RequestRefused as facts about a blob, and may skip records because of them. An error that can
-come from a proxy, or that concerns the whole container, therefore becomes RemoteUnavailable.
+Callers take NotFound and RequestRefused as facts about a blob, and may skip records because of them. Only listed codes
+have that meaning. Every other error, which may come from a proxy or pass by itself, becomes RemoteUnavailable.
 """
 
 import re
@@ -35,8 +35,30 @@ _DENIED = (
     "InsufficientAccountPermissions",
     "UnauthorizedBlobOverwrite",
 )
-_ABOUT_BLOB = ("Blob", "Block", "InvalidBlob", "InvalidRange", "Lease", "Metadata", "RequestBodyTooLarge", "Snapshots")
-"""The beginnings of the codes that refuse a request because of the blob or its state."""
+_ABOUT_BLOB = frozenset(
+    {
+        "BlobAccessTierNotSupportedForAccountType",
+        "BlobImmutableDueToLegalHold",
+        "BlobImmutableDueToPolicy",
+        "BlobNotArchived",
+        "BlobOperationNotSupported",
+        "BlobTierInadequateForContentLength",
+        "BlobUsesCustomerSpecifiedEncryption",
+        "BlockCountExceedsLimit",
+        "BlockListTooLong",
+        "InvalidBlobOrBlock",
+        "InvalidBlobTier",
+        "InvalidBlobType",
+        "InvalidRange",
+        "LeaseIdMissing",
+        "MetadataTooLarge",
+        "RequestBodyTooLarge",
+        "SnapshotsPresent",
+    }
+)
+"""The codes that refuse a request for as long as the blob stays as it is. Any other code may pass, and is retried."""
+_CONFLICTS = ("BlobHasBeenModified", "BlobModifiedWhileReading")
+"""The request has overlapped a write to the same blob."""
 
 _REMEDIES = {"LeaseIdMissing": "; break the blob's lease", "SnapshotsPresent": "; delete the blob's snapshots"}
 
@@ -67,7 +89,7 @@ def map_error(key: str, status: int, code: str, body: bytes) -> TierdError:
         return PreconditionFailed(key, f"{code}: {message}")
     if code in ("BlobArchived", "BlobBeingRehydrated"):
         return ObjectArchived(key, code, f"{message}; {advise_on_frozen(key)}")
-    if code.startswith(_ABOUT_BLOB):
+    if code in _ABOUT_BLOB:
         return RequestRefused(key, code, message + _REMEDIES.get(code, ""))
     return _map_outage(f"{key}: {code}: {message}", status, code)
 
@@ -87,6 +109,6 @@ def _map_outage(text: str, status: int, code: str) -> RemoteUnavailable:
         return Throttled(text)
     if code == "OperationTimedOut":
         return RequestTimedOut(text)
-    if status >= 500:
+    if status >= 500 or code in _CONFLICTS:
         return RemoteUnavailable(text)
     return UnexplainedRefusal(f"{text}; check the account URL and any proxy")

@@ -56,6 +56,11 @@ _TRANSIENT = frozenset(
 )
 _TRANSIENT_STATUSES = frozenset({408, 421, 425, 499})
 """Transient client errors of HTTP itself, which proxies send."""
+_CONFLICT = 409
+_LASTING_CONFLICTS = frozenset(
+    {"ExistingObjectIsDirectory", "ExistingObjectIsFile", "RestoreAlreadyInProgress", "XMinioObjectExistsAsDirectory"}
+)
+"""Any other conflict may be with a concurrent request, and is retried."""
 _BUCKET_WIDE = frozenset(
     {
         "AuthorizationHeaderMalformed",
@@ -191,4 +196,4 @@ def _is_about_request(code: str, message: str, status: int, operation: str) -> b
         return status == _INVALID_RANGE or code in _OBJECT_CODES or "encryption" in message.lower()
     if code == str(status):  # no S3 error document
         return status in _UNSUPPORTED_STATUSES and operation != "DeleteObject"  # every server implements that
-    return True
+    return status != _CONFLICT or code in _LASTING_CONFLICTS

@@ -105,6 +105,9 @@ def store(server):
         (409, "BlobImmutableDueToPolicy", errors.RequestRefused),
         (409, "BlockListTooLong", errors.RequestRefused),
         (416, "InvalidRange", errors.RequestRefused),
+        (409, "BlobModifiedWhileReading", errors.RemoteUnavailable),
+        (409, "BlobHasBeenModified", errors.RemoteUnavailable),
+        (409, "BlobCodeOfTomorrow", UnexplainedRefusal),
         (409, "BlobArchived", errors.ObjectArchived),
         (409, "BlobBeingRehydrated", errors.ObjectArchived),
         (401, "InvalidAuthenticationInfo", errors.AccessRefused),
@@ -117,6 +120,14 @@ def test_error_classes(status, code, expected):
     mapped = map_error("k", status, code, b"")
     assert type(mapped) is expected
     assert getattr(mapped, "denied", False) == (code == "AuthorizationPermissionMismatch")
+
+
+@pytest.mark.parametrize("code", ["BlobModifiedWhileReading", "BlobCodeOfTomorrow"])
+def test_unlisted_conflict_is_retried(server, store, code):
+    server.script = [error(409, code), ok(b"data", ETag='"1"'), error(409, code), ok(status=201, ETag='"2"')]
+    assert store.get("k") == b"data"
+    put(store, "k", b"new")
+    assert len(server.exchanges) == 4
 
 
 def test_error_names_the_rejected_header():

@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
@@ -16,7 +17,10 @@ from tierd.remote.azure.responses import API_VERSION
 from tierd.remote.http.retry import CredentialsUnavailable
 
 _SCOPE = "https://storage.azure.com/.default"
+_RENEWAL_INTERVAL_S = 30
+_EXPIRY_MARGIN_S = 30
 
+log = logging.getLogger(__name__)
 logging.getLogger("azure.identity").setLevel(logging.ERROR)  # it logs each failure that it also raises
 
 
@@ -71,7 +75,8 @@ def find_account(configured_url: str | None, environ: Mapping[str, str], timeout
         raise UsageError(f"cannot send an access token to {url} without TLS: use https, or set {SAS_TOKEN}")
     from azure.core.pipeline.policies import BearerTokenCredentialPolicy
 
-    return Account(url, "Azure's default credential chain", "", BearerTokenCredentialPolicy(_Chain(timeout_ms), _SCOPE))
+    chain: Any = _Chain(timeout_ms)  # the policy only calls `get_token_info`
+    return Account(url, "Azure's default credential chain", "", BearerTokenCredentialPolicy(chain, _SCOPE))
 
 
 def _parse_connection_string(text: str) -> Account:
@@ -108,7 +113,11 @@ def _parse_sas_token(text: str, variable: str) -> str:
 
 
 class _Chain:
-    """Azure's default credential chain with a deadline. Concurrent callers share one request for a token."""
+    """Azure's default credential chain with a deadline. Concurrent callers share one request for a token.
+
+    The SDK's policy calls it from the token's `refresh_on`, hours before a managed identity's token expires. The token
+    is then renewed in the background, so that an outage of its issuer neither delays nor fails a request.
+    """
 
     def __init__(self, timeout_ms: int) -> None:
         from azure.identity import DefaultAzureCredential
@@ -118,12 +127,20 @@ class _Chain:
         self._timeout_s = timeout_ms / 1000
         self._lock = threading.Lock()
         self._pending: Future[Any] | None = None
+        self._token: Any = None
+        self._requested_s = 0.0
 
-    def get_token(self, *scopes: str, **options: Any) -> Any:
+    def get_token_info(self, *scopes: str, options: Any = None) -> Any:
         with self._lock:
-            if (future := self._pending) is None or future.done():
+            token, now_s = self._token, time.time()
+            is_usable = token is not None and now_s < token.expires_on - _EXPIRY_MARGIN_S
+            is_due = not is_usable or abs(now_s - self._requested_s) >= _RENEWAL_INTERVAL_S
+            if (future := self._pending) is None or (future.done() and is_due):
                 future = self._pending = Future()
+                self._requested_s = now_s
                 threading.Thread(target=self._request, args=(future,), name="azure-token", daemon=True).start()
+        if is_usable:
+            return token
         if wait([future], self._timeout_s).done and future.exception() is None:
             return future.result()
         cause = describe_safely(future.exception()) if future.done() else f"no response within {self._timeout_s:g} s"
@@ -135,6 +152,9 @@ class _Chain:
         try:
             if self._credential is None:
                 self._credential = self._create(connection_timeout=self._timeout_s, read_timeout=self._timeout_s)
-            future.set_result(self._credential.get_token(_SCOPE))
+            self._token = self._credential.get_token_info(_SCOPE)
+            future.set_result(self._token)
         except Exception as error:  # noqa: BLE001 (the callers raise it)
+            if self._token is not None:
+                log.warning("cannot renew the access token for Azure: %s", describe_safely(error))
             future.set_exception(error)

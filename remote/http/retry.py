@@ -22,7 +22,7 @@ from tierd.remote.wrappers.availability import report_queued
 
 
 class CredentialsUnavailable(AccessRefused):
-    """The source of the credentials has failed, so the request was not sent. It is retried like a network error."""
+    """The source of the credentials has failed, so the request had no effect. It is retried like a network error."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,8 @@
-"""The credentials that sign S3 requests. A failure of their source is an outage, and never a response of the bucket."""
+"""The credentials that sign S3 requests. A failure of their source is an outage, and never a response of the bucket.
+
+Only the bucket decides whether credentials are valid. While its credential service is down, AWS accepts them past their
+stated expiry, so the expiry only determines when the source is queried.
+"""
 
 import logging
 import threading
@@ -8,6 +12,7 @@ from typing import Any
 import botocore.exceptions as boto
 from botocore.credentials import Credentials, RefreshableCredentials
 
+from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.text import printable
 from tierd.remote.http.retry import CredentialsUnavailable
@@ -15,8 +20,8 @@ from tierd.remote.s3.credential_sources import CredentialChain
 
 log = logging.getLogger(__name__)
 
-RETRY_INTERVAL_MS = 30_000
-"""How long a source is left alone after a failure, while the previous credentials are valid."""
+_BACKOFF = Backoff(1_000, 30_000)
+"""How long a source is left alone after it has failed, if there are previous credentials to send."""
 
 _SETTINGS_ERRORS = (
     boto.ConfigParseError,
@@ -33,16 +38,18 @@ class _Source:
     credentials: Any = None
     """botocore's credentials, which refresh themselves. None if the chain has to be loaded again."""
     is_empty: bool = False
-    """Whether the chain has no credentials. That is checked only once, because it takes seconds outside AWS."""
+    """Whether the chain has no credentials. That takes seconds outside AWS, so only a renewal checks it again."""
     is_tried: bool = False
     error: Exception | None = None
     """The most recent failure."""
+    failures: int = 0
+    """The number of failures since the last success."""
     retry_ms: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class CredentialCache(Credentials):
-    """Keeps the last credentials until they expire or new ones have been obtained. Thread-safe.
+    """Keeps the last credentials until new ones have been obtained. Thread-safe.
 
     One thread at a time queries the source. Threads that wait for it share its failure.
     """
@@ -72,20 +79,27 @@ class CredentialCache(Credentials):
         known_error, credentials = source.error, source.credentials
         if credentials is not None and not _needs_refresh(credentials):
             return self._obtain(source)
-        previous = self._valid_keys()
-        if previous is not None and self._clock.monotonic_ms() < source.retry_ms:
-            return previous
-        # Wait for the first result of a new source, because the bucket may have refused the previous keys.
-        if not source.lock.acquire(blocking=previous is None or not source.is_tried):
-            return previous
+        if (last := self._last) is not None and self._clock.monotonic_ms() < source.retry_ms:
+            return last[1]
+        # Wait for the first result of a new source, or after an expiry, because the bucket may refuse the last keys.
+        must_wait = last is None or not source.is_tried or (_is_expired(last[0]) and not source.failures)
+        if not source.lock.acquire(blocking=must_wait):
+            return self._fall_back(source)
         try:
             return self._obtain(source) if source.error is known_error else self._fall_back(source)
         finally:
             source.lock.release()
 
+    def explain_failed_renewal(self) -> str | None:
+        """Return why expired keys are being sent, or None if they are not."""
+        if self._last is None or not _is_expired(self._last[0]):
+            return None
+        return _describe_failure(self._source) if self._source.failures else None
+
     def _load(self, source: _Source, *, may_run_process: bool = True) -> Any:
         credentials = source.credentials
-        if credentials is None and not source.is_empty:
+        is_renewal = self._last is not None and _needs_refresh(self._last[0])
+        if credentials is None and (is_renewal or not source.is_empty):
             credentials = source.credentials = source.chain.load(may_run_process=may_run_process)
             source.is_empty = credentials is None
         if credentials is None:
@@ -97,30 +111,36 @@ class CredentialCache(Credentials):
         try:
             credentials = self._load(source)
             keys = credentials.get_frozen_credentials()
-            if _needs_refresh(credentials, 0):  # botocore may hide a failed refresh, and not try again for minutes
+            self._last = credentials, keys
+            if _is_expired(credentials):  # botocore hides a failed refresh, and would not try again for a minute
                 raise boto.CredentialRetrievalError(provider=self.method, error_msg="they have expired")
         except Exception as error:  # noqa: BLE001 - the sources also raise built-in exceptions
             source.credentials, source.error = None, error
-            source.retry_ms = self._clock.monotonic_ms() + RETRY_INTERVAL_MS
+            source.failures += 1
+            source.retry_ms = self._clock.monotonic_ms() + _BACKOFF.delay_ms(source.failures)
             keys = self._fall_back(source)
             log.warning("cannot obtain new credentials, keeping the previous ones: %s", printable(str(error)))
         else:
-            self._last = credentials, keys
+            source.failures = 0
         finally:
             source.is_tried = True
         return keys
 
     def _fall_back(self, source: _Source) -> Any:
-        """Return the previous keys after a failure of *source*, or raise that failure if they have expired."""
-        if (keys := self._valid_keys()) is not None:
-            return keys
+        """Return the last keys, or raise the failure of *source* if there are none."""
+        if self._last is not None:
+            return self._last[1]
         if source.is_empty:
             raise boto.NoCredentialsError
-        raise CredentialsUnavailable(f"cannot obtain credentials for the bucket: {printable(str(source.error))}")
+        raise CredentialsUnavailable(_describe_failure(source))
 
-    def _valid_keys(self) -> Any:
-        last = self._last
-        return None if last is None or _needs_refresh(last[0], 0) else last[1]
+
+def _describe_failure(source: _Source) -> str:
+    return f"cannot obtain credentials for the bucket: {printable(str(source.error))}"
+
+
+def _is_expired(credentials: Any) -> bool:
+    return _needs_refresh(credentials, 0)
 
 
 def _needs_refresh(credentials: Any, within_s: int | None = None) -> bool:

@@ -149,6 +149,7 @@ class S3Store:
         self._options = options
         self.bucket = bucket
         self._hedging = HedgePolicy(clock, self.limits)
+        self._credential_cache = CredentialCache(clock)
         self._create_client = partial(
             DirectClient,
             bucket,
@@ -156,7 +157,7 @@ class S3Store:
             clock,
             self._hedging,
             partial(self._count, "get_object"),
-            CredentialCache(clock),
+            self._credential_cache,
         )
         self._direct = self._create_client()
         self.client: S3Client = self._direct.client
@@ -591,7 +592,7 @@ class S3Store:
     def renew(self) -> None:
         """Reload credentials and certificates for later requests. On UsageError, the old client stays in use.
 
-        The previous credentials are used until they expire or new ones have been obtained.
+        The previous credentials are used until new ones have been obtained.
         """
         old, self._direct = self._direct, self._create_client()
         self.client = self._direct.client
@@ -624,6 +625,8 @@ class S3Store:
                         error.args = (f"{error}; {advise_on_denied_tag(S3_TAG_PERMISSION)}",)
                     if is_upload_denied and self._options.sse == CUSTOMER:
                         error.args = (f"{error}{_SSE_C_HINT}",)
+                    if are_keys_refused and (failure := self._credential_cache.explain_failed_renewal()):
+                        raise CredentialsUnavailable(f"{failure}; the previous ones are refused: {error}") from error
                     raise
             if isinstance(body := params.get("Body"), S3Body):
                 body.seek(0)

@@ -17,7 +17,7 @@ from confluent_kafka import KafkaException
 
 from kit.builders.certificates import CertificateAuthority
 from kit.builders.client_files import MSK, SECRET, java_oidc, java_password, use_aws_profile, write_pkcs12
-from kit.fakes import msk_broker
+from kit.fakes import aws_credentials, msk_broker
 from kit.fakes.scripted_http import scripted_server
 from kit.harnesses.daemon_ops import until
 from tierd.base.errors import UsageError
@@ -25,6 +25,7 @@ from tierd.kafka_client import token_cache
 from tierd.kafka_client.admin import create_admin
 from tierd.kafka_client.client_properties import load_connection_properties, normalize_properties
 from tierd.kafka_client.connection_settings import connection_settings, find_librdkafka_property
+from tierd.kafka_client.msk_iam import IamSigner
 from tierd.kafka_client.replay_properties import load_properties
 from tierd.kafka_client.token_cache import Token, TokenCache, TokenUnavailable
 
@@ -134,6 +135,26 @@ def test_iam_token_equals_that_of_the_aws_signer(load, monkeypatch, tmp_path, ho
     (*url, query), (*expected_url, expected) = msk_broker.parse(ours), msk_broker.parse(theirs)
     assert (url, query) == (expected_url, expected | {"User-Agent": "tierd"})
     assert "=" not in ours
+
+
+def test_msk_decides_whether_expired_credentials_are_valid(load, monkeypatch, tmp_path):
+    use_aws_profile(monkeypatch, tmp_path, "KEY")
+    signer = IamSigner(normalize_properties(load(MSK.format(options="awsProfileName=msk"))))
+    with aws_credentials.running() as source:
+        (tmp_path / "token").write_text(source.token)
+        profile = f"role_arn=arn:aws:iam::123456789012:role/r\nweb_identity_token_file={tmp_path / 'token'}"
+        (tmp_path / "role").write_text(f"[profile msk]\n{profile}\n")
+        monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "role"))
+        monkeypatch.setenv("AWS_ENDPOINT_URL_STS", source.url)
+        source.ttl_s = -60
+        assert msk_broker.verify(signer.sign().value)[0] == "KEY0"
+        source.unavailable = True
+        for _ in range(2):
+            token = signer.sign()
+            assert msk_broker.verify(token.value)[0] == "KEY0"
+            assert token.expires_at_s <= time.time() + 60, "the source is queried again soon"
+        source.unavailable, source.ttl_s = False, 3600
+        assert msk_broker.verify(signer.sign().value)[0] == "KEY1"
 
 
 def test_iam_login_assumes_the_role(load, monkeypatch, tmp_path):

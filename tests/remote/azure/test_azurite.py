@@ -138,7 +138,7 @@ def test_connection_strings(azurite_server, container, monkeypatch):
 
 def test_access_token_from_an_injected_credential(monkeypatch):
     """It replaces the default chain, which would contact the metadata service."""
-    from azure.core.credentials import AccessToken
+    from azure.core.credentials import AccessTokenInfo
 
     calls, released = [], threading.Event()
 
@@ -146,13 +146,13 @@ def test_access_token_from_an_injected_credential(monkeypatch):
         def __init__(self, **options):
             pass
 
-        def get_token(self, scope):
+        def get_token_info(self, scope):
             calls.append(scope)
             assert released.wait(60)
             now = int(time.time())
             claims = {"aud": "https://storage.azure.com", "iss": "https://sts.windows.net/test/"}
             token = jwt.encode(claims | {"iat": now, "nbf": now - 60, "exp": now + 3600}, "k" * 32)
-            return AccessToken(token, now + 3600)
+            return AccessTokenInfo(token, now + 3600)
 
     monkeypatch.setattr("azure.identity.DefaultAzureCredential", Credential)
     with azurite.running(oauth=True) as server:

@@ -174,14 +174,36 @@ def test_valid_credentials_are_kept_until_new_ones_are_obtained(cause, tokens, b
     assert key_of_next_request(store, bucket) != first
 
 
-def test_expired_credentials_are_not_kept(tokens, bucket, open_store):
+def test_bucket_decides_whether_expired_credentials_are_valid(tokens, bucket, open_store):
     tokens.use("web identity")
-    tokens.ttl_s, store = 200, open_store()
-    store.get("k")
+    tokens.ttl_s, clock = 200, FakeClock()
+    store = open_store(clock)
+    first = key_of_next_request(store, bucket)
     store.client._request_signer._credentials._last[0]._expiry_time = datetime.now(UTC)
-    tokens.server.default = failing(500, "InternalFailure")
-    with pytest.raises(AccessRefused, match="cannot obtain credentials"):
+    tokens.server.default = failing(400, "InvalidIdentityToken")
+    assert key_of_next_request(store, bucket) == first
+    accept, bucket.default = bucket.default, failing(400, "ExpiredToken")
+    with pytest.raises(AccessRefused, match=r"cannot obtain credentials.*InvalidIdentityToken.*ExpiredToken"):
         store.get("k")
+    tokens.server.default, bucket.default = tokens.issue, accept
+    clock.advance(1000)
+    assert key_of_next_request(store, bucket) != first
+
+
+@pytest.mark.parametrize("source", ["container", "web identity"])
+def test_source_of_expired_credentials_is_queried_with_a_backoff(source, tokens, bucket, open_store):
+    tokens.use(source)
+    tokens.ttl_s, clock = -60, FakeClock()
+    store = open_store(clock)
+    for _ in range(50):
+        store.get("k")
+        clock.advance(500)
+    assert 3 <= tokens.issued <= 10
+    tokens.ttl_s = 3600
+    clock.advance(30_000)
+    renewed = key_of_next_request(store, bucket)
+    clock.advance(30_000)
+    assert key_of_next_request(store, bucket) == renewed == f"KEY{tokens.issued}"
 
 
 @pytest.mark.parametrize(
@@ -239,6 +261,7 @@ def test_errors_that_are_not_about_the_object_are_outages(bucket, open_store):
         (407, "", reads + writes),
         (451, "", reads + writes),
         (409, "InvalidBucketState", reads + writes),
+        (409, "UnheardConflict", reads + writes),
         (400, "InvalidBucketName", reads + writes),
         (405, "", reads + writes[:1]),
         (400, "Unheard", reads),

@@ -216,7 +216,11 @@ class Kernel:
         if readable is not None:
             self._readers[task] = readable, self.waker()
         task.loop, task.asyncgen_hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        # The interpreter keeps the running asyncio task for each thread, and all greenlets share one thread.
+        suspended = task.loop and asyncio.tasks._swap_current_task(task.loop, None)
         self.main.switch()
+        if suspended is not None:
+            asyncio.tasks._swap_current_task(task.loop, suspended)
         self._readers.pop(task, None)
 
     def sleep(self, delay_s):

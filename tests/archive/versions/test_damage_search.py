@@ -60,6 +60,18 @@ def test_segment_whose_delete_was_cancelled_is_live(archive, kept_from):
     assert bool(damaged_keys(archive)) is (kept_from is not None)
 
 
+@pytest.mark.parametrize("has_expired_later", [False, True])
+def test_later_expiry_does_not_explain_a_delete(archive, has_expired_later):
+    """Otherwise the daemon has deleted the segment, and has stopped before it could write the head."""
+    first, *rest = archive.head.entries
+    archive.store.delete(archive.segment_keys(first))
+    archive.clock.advance(DAY_MS)
+    archive.write_head(log_start=first.next_base, entries=tuple(rest))
+    if has_expired_later:
+        archive.store.delete(archive.segment_keys(first))
+    assert bool(damaged_keys(archive)) is has_expired_later
+
+
 @pytest.mark.parametrize(("delay_ms", "changes"), [(20_000, 0), (600_000, 2)])
 def test_reports_may_arrive_a_little_late(archive, delay_ms, changes):
     archive.write_reports()

@@ -10,6 +10,7 @@ from tierd.archive.versions.changes import UNREADABLE, Change, list_history, rea
 from tierd.archive.versions.head_history import HeadHistory, MissingEvidence
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.features.versioning import VersionReader
+from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.topic_files import TOPIC
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, PageKey, SegmentName, SegmentObject
 from tierd.remote.segment.manifest import parse_manifest, replace_data_key
@@ -47,7 +48,7 @@ class PartitionEvidence:
             case PageKey() as page if change.is_delete:
                 return self._was_page_unused(page, change.time_ms)
             case SegmentObject(name=name) if change.is_delete:
-                return self._was_segment_unused(name, change.time_ms, committed_ms)
+                return self._was_segment_unused(name, change, committed_ms)
             case SegmentObject(name=name, kind=ObjectKind.MANIFEST):
                 return self._is_key_rotation(name, change)
         return False
@@ -56,14 +57,30 @@ class PartitionEvidence:
         index = self._heads.index_at(time_ms)
         return index < 0 or all(page.page_id != name.page_id for page in self._heads.read(index).pages)
 
-    def _was_segment_unused(self, name: SegmentName, time_ms: int, committed_ms: int | None) -> bool:
-        """Return whether the segment was released, superseded or uncommitted."""
+    def _was_segment_unused(self, name: SegmentName, change: Change, committed_ms: int | None) -> bool:
+        """Return whether the segment was released, superseded or uncommitted at the time of the *change*.
+
+        The head that releases a segment follows its delete, and is late if the daemon stopped in between. A late head
+        can also record a later expiry, which has then deleted the object once more.
+        """
         heads = self._heads
         if not heads.versions:
             return committed_ms is None
-        index = heads.index_at(time_ms)
-        next_hour_ms = ((time_ms + _HEAD_LAG_MS) // HOUR_MS + 1) * HOUR_MS  # an hour's deletes share one read
-        later_head = heads.read(min(heads.index_at(next_hour_ms) + 1, heads.find_run_end(index)))
+        index = heads.index_at(change.time_ms)
+        next_hour_ms = ((change.time_ms + _HEAD_LAG_MS) // HOUR_MS + 1) * HOUR_MS  # an hour's deletes share their reads
+        timely, late = (min(heads.index_at(next_hour_ms) + step, heads.find_run_end(index)) for step in (0, 1))
+        if not self._is_unused_in(heads.read(late), name, index, committed_ms):
+            return False
+        with suppress(MissingEvidence):
+            if self._is_unused_in(heads.read(timely), name, index, committed_ms):
+                return True
+        return not any(
+            item.marker and item.modified_ms > next_hour_ms for item in list_history(self._reader, change.key)
+        )
+
+    def _is_unused_in(self, later_head: Head, name: SegmentName, index: int, committed_ms: int | None) -> bool:
+        """Judge by *later_head*. *index* is that of the head which was current at the delete."""
+        heads = self._heads
         released_to = max(later_head.stored_from, later_head.erased_end)
         entry = heads.find_entry(later_head, name.base)
         if entry is not None and entry.segment_id == name.segment_id:

@@ -59,6 +59,9 @@ class Transaction:
     bumps_epoch: bool = False
     """Whether the marker has another epoch than the records, so that no later transaction can have theirs."""
     is_commit: bool = False
+    has_broker_time: bool = True
+    """False if the marker has exactly the timestamp of the last record. A mirror gives that client's time to a marker
+    that it writes in place of one that compaction has removed."""
 
     @property
     def is_open(self) -> bool:
@@ -90,11 +93,14 @@ class TransactionScan:
     """In the order of their markers."""
     last_marker_ms: int = -1
     """The time of the latest marker of any producer, or -1. All later batches were appended after it."""
+    _last_record_ms: dict[int, int] = field(default_factory=dict)
+    """By producer id, the timestamp of the last batch of its open transaction."""
 
     def load(self, producers: Iterable[ProducerEntry]) -> TransactionScan:
         """Start from the state in a producer snapshot."""
         for entry in producers:
             if entry.txn_first_offset is not None:
+                self._last_record_ms[entry.producer_id] = entry.timestamp_ms
                 self.open[entry.producer_id] = Transaction(
                     partition=self.partition,
                     producer_id=entry.producer_id,
@@ -111,7 +117,10 @@ class TransactionScan:
         if header.control:
             self._add_marker(header, batch)
             return False
-        if not header.transactional or header.producer_id in self.open:
+        if not header.transactional:
+            return False
+        self._last_record_ms[header.producer_id] = header.max_timestamp_ms
+        if header.producer_id in self.open:
             return False
         # Compaction replaces the base timestamp with the delete horizon.
         began_ms = None if header.delete_horizon else min(header.base_timestamp_ms, header.max_timestamp_ms)
@@ -134,6 +143,8 @@ class TransactionScan:
         txn = self.open.pop(header.producer_id, None)
         if txn is None:
             return  # the transaction has no records in this partition
+        if self._last_record_ms.pop(header.producer_id, None) == header.max_timestamp_ms:
+            txn = replace(txn, has_broker_time=False)
         is_commit = outcome is TransactionOutcome.COMMITTED
         self.ended.append(
             txn.with_marker(header.base_offset, header.max_timestamp_ms, header.producer_epoch, is_commit=is_commit)

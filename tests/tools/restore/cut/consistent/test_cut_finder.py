@@ -378,11 +378,22 @@ def test_commits_that_are_dated_out_of_order_limit_the_guarantee(
     logs = {name: PartitionBuilder(name) for name in topics}
     for number, time_ms in enumerate([START_MS, START_MS - behind_ms]):
         producer_id, epoch = (7, number) if len(logs) > 1 else (number, 0)
-        logs[topics[number]].data(time_ms, producer=(producer_id, epoch))
+        logs[topics[number]].data(time_ms - 1, producer=(producer_id, epoch))
         logs[topics[number]].marker(time_ms, (producer_id, epoch + 1))
     _, cut = find_cut(bucket_of((log, [(0, log.end)]) for log in logs.values()), tmp_path, START_MS + 1000)
     assert cut.skewed_clocks == (tuple(f"{name}-0" for name in logs) if is_reported else ())
     assert any("clocks" in limit for limit in list_limits(cut)) == is_reported
+
+
+def test_markers_that_a_mirror_has_dated_by_their_records_show_no_skew(tmp_path: Path) -> None:
+    log = PartitionBuilder("a")
+    log.data(START_MS - 2000, producer=(1, 0))
+    log.data(START_MS - 1000, producer=(1, 0))
+    log.data(START_MS - 5, producer=(2, 0))
+    log.marker(START_MS, (2, 0))
+    log.marker(START_MS - 1000, (1, 0))
+    _, cut = find_cut(bucket_of([(log, [(0, log.end)])]), tmp_path, START_MS + 1000)
+    assert cut.skewed_clocks == ()
 
 
 @pytest.mark.parametrize(("open_ms", "is_reported"), [(10 * MINUTE_MS, False), (30 * MINUTE_MS, True)])

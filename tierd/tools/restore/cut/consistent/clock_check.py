@@ -2,7 +2,8 @@
 
 The cut assumes that the brokers' clocks agree. Kafka writes a partition's markers in offset order, and all markers of a
 producer epoch before the next epoch begins. A marker that is dated well before one of its predecessors therefore
-disproves that assumption. Clocks can also differ without leaving such a pair.
+disproves that assumption. Clocks can also differ without leaving such a pair. A marker that a mirror has written shows
+no broker's clock, and is left out.
 """
 
 from collections import defaultdict
@@ -20,7 +21,7 @@ def find_skewed_partitions(ended: Iterable[Transaction], since_ms: int) -> set[P
     by_partition: dict[PartitionId, list[Transaction]] = defaultdict(list)
     by_producer: dict[int, list[Transaction]] = defaultdict(list)
     for txn in ended:
-        if txn.is_commit:
+        if txn.is_commit and txn.has_broker_time:
             by_partition[txn.partition].append(txn)
             by_producer[txn.producer_id].append(txn)
     pairs = [pair for commits in by_partition.values() for pair in _find_reversed(commits, "marker_offset")]

@@ -276,6 +276,26 @@ def test_nodes_that_append_to_a_deleted_topic_at_the_same_time_do_not_mix(tmp_pa
     asyncio.run(run())
 
 
+def test_vouched_pins_after_the_end_of_a_deleted_topic_are_released(tmp_path):
+    async def run():
+        async with fleet(tmp_path, 2) as (old, new):
+            write(old.replica, 2, 2, 2)
+            await pin_and_remove(old)
+            new.replica.elect()
+            write(new.replica, 2)
+            await pin_and_remove(new)
+            old.cluster.leaders.clear()
+            for node in (new, old):
+                await node.start()
+                await settle(node, node)
+            await vouch_for_pins(old.tierer.pipeline, "orders", is_dry_run=False)
+            await settle(old, old)
+            assert read_topics(old) == (values(0, 2) + values(2, 4, 1), [values(2, 8)])
+            assert (list_kept(old), old.pinned_logs) == ([], [])
+
+    asyncio.run(run())
+
+
 @pytest.mark.parametrize("leader_start", [3, 5])
 def test_reassigned_replica_fills_the_gap_before_a_clean_election(tmp_path, leader_start):
     async def run():

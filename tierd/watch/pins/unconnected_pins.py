@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.head_coverage import is_divergent
 from tierd.watch.model.replicas import Replica
@@ -93,7 +94,9 @@ class UnconnectedPins:
         epochs = [] if source is None else read_epochs(source.directory)
         if truncated := {item for item in copied if is_divergent(epochs, *item.last)}:
             self._ranges[part] = self._ranges.get(part, frozenset()) - truncated
-        return [item for item in copied if item not in truncated and item.span[1] <= head.end_offset]
+        # After the archive's end, the replica may yet become the leader and upload its records to the partition.
+        passed_to = ALL_OFFSETS if replica is None else head.end_offset
+        return [item for item in copied if item not in truncated and item.span[1] <= passed_to]
 
     def _list_copied(self, part: PartitionId) -> list[UnconnectedRange]:
         return [item for item in self._ranges.get(part, ()) if self._has_copy(part, item)]

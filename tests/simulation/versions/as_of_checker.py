@@ -64,7 +64,7 @@ class AsOfChecker:
         if result.is_refused and self._may_be_purged(time_ms):
             kernel.count("--as-of: refused after a purge")
             return
-        reference = read_bucket(self._bucket.snapshot_at(time_ms, self._is_erased_wal_object), *words)
+        reference = self._read_reference(result, words, time_ms)
         if reference.is_refused:
             if result.exit_code == 0 and time_ms > self.find_intact_ms():
                 self._require_archived(result, self.find_intact_ms(), time_ms)
@@ -83,9 +83,29 @@ class AsOfChecker:
         for place in sorted(reference.records.keys() - result.records.keys()):
             self._check_omission(result, self._ledger.entries[reference.records[place]], place, time_ms)
 
+    def _read_reference(self, result, words, time_ms):
+        """Every sweep purges the WAL's old versions. The *result* must report it if that changes the reference."""
+        complete = read_bucket(self._bucket.snapshot_at(time_ms, self._is_erased_wal_object), *words)
+        is_swept = any(map(self._is_purged_wal_object, self._store.list_current(time_ms)))
+        if not is_swept or not self._may_be_purged_by(kernel.now_ms, time_ms):
+            return complete
+        kernel.count("--as-of: purged WAL object")
+        reference = read_bucket(self._bucket.snapshot_at(time_ms, self._is_purged_wal_object), *words)
+        if not (result.is_refused or result.warns_of_wal_end or result.wal_failures):
+            for place in sorted(complete.records.keys() - reference.records.keys() - result.records.keys()):
+                entry = self._ledger.entries[complete.records[place]]
+                if entry.removed_by is None and not result.missing.covers(*place):
+                    raise Violation(f"15: {entry} was purged with the WAL, and is silently omitted by {result}")
+            if result.group_offsets != complete.group_offsets and not complete.is_refused:
+                raise Violation(f"15: {complete.group_offsets} were purged with the WAL, unnoticed by {result}")
+        return reference
+
+    def _is_purged_wal_object(self, write):
+        return write.key.startswith(objects.FOLDER) and not write.is_foreign and not self._store.has_version(write)
+
     def _is_erased_wal_object(self, write):
         """An erasure must destroy each WAL object with one of its records (guarantee 22), whatever else that has."""
-        if not write.key.startswith(objects.FOLDER) or write.is_foreign or self._store.has_version(write):
+        if not self._is_purged_wal_object(write):
             return False
         return any(self._ledger.entries[record.value].is_erased for record in objects.decode(write.content.data))
 
@@ -108,7 +128,9 @@ class AsOfChecker:
             raise Violation(f"15: no purge may have touched {entry}, but it is missing from {result}")
 
     def _may_be_purged(self, time_ms):
-        purge_ms = self._ledger.purge_ms
+        return self._may_be_purged_by(self._ledger.purge_ms, time_ms)
+
+    def _may_be_purged_by(self, purge_ms, time_ms):
         if purge_ms is None or time_ms >= purge_ms - AGE_GUARD_MS or self._store.is_locked:
             return False
         harmful = list_harmful_writes(self._store, self._ledger)

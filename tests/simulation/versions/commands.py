@@ -41,6 +41,11 @@ class Result:
         """Whether it has failed without a result, or without naming the offsets that it lacks."""
         return self.exit_code != 0 and not self.missing
 
+    @property
+    def warns_of_wal_end(self):
+        """Whether it says that it may lack the last WAL objects of its time."""
+        return "later WAL objects have been deleted" in self._process.out + self._process.err
+
     def selects(self, topic):
         return self.words[0] == "restore" or self.words[:2] == ["cat", topic]
 

@@ -19,7 +19,7 @@ from tierd.archive.records.events import MissingCause, explain
 from tierd.archive.records.partition_log import PartitionLog, UnknownEnd
 from tierd.archive.records.plan import may_match, passes_horizon
 from tierd.archive.records.selection import Selection
-from tierd.archive.versions.wal_end import describe_erased_wal_end
+from tierd.archive.versions.wal_end import describe_purged_wal_end
 from tierd.archive.wal.view.opening import UNREADABLE_WAL, open_scoped_view
 from tierd.archive.wal.view.scope import ViewScope
 from tierd.base.offset_ranges import Span, intersect
@@ -67,7 +67,7 @@ class WalSource:
         if (key := view.lost_end_key) is not None:
             detail = f"the newest WAL object, {key}, is missing or corrupt, so the end is unknown; run `tierd verify`"
             unknown_end = UnknownEnd(MissingCause.CORRUPT, detail, key)
-        warnings = (*(view.report.warnings if view.report else ()), describe_erased_wal_end(self._bucket))
+        warnings = (*(view.report.warnings if view.report else ()), describe_purged_wal_end(self._bucket))
         return OpenedWal(
             inventory=BucketInventory(replace(view.bucket, store=store), catalog),
             unknown_end=unknown_end,

@@ -5,13 +5,14 @@ from tierd.remote.as_of.wal_lag import may_lack_last_objects
 from tierd.remote.features.versioning import as_version_reader
 from tierd.remote.store_factory import Bucket
 
-_ERASED_END = (
+_PURGED_END = (
     "records and group offsets from up to a minute before the time of --as-of may be missing, because later WAL objects"
-    " have been deleted with all their versions, as by `tierd erase`; a later time has those that were not erased"
+    " have been deleted with all their versions, as by a sweep or `tierd erase`; a later time has those that were"
+    " not erased"
 )
 
 
-def describe_erased_wal_end(bucket: Bucket) -> str | None:
+def describe_purged_wal_end(bucket: Bucket) -> str | None:
     """Return a warning if *bucket* shows an earlier time whose last WAL objects may be gone. Raise RemoteUnavailable.
 
     The WAL record of that time does not name them yet, so to a recovery they look unwritten.
@@ -22,4 +23,4 @@ def describe_erased_wal_end(bucket: Bucket) -> str | None:
     index = VersionIndex(reader, bucket.as_of_ms)
     record = index.find(bucket.keys.wal_record)
     may_lack_end = record.before is not None and may_lack_last_objects(index, bucket.keys, record)
-    return _ERASED_END if may_lack_end else None
+    return _PURGED_END if may_lack_end else None

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.versions.wal_end import describe_erased_wal_end
+from tierd.archive.versions.wal_end import describe_purged_wal_end
 from tierd.archive.wal.view.opening import open_wal_view
 from tierd.archive.wal.view.report import WalReport
 from tierd.base.errors import Archived, StartRefused, UsageError
@@ -27,7 +27,7 @@ def open_wal_inventory(
             opening = open_wal_view(unscanned.bucket, wanted, excluded, parent=parent, on_progress=show)
             view = resources.enter_context(opening)
         report = view.report
-        if (warning := describe_erased_wal_end(unscanned.bucket)) is not None:
+        if (warning := describe_purged_wal_end(unscanned.bucket)) is not None:
             report = report or _EMPTY_REPORT
             report = replace(report, warnings=(*report.warnings, warning))
         yield BucketInventory(view.bucket, unscanned.catalog), report

@@ -139,6 +139,9 @@ class Ledger:
         places = (key.split("/") for key in self.damaged_objects)
         return any(at[0][:-23] == name and int(at[1]) == partition and int(at[2][:20]) < stop for at in places)
 
+    def follow_cluster(self):
+        """Record what Kafka has got since the last call. In own mode, the clients record their writes themselves."""
+
     def list_written(self):
         """Return the acknowledged records that a complete read must either return or account for."""
         self.refresh()

@@ -106,7 +106,7 @@ def copy_everything(node, timeout):
         return code, result
     problems = (node.observe() or {}).get("problems", ())
     kinds = defaultdict(set)
-    for problem in problems:
+    for problem in (row for row in problems if not _is_held_by_gap(node, {**row, "error": row["detail"]})):
         kinds[problem["topic"], problem["partition"]].add(problem["kind"])
     rows = result["left"]
     has_only_gaps = all(row["reason"] == "lost" and kinds[row["topic"], row["partition"]] == {"lost"} for row in rows)

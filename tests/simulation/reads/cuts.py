@@ -24,10 +24,21 @@ def require_whole_transactions(reader, topics, recovered, is_due=lambda topic, e
                 continue
             places[entry.transaction].add((entry.topic, entry.partition))
             is_removed = ledger.may_be_discarded(entry) or entry.is_deleted_in_kafka
-            if entry not in present and not is_removed and is_due(topic, entry):
+            is_kept = entry in present or _is_kept_with_earlier_marker(ledger, entry, present)
+            if not is_kept and not is_removed and is_due(topic, entry):
                 raise Violation(f"9: {reader} has {kept[entry.transaction]}, but not {entry} of the same transaction")
     if any(len(found) > 1 for found in places.values()):
         kernel.count("recovery with a transaction in several partitions")
+
+
+def _is_kept_with_earlier_marker(ledger, entry, present):
+    """Two histories of a mirrored topic can have one record. If an election has discarded its marker, the transaction
+    ends at another time in each of them, and a recovery to a time in between has the record once."""
+    items = getattr(ledger, "items", {})
+    if (item := items.get(entry)) is None:
+        return False
+    markers = item.transaction.markers.get(ledger.sources[entry.topic].partitions[entry.partition], ())
+    return len(markers) > 1 and any(items.get(other) is item for other in present)
 
 
 def is_in_doubt(cut):

@@ -172,6 +172,7 @@ class FrozenArchive:
         self._topic_of = topic_of
         self.rng = rng
         self.time_ms = kernel.now_ms
+        ledger.follow_cluster()  # an event that is still in progress may have written to Kafka
         self.written = ledger.list_written()
         self.bucket = bucket.snapshot()
         self.bucket.rng = rng

@@ -4,7 +4,6 @@
 disk, or in a directory that it may not read, for a missing one.
 """
 
-import os
 import stat
 from pathlib import Path
 from typing import BinaryIO
@@ -37,5 +36,5 @@ def open_memory_file() -> BinaryIO:
     """Return an unnamed file that is never on a disk. conda's Python lacks `os.memfd_create`, so this calls libc."""
     fd = ctypes.CDLL(None, use_errno=True).memfd_create(b"tierd", _CLOSE_ON_EXEC)
     if fd < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        raise OSError(ctypes.get_errno(), "cannot create a file in memory")
     return open(fd, "wb+")

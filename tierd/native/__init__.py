@@ -16,8 +16,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
-from tierd.base.files import path_exists
-
 DISABLING_VARIABLE = "TIERD_NO_EXTENSIONS"
 _CODEC_LIBRARIES = {
     "gzip": (1, "zlib", "libz.so.1"),
@@ -34,7 +32,7 @@ def is_disabled() -> bool:
 
 def _is_stale(module: Path, sources: Path) -> bool:
     """Whether a C file of a checkout has changed since the build. In an installed package, file times mean nothing."""
-    is_checkout = path_exists(sources.parents[1] / ".git")
+    is_checkout = os.path.exists(sources.parents[1] / ".git")
     return is_checkout and any(path.stat().st_mtime > module.stat().st_mtime for path in sources.glob("*.[ch]"))
 
 

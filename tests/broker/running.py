@@ -90,6 +90,7 @@ class RunningBroker:
             cluster_id=self.directories[0].cluster_id,
             validator=self.validator,
         )
+        self.local.on_fenced = self.broker.close_listeners
         self.address = await self.broker.start()
 
     def stop(self, *, clean: bool = True) -> None:

@@ -8,7 +8,7 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.broker.api.dispatcher import RequestDispatcher
 from tierd.broker.api.large_response_limiter import LargeResponseLimiter
-from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
+from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker, is_fenced
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
 from tierd.broker.handler_table import build_handlers
 from tierd.broker.maintenance.file_monitor import FileMonitor
@@ -95,6 +95,8 @@ class Broker:
         parts = self.components
         await self.topics.resume()
         address = self.listeners.open(self.server)
+        if is_fenced(self.tier):
+            self.close_listeners()
         self.housekeeping_task = asyncio.create_task(self.housekeeping.run())
         loop = asyncio.get_running_loop()
         self.partitions.offline_partitions.watch(loop.call_soon_threadsafe, self._directory_failed)
@@ -112,6 +114,11 @@ class Broker:
             if service is not None:
                 self._spawn(service)
         return address
+
+    def close_listeners(self) -> None:
+        """Close all connections and refuse new ones, so that clients look up the address again and find the owner."""
+        for name in self.listeners.addresses:
+            self.server.close_listener(name)
 
     def list_refusals(self) -> list[Refusal]:
         """Return what has been turned off since the startup, and the other settings that the last load refused."""

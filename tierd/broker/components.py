@@ -257,7 +257,6 @@ class BrokerComponents:
     def _markers(self) -> MarkerWriter:
         return MarkerWriter(
             self.partitions,
-            self.tier,
             self._clock,
             self.commits,
             TransactionalOffsets(self.coordinator),
@@ -289,7 +288,6 @@ class BrokerComponents:
     def _produce(self) -> ProduceHandler:
         return ProduceHandler(
             self.partitions,
-            self.tier,
             self._clock,
             self.counters,
             self.commits,

@@ -17,6 +17,7 @@ from tierd.broker.topics.replication import replaces_kafka
 from tierd.config.modes import mode_of
 from tierd.config.safety import Protection, find_refused_listeners
 from tierd.daemon.protection import find_protection, record_protection
+from tierd.remote.status.views import ClaimState
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 
@@ -43,7 +44,10 @@ class ListenerGuard:
         raise RemoteUnavailable without one. Other starts must also work during an outage, and then go by the registry.
         """
         await self._apply(await asyncio.to_thread(find_protection, self._broker.settings, self._registry))
-        if self._tierer is None or not (self._depends_on_bucket() or (is_recovery and self._has_listener_at_risk())):
+        if self._tierer is None:
+            return
+        is_recovery &= self._tierer.claim.state is not ClaimState.PENDING  # `--lost` also works without the bucket.
+        if not (self._depends_on_bucket() or (is_recovery and self._has_listener_at_risk())):
             return
         if not is_recovery and self._mode.writes_bucket:
             await self._poll(self._tierer)

@@ -42,7 +42,7 @@ _CLAIM_DOC = (
 )
 _PROBLEMS_DOC = (
     "Current problems; `tierd status` lists them. `offline`: the partition's data directory is offline. `failed`: the "
-    "log rejects writes until a restart. `waiting`: writes are rejected until the bucket responds. "
+    "log rejects writes until a restart. `waiting`: not served until the bucket responds. "
     "`unreadable`: a read has found a corrupt local file, or a corrupt or missing object in the bucket. "
     "`frozen`: a consumer needs a segment in an archive storage class, which must be thawed. "
     "`lost`: offsets are permanently lost. `undecided`: offsets are missing locally, and reads "

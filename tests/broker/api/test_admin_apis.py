@@ -252,7 +252,7 @@ def test_fenced_broker_neither_deletes_records_nor_changes_topics(tmp_path: Path
         client.create("t")
         client.produce("t", batch())
         tier.claim = Claim(state=ClaimState.LOST, epoch=1, detail="another instance")
-        assert delete_records(client, "t", 2) == (ErrorCode.POLICY_VIOLATION, -1)
+        assert delete_records(client, "t", 2) == (ErrorCode.NOT_LEADER_OR_FOLLOWER, -1)
         code, message = alter(client, "t", ("retention.ms", SET, "1"))
         assert (code, "another instance has claimed" in message) == (ErrorCode.POLICY_VIOLATION, True)
-        assert offsets_of(client.fetch("t", 0).records) == [0, 1, 2]
+        assert broker.log("t").log_start == 0

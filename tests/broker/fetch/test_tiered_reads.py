@@ -242,14 +242,17 @@ def test_neither_tier_starves_the_other(tiered: RunningBroker) -> None:
         assert (len(old.records), len(new.records)) == (size, 3 * size)
 
 
-def test_fenced_broker_rejects_produce_and_serves_fetch(tiered: RunningBroker) -> None:
-    assert isinstance(tiered.tier, FileTier)
+def test_fenced_broker_serves_nothing_and_closes_its_connections(tiered: RunningBroker) -> None:
     lost = Claim(state=ClaimState.LOST, epoch=1, detail="another instance")
-    tiered.tier.claim = lost
-    tiered.call(lambda: tiered.local.claim_changed(lost))
     with Client(tiered.address) as client:
-        assert client.produce("t", batch()).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-        assert offsets_of(client.fetch("t", 0).records)[0] == 0
+        tiered.tier.claim = lost
+        assert client.produce("t", batch()).error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
+        assert client.fetch("t", 0).error_code == ErrorCode.NOT_LEADER_OR_FOLLOWER
+        tiered.call(lambda: tiered.local.claim_changed(lost))
+        with pytest.raises((ConnectionError, EOFError)):
+            client.fetch("t", 0)
+    with pytest.raises(ConnectionRefusedError):
+        Client(tiered.address)
 
 
 def test_moved_log_start_is_visible_to_consumers(tiered: RunningBroker) -> None:

@@ -70,7 +70,7 @@ def test_find_coordinator_in_every_version(version: int) -> None:
         if version >= 1:
             assert found.error_message == ("NONE" if version < 4 else "")
             assert (await find(harness, "g", 2)).error_code == ErrorCode.INVALID_REQUEST
-        assert (await find(harness, "")).error_code == ErrorCode.INVALID_GROUP_ID
+        assert (await find(harness, "")).error_code == ErrorCode.NONE
         harness.nodes.available = False
         assert (await find(harness, "g")).error_code == ErrorCode.COORDINATOR_NOT_AVAILABLE
 

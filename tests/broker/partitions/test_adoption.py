@@ -10,6 +10,8 @@ from broker.file_tier import FileTier
 from broker.running import RunningBroker, running, settings
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import StartRefused
+from tierd.wire.api_versions import ApiKey
+from tierd.wire.errors import ErrorCode
 
 
 @pytest.mark.parametrize("name", ["t.bak-0", "a-1"])
@@ -105,6 +107,27 @@ def test_adopted_topic_may_lack_partitions(tmp_path: Path) -> None:
         assert sorted(started.partitions.topic("t").partitions) == [3, 5]  # type: ignore[union-attr]
 
 
+def _ask_every_api(client: Client) -> dict[str, int]:
+    """Return the error codes of requests for t-0 that an empty log would answer with a reset or a fatal error."""
+    row = {"partition": 0, "partition_index": 0, "leader_epoch": 0, "timestamp": -1, "offset": 1}
+    topics = [{"name": "t", "topic": "t", "partitions": [row], "partition_indexes": [0]}]
+    keys = {
+        ApiKey.OFFSET_FOR_LEADER_EPOCH: 4,
+        ApiKey.LIST_OFFSETS: 7,
+        ApiKey.DELETE_RECORDS: 2,
+        ApiKey.DESCRIBE_PRODUCERS: 0,
+    }
+    codes = {key.name: client.call(key, keys[key], topics=topics).topics[0].partitions[0].error_code for key in keys}
+    producer = {"producer_id": 1, "producer_epoch": 0, "base_sequence": 60}
+    return codes | {
+        "fetch": client.fetch("t", 30).error_code,
+        "idempotent": client.produce("t", batch(**producer)).error_code,
+        "transactional": client.produce(
+            "t", batch(**producer, attributes=0x10), version=12, transactional_id="x"
+        ).error_code,
+    }
+
+
 def test_missing_adopted_partition_continues_from_the_bucket(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
@@ -122,4 +145,6 @@ def test_missing_adopted_partition_continues_from_the_bucket(tmp_path: Path) -> 
         assert (partition.copied_to, started.partitions.waiting) == (end, {partition.id}), (
             "it waits for its producer state"
         )
-        assert client.fetch("t", 0).error_code == 0
+        assert set(_ask_every_api(client).values()) == {ErrorCode.NOT_LEADER_OR_FOLLOWER}
+        (row,) = client.call(ApiKey.METADATA, 12, topics=[{"name": "t"}]).topics[0].partitions
+        assert (row.error_code, row.leader_id, row.leader_epoch) == (ErrorCode.LEADER_NOT_AVAILABLE, -1, -1)

@@ -163,15 +163,26 @@ def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_startup, "SEED_RETRY_DELAYS_S", (0.01, 0.01))
 
 
-def test_seeds_of_restored_logs_are_prefetched(two_partitions: PartitionManager) -> None:
+@pytest.mark.parametrize("is_late", [False, True])
+def test_partitions_begin_concurrently(two_partitions: PartitionManager, is_late) -> None:
     tier = Tier()
-    tier.unavailable, tier.error = False, 1
+    tier.unavailable = False
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two_partitions}
-    for partition in two_partitions:
-        partition.restored = True
-    asyncio.run(two_partitions.begin(3, remotes, tier))  # type: ignore[arg-type]
+
+    async def begin() -> None:
+        await two_partitions.begin(3, remotes, tier, waiting=remotes if is_late else ())
+        await two_partitions.begin_waiting(tier)
+
+    async def run() -> None:
+        tier.gate = asyncio.Event()
+        async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+            group.create_task(begin())
+            while len(tier.seeds) < 2:
+                await asyncio.sleep(0.001)
+            tier.gate.set()
+
+    asyncio.run(run())
     assert _ends(two_partitions) == [100, 100]
-    assert tier.seeds == [0, 1, 0], "only the failed request is repeated"
 
 
 def test_failed_seed_blocks_neither_startup_nor_other_partitions(
@@ -206,7 +217,7 @@ def test_divergent_log_retries_the_seed_a_limited_number_of_times(
     two_partitions: PartitionManager, fast_retries: None, failures: int
 ) -> None:
     tier = Tier()
-    tier.unavailable, tier.error = False, failures
+    tier.unavailable, tier.error = False, 2 * failures
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two_partitions}
 
     async def run() -> None:

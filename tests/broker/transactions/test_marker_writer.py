@@ -191,7 +191,6 @@ def test_unloadable_offsets_partition_does_not_block_other_markers(broker: Runni
     producer_id, epoch = begin(client)
     markers = MarkerWriter(
         broker.partitions,
-        None,
         broker.clock,
         broker.broker.commits,
         UnreadableOffsets(),
@@ -207,5 +206,5 @@ def test_fenced_broker_writes_no_markers(tmp_path: Path) -> None:
     with running(tmp_path, tier) as broker, Client(broker.address) as client:
         producer = begin(client)
         tier.claim = Claim(state=ClaimState.LOST, epoch=1, detail="another instance")
-        assert marker(client, producer) == ErrorCode.KAFKA_STORAGE_ERROR
+        assert marker(client, producer) == ErrorCode.NOT_LEADER_OR_FOLLOWER
         assert broker.log("t").log_end == 2

@@ -12,7 +12,8 @@ class TcpProxy:
     """Listens on a free loopback port. While it is cut, connections are accepted and reset."""
 
     def __init__(self, host: str, port: int) -> None:
-        self._target = (host, port)
+        self.target = (host, port)
+        """Changing it moves only new connections, as with a name in DNS."""
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self._cut = False
@@ -66,7 +67,7 @@ class TcpProxy:
             _reset(client)
             return
         try:
-            server = socket.create_connection(self._target, timeout=10)
+            server = socket.create_connection(self.target, timeout=10)
         except OSError:
             _reset(client)
             return

@@ -9,6 +9,7 @@ import re
 import shutil
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
@@ -33,10 +34,11 @@ from kit.clients import recording_clients, transactions
 from kit.clients.history_file import HistoryFile, now_ms
 from kit.fault_injection.s3_fault_plan import Fault, FaultPlan, RequestInfo, always
 from kit.fault_injection.s3_proxy import S3FaultProxy
+from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import BucketFixture
 from kit.ports import free_ports
-from kit.servers.host import Host, replace_with_empty
+from kit.servers.host import Host, frozen, replace_with_empty
 from tierd.wire.api_versions import ApiKey
 
 _OPTIONS = (*transactions.SMALL, "--set", "remote.wal.interval.ms=1000", "--set", "remote.wal.acks.interval.ms=100")
@@ -54,6 +56,8 @@ _TOPICS = {
 VOLATILE = ("metrics-0", "metrics-1")
 _INPUT_RECORDS = 30_000
 _WAIT_S = 90
+_OUTAGE_S = 4
+"""Long enough for every client to reconnect and repeat its request."""
 _REST_OF_COMMIT_MARKER = rb"..\xff{4}\0\0\0\x01.\0\0\0\x08\0\0\0\x01"
 """What follows the producer id: any epoch, no sequence number, and one record with the key of a commit."""
 
@@ -68,7 +72,9 @@ class MishapRun:
         self._bucket = bucket.via_proxy(proxy.endpoint)
         self._proxy = proxy
         self._random = Random(seed)
-        self._address = f"127.0.0.1:{free_ports(1)[0]}"
+        self._name = TcpProxy("127.0.0.1", 0)
+        """Stands for the DNS name of the host that serves."""
+        self._address = f"127.0.0.1:{self._name.port}"
         self._host_numbers = count()
         self._mishap_numbers = count(1)
         self._host = self._create_host()
@@ -78,7 +84,7 @@ class MishapRun:
     def run(self, mishaps: Iterable[Callable[[MishapRun], None]], volatile=VOLATILE) -> list[Anomaly]:
         """The *volatile* partitions may lose acknowledged records."""
         try:
-            self._host.serve()
+            self._start()
             self._create_topics()
             with recording_clients.running(self._address, self._root), suppress(_Stuck):
                 self._wait_for_clients()
@@ -93,6 +99,7 @@ class MishapRun:
             return anomalies
         finally:
             self._host.kill()
+            self._name.close()
 
     # --- mishaps -----------------------------------------------------------------------------------------------------
     def kill_daemon(self) -> None:
@@ -138,11 +145,11 @@ class MishapRun:
 
     def lose_all_disks(self) -> None:
         self._crash("the loss of all disks")
-        flags = []
-        for disk in self._host.disks:
-            replace_with_empty(disk)
-            flags += ["--lost", str(disk)]
-        self._serve(*self._maybe_omit(*flags))
+        self._serve(*self._maybe_omit(*self._empty_disks()))
+
+    def lose_all_disks_without_bucket(self) -> None:
+        self._crash("the loss of all disks, and a start without the bucket")
+        self._serve_without_bucket(*self._empty_disks())
 
     def lose_state(self) -> None:
         self._crash("a lost state directory", may_fence=False)
@@ -156,6 +163,24 @@ class MishapRun:
         self._crash("an old snapshot" if in_place else "an old backup")
         self._host.roll_back(in_place=in_place)
         self._serve(*() if in_place else self._maybe_omit("--take-over"))
+
+    def roll_back_without_bucket(self) -> None:
+        self._wait_for_clients()
+        self._crash("an old snapshot, and a start without the bucket")
+        self._host.roll_back(in_place=True)
+        self._serve_without_bucket()
+
+    def pause_host(self) -> None:
+        """The old host continues after the takeover, and the clients are still connected to it."""
+        self._announce("a paused host")
+        paused = self._host
+        try:
+            with frozen(paused):
+                self._host = self._create_host()
+                self._start("--recover", "--take-over")
+            self._continue()
+        finally:
+            paused.kill()
 
     def fail_back(self) -> None:
         first = self._host
@@ -208,19 +233,50 @@ class MishapRun:
             response = client.call(ApiKey.DESCRIBE_TRANSACTIONS, 0, transactional_ids=[transactional_id])
         return response.transaction_states[0].producer_id
 
+    def _empty_disks(self) -> list[str]:
+        """Return the flags that declare them lost."""
+        for disk in self._host.disks:
+            replace_with_empty(disk)
+        return [word for disk in self._host.disks for word in ("--lost", str(disk))]
+
     def _maybe_omit(self, *flags: str) -> tuple[str, ...]:
         """Without the manual's flags, the start must be refused with a command that works."""
         return self._random.choice([flags, ()])
 
     def _create_host(self) -> Host:
-        return Host(self._root / f"host{next(self._host_numbers)}", self._address, self._bucket, _OPTIONS)
+        options = (*_OPTIONS, "--set", f"listener.advertised={self._address}")
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        return Host(self._root / f"host{next(self._host_numbers)}", address, self._bucket, options)
 
     def _recover_on_new_host(self) -> None:
         self._host = self._create_host()
         self._serve(*self._maybe_omit("--recover", "--take-over"))
 
-    def _serve(self, *flags: str) -> None:
+    def _start(self, *flags: str) -> None:
         self._host.serve(*flags)
+        host, port = self._host.address.split(":")
+        self._name.target = host, int(port)
+
+    def _serve_without_bucket(self, *flags: str) -> None:
+        self._proxy.plan = always([Fault.RESET])
+        self._start(*flags)
+        time.sleep(_OUTAGE_S)
+        self._proxy.plan.stop()
+        daemon_ops.until("the partitions are served", self._is_serving, timeout_s=_WAIT_S)
+        self._continue()
+
+    def _is_serving(self) -> bool:
+        """The daemon repeats its startup if the bucket has later state, and has no status meanwhile."""
+        with suppress(AssertionError):
+            status = self._host.status()
+            return status["claim"] == "held" and all(row["kind"] != "waiting" for row in status["problems"])
+        return False
+
+    def _serve(self, *flags: str) -> None:
+        self._start(*flags)
+        self._continue()
+
+    def _continue(self) -> None:
         reports = [row for row in self._host.status()["unverified"] if row["reason"] in (KEPT_TAIL, GROUP_AHEAD)]
         for row in reports:
             self._operator.record(
@@ -282,3 +338,5 @@ MISHAPS = (
     MishapRun.fail_back,
 )
 """A failback begins with a lost host."""
+OUTDATED_LOGS = (MishapRun.roll_back_without_bucket, MishapRun.lose_all_disks_without_bucket, MishapRun.pause_host)
+"""Clients reach a daemon whose logs are behind the bucket."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from tierd.base.errors import TierdError
-from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.common.ports import RemoteTier
 from tierd.broker.maintenance.deletion_uploads import DeletionUploader
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -67,10 +67,10 @@ class DeleteRecords:
 
     def _resolve_target(self, topic: str, index: int, offset: int) -> tuple[Partition | ErrorCode, int]:
         """Return the partition and its new log start offset, or an error code."""
-        partition = self._partitions.get(topic, index)
+        partition = self._partitions.serving(topic, index)
         if partition is None:
-            return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, 0
-        if is_fenced(self._tier) or partition.log.read_only is not None or not partition.log.settings.deletes:
+            return self._partitions.missing_error(topic, index), 0
+        if partition.log.read_only is not None or not partition.log.settings.deletes:
             return ErrorCode.POLICY_VIOLATION, 0
         end = partition.log.high_watermark
         target = end if offset == _HIGH_WATERMARK else offset

@@ -41,7 +41,7 @@ class ElectLeaders:
         ]
 
     def _code(self, topic: str, number: int, kind: int) -> ErrorCode:
-        if self._partitions.get(topic, number) is not None:
+        if self._partitions.serving(topic, number) is not None:
             return ErrorCode.ELECTION_NOT_NEEDED
         if self._partitions.missing_error(topic, number) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -49,7 +49,7 @@ class ElectLeaders:
         return ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE if preferred else ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE
 
 
-_OFFLINE: Final = "The only copy of the partition is in a data directory that is offline."
+_OFFLINE: Final = "The only copy of the partition is in an offline data directory, or waits for the bucket."
 _MESSAGES: Final = {
     ErrorCode.ELECTION_NOT_NEEDED: "Leader election not needed for topic partition.",
     ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: "No such topic or partition.",
@@ -72,7 +72,7 @@ class OffsetForLeaderEpoch:
         return {"topics": rows}
 
     def _row(self, topic: str, requested: Any) -> Fields:
-        partition = self._partitions.get(topic, requested.partition)
+        partition = self._partitions.serving(topic, requested.partition)
         if partition is None:
             return _epoch_row(requested.partition, self._partitions.missing_error(topic, requested.partition))
         client_epoch, latest = requested.current_leader_epoch, partition.log.leader_epoch

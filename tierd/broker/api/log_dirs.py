@@ -95,7 +95,7 @@ class AlterReplicaLogDirs:
         target = self._partitions.data_dirs.at(Path(path))
         if target is None:
             return ErrorCode.LOG_DIR_NOT_FOUND
-        partition = self._partitions.get(topic, number)
+        partition = self._partitions.serving(topic, number)
         if partition is None:
             return self._partitions.missing_error(topic, number)
         if partition.log.read_only is not None:

@@ -69,7 +69,7 @@ class DescribeProducers:
     def _describe(self, topic: str, index: int) -> Fields:
         if (reason := find_name_error(topic)) is not None:
             return _row(index, ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
-        partition = self._partitions.get(topic, index)
+        partition = self._partitions.serving(topic, index)
         if partition is None:
             return _row(index, self._partitions.missing_error(topic, index))
         return _row(index, ErrorCode.NONE, None, map(_producer_row, partition.log.producers))

@@ -75,7 +75,7 @@ class FetchHandler:
         if template is None:
             return None
         name = self._partitions.topic_name(template.topic)
-        partition = None if name is None else self._partitions.get(name, template.want.partition)
+        partition = None if name is None else self._partitions.serving(name, template.want.partition)
         if partition is None:
             return None
         return FetchFastPath(template, partition, self._sessions, self._counters, self._authorizer, self._reads)

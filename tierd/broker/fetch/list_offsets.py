@@ -71,7 +71,7 @@ class ListOffsets:
     ) -> Row:
         if requested is None:
             return _error_row(index, ErrorCode.INVALID_REQUEST)
-        partition = self._partitions.get(topic, index)
+        partition = self._partitions.serving(topic, index)
         if partition is None:
             return _error_row(index, self._partitions.missing_error(topic, index))
         client_epoch = getattr(requested, "current_leader_epoch", -1)

@@ -123,7 +123,7 @@ class PartitionReader:
         if want.offset < cached.high_watermark:
             return None
         name = self._partitions.topic_name(cached.topic)
-        partition = None if name is None else self._partitions.get(name, want.partition)
+        partition = None if name is None else self._partitions.serving(name, want.partition)
         if name is None or partition is None:
             return None
         local_log = partition.log
@@ -178,7 +178,7 @@ class PartitionReader:
             rows += [PartitionFetched(want.partition, ErrorCode.TOPIC_AUTHORIZATION_FAILED) for want in wanted]
             return
         for want in wanted:
-            partition = self._partitions.get(name, want.partition)
+            partition = self._partitions.serving(name, want.partition)
             slot = (topic, len(rows))
             rows.append(_EMPTY)
             if partition is None:

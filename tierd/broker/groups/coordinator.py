@@ -103,6 +103,13 @@ class GroupCoordinator:
         """Return the wall-clock time, which is used in records."""
         return self._clock.now_ms()
 
+    def is_outdated(self, group_id: str) -> bool:
+        """Return whether the bucket, which has not been read yet, may have later offsets of the group."""
+        count = self._log.count()
+        return bool(self.outdated_partitions) and (
+            not count or partition_of(group_id, count) in self.outdated_partitions
+        )
+
     async def shard(self, group_id: str) -> Shard:
         """Return the state of the `__consumer_offsets` partition that holds *group_id*, loading it if necessary.
 

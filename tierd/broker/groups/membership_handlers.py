@@ -85,10 +85,12 @@ class GroupHandlers:
     def _locate(self, key_type: int, key: str, listener: str) -> Fields:
         if key_type not in (_GROUP, _TRANSACTION):
             return _no_coordinator(ErrorCode.INVALID_REQUEST, f"key type {key_type} is not supported")
-        if not key and key_type == _GROUP:
-            return _no_coordinator(ErrorCode.INVALID_GROUP_ID, "a group id must not be empty")
+        # Clients wait for a coordinator, whereas librdkafka passes a coordinator's errors on to the application.
+        # The disk that has lost offsets has lost the state of transactions too, so their producers will be fenced.
+        groups = self._coordinator
+        is_outdated = groups.is_outdated(key) if key_type == _GROUP else groups.outdated_partitions
         node = self._nodes.coordinator(key_type, key, listener)
-        if node is None:
+        if node is None or is_outdated:
             return _no_coordinator(ErrorCode.COORDINATOR_NOT_AVAILABLE, "no coordinator is available")
         node_id, host, port = node
         return {"error_code": ErrorCode.NONE, "error_message": "", "node_id": node_id, "host": host, "port": port}

@@ -44,11 +44,12 @@ class TiererCallbacks:
         self.tier: RemoteTier | None = None
         """Notified of every change. Set after construction, because each side needs the other."""
         self.after_begin: Callable[[], Awaitable[None]] | None = None
-        """Awaited after partitions that had to wait for the bucket have become writable."""
+        """Awaited after partitions that had to wait for the bucket are served."""
         self.roll: Callable[[set[PartitionId]], Awaitable[int]] | None = None
         """None during the startup. The tierer repeats its request."""
         self.on_outdated: Callable[[], None] = lambda: None
         """Called if the bucket turns out to have later state, after a startup without it."""
+        self.on_fenced: Callable[[], None] = lambda: None
         self._tasks = BackgroundTasks()
         self._begin_task: asyncio.Task[None] | None = None
 
@@ -131,13 +132,14 @@ class TiererCallbacks:
             log.warning("this host is older than the bucket; restarting to repair it", extra={"why": claim.detail})
             self.on_outdated()
         elif claim.state is ClaimState.LOST:
-            log.error("fenced: another instance has claimed the bucket; rejecting Produce", extra={"why": claim.detail})
+            log.error("fenced: another instance has claimed the bucket; closing listeners", extra={"why": claim.detail})
+            self.on_fenced()
         else:
             log.info("claim changed", extra={"state": str(claim.state), "epoch": claim.epoch, "why": claim.detail})
         self.begin_waiting()
 
     def begin_waiting(self) -> None:
-        """Start a task that makes writable the partitions whose startup had to wait for the bucket.
+        """Start a task that begins the partitions whose startup had to wait for the bucket.
 
         It retries until it succeeds. Nothing is started unless this instance holds the claim (owns the bucket prefix).
         """

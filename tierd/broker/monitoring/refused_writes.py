@@ -93,7 +93,7 @@ def iter_unwritable_partitions(partitions: PartitionManager) -> Iterator[Problem
             yield Problem.of_partition(ProblemKind.OFFLINE, name, f"the partition is offline: {outage.reason}")
     for part in partitions.waiting:
         if (partition := partitions.by_id(part)) is not None:
-            detail = "rejects writes until the bucket is reachable"
+            detail = "is not served until the bucket is reachable, because it may have later records"
             yield Problem.of_partition(ProblemKind.WAITING, partition.name, detail)
 
 

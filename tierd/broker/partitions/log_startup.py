@@ -13,14 +13,13 @@ from tierd.broker.partitions.gap_resolver import GapResolver
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.views import RemotePartition
 from tierd.storage.errors import FlushDeferred, StorageFailed
-from tierd.storage.view import ComparedSegment, LogSeed
+from tierd.storage.view import ComparedSegment
 
 log = logging.getLogger(__name__)
 
 
 SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 """Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
-_CONCURRENT_SEEDS = 32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +49,6 @@ async def begin_partition(
     diverged: bool,
     start_known: bool,
     correction: LogCorrection = UNCORRECTED,
-    prefetched: LogSeed | None = None,
 ) -> None:
     """Begin leader epoch *epoch* at or above the remote end offset. A *diverged* local log is discarded.
 
@@ -68,7 +66,7 @@ async def begin_partition(
         elif not partition.restored:
             log.warning("the local log is behind the bucket", extra=fields)
         first = copied_to
-        seed = prefetched or await _query_bucket(partition, partial(tier.seed, partition.id), retry=diverged)
+        seed = await _query_bucket(partition, partial(tier.seed, partition.id), retry=diverged)
     elif local_log.forgetful and copied_to is not None and tier is not None:
         await restore_producer_state(partition, copied_to, tier)
     if partition.remote is not None:
@@ -104,19 +102,6 @@ async def _remove_erased(partition: Partition, erased_end: int) -> None:
     local_log.move_log_start(erased_end)
 
 
-async def prefetch_seeds(parts: Sequence[PartitionId], tier: RemoteTier) -> dict[PartitionId, LogSeed]:
-    """Fetch producer states concurrently, until one fails. `begin_partition` fetches the rest, and reports errors."""
-    seeds: dict[PartitionId, LogSeed] = {}
-    for at in range(0, len(parts), _CONCURRENT_SEEDS):
-        batch = parts[at : at + _CONCURRENT_SEEDS]
-        results = await asyncio.gather(*map(tier.seed, batch), return_exceptions=True)
-        fetched = {part: seed for part, seed in zip(batch, results, strict=True) if isinstance(seed, LogSeed)}
-        seeds |= fetched
-        if len(fetched) < len(batch):
-            break
-    return seeds
-
-
 async def _query_bucket[Result](partition: Partition, query: Callable[[], Awaitable[Result]], *, retry: bool) -> Result:
     """Run a query that the reset of a log needs. Use *retry* for a divergent log, which must not be served."""
     delays_s = iter(SEED_RETRY_DELAYS_S if retry else ())
@@ -139,13 +124,15 @@ def is_behind_remote(partition: Partition) -> bool:
 
 
 async def defer_startup(partition: Partition, correction: LogCorrection) -> None:
-    """Keep the partition read-only until `begin_partition`. Readers do not skip gaps that the bucket may fill, and do
-    not get deleted records. Raise DiskFull or OSError."""
+    """Leave the partition as it is until `begin_partition`, apart from deletions that are known already.
+
+    Raise DiskFull or OSError.
+    """
     await _remove_erased(partition, correction.erased_end)
     partition.log.move_log_start(correction.start)
     partition.log.on_loss = lambda: None  # Gaps that reads find are resolved when the log begins.
     log.warning(
-        "partition rejects writes until the bucket is reachable, because it may hold newer records than the disk",
+        "partition is not served until the bucket is reachable, because it may hold newer records than the disk",
         extra={"partition": str(partition), "log_end": partition.log.log_end, "copied_to": partition.copied_to},
     )
 

@@ -9,7 +9,8 @@ from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.broker.common.error_codes import error_code_for
-from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.common.tasks import run_concurrently
 from tierd.broker.partitions.adoption import (
     check_duplicate_topic_ids,
     check_unregistered_partitions,
@@ -29,7 +30,6 @@ from tierd.broker.partitions.log_startup import (
     check_tiering_not_disabled,
     defer_startup,
     is_behind_remote,
-    prefetch_seeds,
 )
 from tierd.broker.partitions.offline import OfflinePartitions
 from tierd.broker.partitions.partition import Partition
@@ -44,13 +44,14 @@ from tierd.storage.errors import StorageFailed
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.view import LogSeed
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
 
 OnMissing = Callable[[Iterable[PartitionId]], None]
 """Receives the partitions of one topic whose directories have disappeared, before they are created again."""
+_CONCURRENT_STARTS = 32
+"""A partition that is behind the bucket needs about a dozen round trips to begin."""
 
 
 @dataclass(slots=True)
@@ -117,7 +118,8 @@ class PartitionManager:
         self._by_id: dict[PartitionId, Partition] = {}
         self._checkpointed_starts: set[TopicPartition] = set()
         self.waiting: set[PartitionId] = set()
-        """Partitions that reject appends because their next offset depends on the bucket, which is unreachable."""
+        """Partitions that have not begun, because the bucket may have later records and is unreachable."""
+        self._tier: RemoteTier | None = None
         self._corrections: Mapping[PartitionId, LogCorrection] = {}
         self.changes = TopicChangeQueue()
         self._begin_lock = asyncio.Lock()
@@ -128,7 +130,19 @@ class PartitionManager:
         """The leader epoch of this run. Set by `begin`."""
 
     def get(self, topic: str, partition: int) -> Partition | None:
+        """Return the partition even if its log is outdated. Requests use `serving`."""
         return self._by_name.get((topic, partition))
+
+    def serving(self, topic: str, partition: int) -> Partition | None:
+        """Return the partition if its log may be read and written. Otherwise, `missing_error` has the error code.
+
+        The log may be outdated while the partition waits for the bucket, and once another instance owns the bucket.
+        Any answer from it could then send a consumer back, or fail an idempotent producer.
+        """
+        found = self._by_name.get((topic, partition))
+        if found is None or is_fenced(self._tier) or (self.waiting and found.id in self.waiting):
+            return None
+        return found
 
     def by_id(self, part: PartitionId) -> Partition | None:
         return self._by_id.get(part)
@@ -182,8 +196,9 @@ class PartitionManager:
         return self.data_dirs.online
 
     def leader_of(self, topic: Topic, partition: int) -> int | None:
-        """Return the leader's node id, or None if the partition is missing or offline."""
-        return self._node_id if partition in topic.partitions else None
+        """Return the leader's node id, or None if the partition is not served."""
+        is_served = partition in topic.partitions and self.serving(topic.name, partition) is not None
+        return self._node_id if is_served else None
 
     def exists(self, part: PartitionId) -> bool:
         """Return whether the partition is online or offline, and not deleted."""
@@ -195,7 +210,9 @@ class PartitionManager:
         return topic is not None and name.partition in topic.offline
 
     def missing_error(self, topic: str, partition: int) -> ErrorCode:
-        """Return the error code for a partition that `get` does not find."""
+        """Return the error code for a partition that `serving` does not return."""
+        if self.get(topic, partition) is not self.serving(topic, partition):
+            return ErrorCode.NOT_LEADER_OR_FOLLOWER
         if self.is_offline(TopicPartition(topic, partition)):
             return ErrorCode.KAFKA_STORAGE_ERROR
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -313,44 +330,31 @@ class PartitionManager:
         of a *diverged* partition is discarded; for these, a bucket failure raises RemoteUnavailable.
         Also raise StartRefused.
         """
+
+        async def begin_one(partition: Partition) -> None:
+            partition.remote = remotes.get(partition.id)
+            if partition.offline:
+                return
+            if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind_remote(partition):
+                self.waiting.add(partition.id)  # Its producer state must come from the bucket.
+            if partition.id not in self.waiting:
+                await self._begin_now(partition, tier, diverged=partition.id in diverged)
+            if partition.id in self.waiting:
+                await defer_startup(partition, self._corrections.get(partition.id, UNCORRECTED))
+                partition.notify_tierer(tier)
+
         async with self._begin_lock:
             check_tiering_not_disabled(self, remotes)
-            self.epoch = epoch
+            self.epoch, self._tier = epoch, tier
             self.waiting = set(waiting)
             self._corrections = corrections or {}
-            seeds = await self._prefetch_seeds(remotes, tier)
-            for partition in self:
-                partition.remote = remotes.get(partition.id)
-                if partition.offline:
-                    continue
-                if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind_remote(partition):
-                    self.waiting.add(partition.id)  # Its producer state must come from the bucket.
-                if partition.id not in self.waiting:
-                    seed = seeds.pop(partition.id, None)
-                    await self._begin_now(partition, tier, seed, diverged=partition.id in diverged)
-                if partition.id in self.waiting:
-                    await defer_startup(partition, self._corrections.get(partition.id, UNCORRECTED))
-                    partition.notify_tierer(tier)
+            await run_concurrently(begin_one, self, _CONCURRENT_STARTS)
             for directory in self.directories:  # A log may continue below its old recovery point.
                 await asyncio.to_thread(directory.recovery_points_job())
 
-    async def _prefetch_seeds(
-        self, remotes: Mapping[PartitionId, RemotePartition], tier: RemoteTier | None
-    ) -> dict[PartitionId, LogSeed]:
-        """Fetch the producer state of the restored logs in advance.
-
-        After the loss of the disks, every log with uploaded segments needs its producer state from the bucket.
-        """
-        if tier is None or tier.claim.state is not ClaimState.HELD:
-            return {}
-        restored = (partition.id for partition in self if partition.restored and partition.id not in self.waiting)
-        return await prefetch_seeds([part for part in restored if part in remotes and remotes[part].copied_to], tier)
-
-    async def _begin_now(
-        self, partition: Partition, tier: RemoteTier | None, seed: LogSeed | None, *, diverged: bool
-    ) -> None:
+    async def _begin_now(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool) -> None:
         try:
-            await self._try_begin(partition, tier, seed, diverged=diverged)
+            await self._try_begin(partition, tier, diverged=diverged)
         except RemoteUnavailable as error:
             if diverged:
                 raise
@@ -364,37 +368,34 @@ class PartitionManager:
         partitions are tried, and then the first TierdError or OSError is raised. Call again to retry those that failed.
         """
         failed: list[TierdError | OSError] = []
+
+        async def begin_one(part: PartitionId) -> None:
+            partition = self.by_id(part)
+            if partition is not None and not partition.offline:
+                partition.remote = tier.remote_partition(part)
+                try:
+                    await self._try_begin(partition, tier)
+                except (TierdError, OSError) as error:
+                    failed.append(error)
+                    return
+                log.info("partition is now served", extra={"partition": str(partition)})
+            self.waiting.discard(part)
+
         async with self._begin_lock:
-            for part in sorted(self.waiting):
-                partition = self.by_id(part)
-                if partition is not None and not partition.offline:
-                    partition.remote = tier.remote_partition(part)
-                    try:
-                        await self._try_begin(partition, tier)
-                    except (TierdError, OSError) as error:
-                        failed.append(error)
-                        continue
-                    log.info("partition now accepts writes", extra={"partition": str(partition)})
-                self.waiting.discard(part)
+            await run_concurrently(begin_one, sorted(self.waiting), _CONCURRENT_STARTS)
         if failed:
             raise failed[0]
 
-    async def _try_begin(
-        self, partition: Partition, tier: RemoteTier | None, seed: LogSeed | None = None, *, diverged: bool = False
-    ) -> None:
+    async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool = False) -> None:
         try:
             known = partition.name in self._checkpointed_starts
             correction = self._corrections.get(partition.id, UNCORRECTED)
             await begin_partition(
-                partition,
-                self.epoch,
-                tier,
-                diverged=diverged,
-                start_known=known,
-                correction=correction,
-                prefetched=seed,
+                partition, self.epoch, tier, diverged=diverged, start_known=known, correction=correction
             )
         except (DiskFull, OSError) as error:
+            if partition.offline:  # Another partition has found the same failure meanwhile.
+                return
             data_dir = self.data_dirs.of(partition.log)
             if data_dir.directory is None or len(self.directories) == 1:
                 raise

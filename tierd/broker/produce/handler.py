@@ -14,7 +14,6 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.error_codes import error_code_for, produce_error_row
-from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.maintenance.group_commit import GroupCommitter, find_commit_error
 from tierd.broker.network.connection import CloseQuietly, Connection, HandlerResult
 from tierd.broker.partitions.bucket_commit import BucketCommitter
@@ -147,7 +146,6 @@ class ProduceHandler:
     def __init__(
         self,
         partitions: PartitionManager,
-        tier: RemoteTier | None,
         clock: Clock,
         counters: Counters,
         commits: GroupCommitter,
@@ -165,7 +163,6 @@ class ProduceHandler:
         self._partitions = partitions
         self._clock = clock
         self._counters = counters
-        self._tier = tier
         self._appended = appended
         self._commits = commits
         self._txn_check = TransactionCheck(partitions, verifier)
@@ -255,7 +252,7 @@ class ProduceHandler:
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
         """Handle a request with a layout that this connection has used before; None if it needs the normal path."""
         found = templates.match(frame)
-        if found is None or is_fenced(self._tier):
+        if found is None:
             return None
         template, records = found
         topic, name = template.topic, template.transactional_id
@@ -279,10 +276,10 @@ class ProduceHandler:
             return ErrorCode.UNSUPPORTED_VERSION
         if context.acks not in _ACKS:
             return ErrorCode.INVALID_REQUIRED_ACKS
-        return ErrorCode.KAFKA_STORAGE_ERROR if is_fenced(self._tier) else None
+        return None
 
     def _append(self, context: ProduceContext, topic: str, index: int, records: memoryview | None) -> PartitionProduced:
-        partition = self._partitions.get(topic, index)
+        partition = self._partitions.serving(topic, index)
         if partition is None:
             return PartitionProduced(index, self._partitions.missing_error(topic, index))
         if partition.archived or self._refusal:
@@ -316,10 +313,8 @@ class ProduceHandler:
                 )
                 if error_code is not None:
                     return PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code)), None
-            if self._partitions.get(topic, index) is not partition:
+            if self._partitions.serving(topic, index) is not partition:
                 return PartitionProduced(index, self._partitions.missing_error(topic, index)), None
-            if is_fenced(self._tier):
-                return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), None
             forked = context.fork
             row = self._write(forked, partition, batch, validate)
             return row, forked

@@ -42,9 +42,11 @@ class TransactionCheck:
         errors: dict[TopicPartition, ErrorCode] = {}
         for name, log, (producer_id, epoch, sequence) in self._transactional(request):
             producers.add((producer_id, epoch))
-            if log.in_transaction(producer_id, epoch):
+            if self._partitions.serving(name.topic, name.partition) is None:
+                errors[name] = self._partitions.missing_error(name.topic, name.partition)
+            elif log.in_transaction(producer_id, epoch):
                 continue
-            if version >= _ADDS_PARTITIONS_FROM and sequence and not log.knows_producer(producer_id):
+            elif version >= _ADDS_PARTITIONS_FROM and sequence and not log.knows_producer(producer_id):
                 # The epoch began with this transaction, so a nonzero sequence means that a batch is missing.
                 errors[name] = ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
             else:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, covers
-from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.common.ports import RemoteTier
 from tierd.broker.partitions.gap_resolver import awaits_remote_snapshot, list_logged_gaps, list_refetchable_gaps
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
@@ -66,8 +66,8 @@ class MirroredLogs:
         return appender
 
     def _is_writable(self, partition: Partition) -> bool:
-        is_out_of_service = partition.is_gone or partition.log.failed is not None
-        return not (is_out_of_service or partition.id in self._partitions.waiting or is_fenced(self._tier))
+        name = partition.name
+        return partition.log.failed is None and self._partitions.serving(name.topic, name.partition) is partition
 
     def has_space(self, partition: Partition) -> bool:
         try:

@@ -8,7 +8,6 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
 from tierd.broker.common.error_codes import error_code_for
-from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
@@ -44,7 +43,6 @@ class MarkerWriter:
     def __init__(
         self,
         partitions: PartitionManager,
-        tier: RemoteTier | None,
         clock: Clock,
         commits: GroupCommitter,
         offsets: PendingOffsetCommits,
@@ -55,7 +53,6 @@ class MarkerWriter:
         """There is a *tracker* if there is a write-ahead log."""
         self._tracker = tracker
         self._partitions = partitions
-        self._tier = tier
         self._clock = clock
         self._commits = commits
         self._offsets = offsets
@@ -101,11 +98,9 @@ class MarkerWriter:
         return results
 
     def _append(self, name: TopicPartition, marker: Marker) -> _Appended:
-        partition = self._partitions.get(name.topic, name.partition)
+        partition = self._partitions.serving(name.topic, name.partition)
         if partition is None:
             return self._partitions.missing_error(name.topic, name.partition), None
-        if partition.tiered and is_fenced(self._tier):
-            return ErrorCode.KAFKA_STORAGE_ERROR, None
         local_log = partition.log
         stable_before = local_log.decided_end
         try:

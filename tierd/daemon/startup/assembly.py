@@ -275,6 +275,7 @@ async def assemble_own_mode(
     def build_broker() -> Broker:
         broker = _build_broker(storage, partitions, tierer)
         callbacks.roll = broker.housekeeping.roll
+        callbacks.on_fenced = broker.close_listeners
         broker.on_directory_failed = recovery.record_tails
         return broker
 

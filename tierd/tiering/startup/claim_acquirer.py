@@ -17,11 +17,11 @@ claim, the fence has hidden nothing, and the next startup writes another if it n
 
 If the bucket stays unavailable (`claim_retries.py`), a takeover, recovery or promotion fails. Any other run starts with
 a *pending* claim and serves clients. Its epoch and first appends are then fixed, because its logs have records with
-them. The exception is the *waiting* partitions, which reject writes until the bucket shows where they end. The attempts
-continue in the background until one of these applies:
+them. The exception is the *waiting* partitions, which are not served until the bucket shows where they end. The
+attempts continue in the background until one of these applies:
 
     The bucket turns out to have                         The claim is        The daemon
-    another holder, or anything that a startup refuses   lost                rejects writes
+    another holder, or anything that a startup refuses   lost                closes its listeners
     this holder's claim, with this epoch or a later one  lost and outdated   repeats its startup
     this holder's records beyond a first append          lost and outdated   repeats its startup
     other state that is later than this host's           lost and outdated   repeats its startup

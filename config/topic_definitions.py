@@ -56,21 +56,6 @@ class TopicRule:
     field: str | None
     default: Value
 
-    @property
-    def wire_type(self) -> int:
-        """ConfigType of DescribeConfigs: 1 boolean, 2 string, 3 int, 5 long, 6 double, 7 list."""
-        match self.kind:
-            case Boolean():
-                return 1
-            case Number(most=most):
-                return 3 if most <= INT_MAX else 5
-            case Ratio():
-                return 6
-            case ChoiceSet():
-                return 7
-            case _:
-                return 2
-
 
 _DEFAULTS = TopicSettings()
 

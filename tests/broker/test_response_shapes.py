@@ -167,4 +167,4 @@ def test_topic_settings_match_kafkas(broker: RunningBroker) -> None:
         (ours,) = client.call(ApiKey.DESCRIBE_CONFIGS, 4, resources=request).results
     kinds = {row.name: row.config_type for row in ours.configs}
     other = {row.name for row in theirs.configs if kinds.get(row.name) != row.config_type}
-    assert other == {f"{side}.replication.throttled.replicas" for side in ("leader", "follower")}
+    assert not other

@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.config.topic_definitions import (
-    BY_NAME,
     RULES,
     TopicConfigError,
     TopicRule,
@@ -17,7 +16,7 @@ from tierd.config.topic_definitions import (
     to_texts,
 )
 from tierd.config.topic_settings import TopicSettings
-from tierd.config.value_types import INT_MAX, LONG_MAX
+from tierd.config.value_types import LONG_MAX
 
 
 @pytest.mark.parametrize(
@@ -93,16 +92,6 @@ def test_any_text_is_normalized_or_raises_topic_config_error(rule: TopicRule, te
     except TopicConfigError:
         return
     assert check_overrides({rule.name: stored}) == {rule.name: stored}
-
-
-def test_config_types_match_kafka() -> None:
-    types = {
-        name: BY_NAME[name].wire_type for name in ("preallocate", "segment.bytes", "retention.ms", "cleanup.policy")
-    }
-    assert types == {"preallocate": 1, "segment.bytes": 3, "retention.ms": 5, "cleanup.policy": 7}
-    assert BY_NAME["min.cleanable.dirty.ratio"].wire_type == 6
-    assert BY_NAME["compression.type"].wire_type == 2
-    assert INT_MAX == 2147483647
 
 
 def test_settings_of_recorded_kafka_topics_are_accepted() -> None:

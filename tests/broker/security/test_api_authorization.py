@@ -6,11 +6,13 @@ from typing import Any
 
 import pytest
 
+from broker.client import Client
 from broker.running import RunningBroker, running
 from kit.checkers import acl_responses
 from tierd.broker.handler_table import build_authorization_checks
 from tierd.config.authorization import AccessSettings
 from tierd.wire.api_versions import API, ApiKey
+from tierd.wire.errors import ErrorCode
 
 CHECKED_IN_HANDLER = {ApiKey.PRODUCE, ApiKey.FETCH}
 """These APIs are authorized inside their handlers."""
@@ -47,3 +49,15 @@ def test_every_api_has_a_check_and_a_test_case(broker: RunningBroker) -> None:
     kept = broker.call(lambda: build_authorization_checks(broker.broker.components).keys())
     assert {key.name for key in map(ApiKey, API.keys() - kept - CHECKED_IN_HANDLER)} <= OPEN
     assert {key.name for key in map(ApiKey, API.keys() - {case.key for case in acl_responses.cases()})} <= UNTRIED
+
+
+@pytest.mark.parametrize("name", ["", "public"])
+def test_metadata_by_id_is_authorized_for_that_topic_whatever_the_name_is(tmp_path, name) -> None:
+    access = AccessSettings(authorizer=True, allow_without_acl=True)
+    with running(tmp_path, access=access) as broker, Client(broker.address) as client:
+        ids = [client.create(topic).topic_id for topic in ("public", "secret")]
+        acl = {"resource_type": 2, "resource_name": "secret", "resource_pattern_type": 3, "principal": "User:other"}
+        client.call(ApiKey.CREATE_ACLS, 3, creations=[{**acl, "host": "*", "operation": 3, "permission_type": 3}])
+        rows = client.call(ApiKey.METADATA, 13, topics=[{"name": name, "topic_id": one} for one in ids]).topics
+    expected = {ids[0]: ("public", 0), ids[1]: (None, ErrorCode.TOPIC_AUTHORIZATION_FAILED)}
+    assert {row.topic_id: (row.name, row.error_code) for row in rows} == expected

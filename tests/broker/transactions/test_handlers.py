@@ -174,7 +174,6 @@ def test_add_offsets_in_every_version(broker: RunningBroker, client: Client, ver
     found = stored(broker)[-1][1]
     assert found is not None
     assert [str(tp) for tp in found.partitions] == ["__consumer_offsets-0"]
-    assert ask("") == ErrorCode.INVALID_GROUP_ID
     assert ask("g", transactional_id="") == ErrorCode.INVALID_REQUEST
     fenced = ErrorCode.PRODUCER_FENCED if version >= 2 else ErrorCode.INVALID_PRODUCER_EPOCH
     assert ask("g", producer_epoch=4) == fenced

@@ -5,13 +5,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from tierd.base.errors import DiskFull
+from tierd.broker.api.broker_configs import BROKER_NAMES, LIST, PASSWORD, find_config_type, list_broker_configs
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.network.acceptor import AdvertisedAddress
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.topics.manager import TopicError, TopicManager
-from tierd.config.location_types import Secret
-from tierd.config.model import Settings, daemon_settings
+from tierd.config.model import Settings
 from tierd.config.topic_definitions import BY_NAME
+from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import Source
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
@@ -29,7 +30,6 @@ _THROTTLES = ("leader.replication.throttled.replicas", "follower.replication.thr
 """Kafka settings that tierd does not have. Deleting them succeeds all the same."""
 _DYNAMIC_TOPIC, _STATIC_BROKER, _DEFAULT = 1, 4, 5
 _SOURCES = {Source.TOPIC: _DYNAMIC_TOPIC, Source.BUILT_IN: _DEFAULT}
-_STRING = 2
 _LISTS = frozenset({"cleanup.policy", *_THROTTLES})
 
 
@@ -52,7 +52,7 @@ class DescribeConfigs:
         except TopicError as error:
             return _result(resource, error.code, error.message, configs=())
         wanted = resource.configuration_keys
-        configs = [row for row in rows if wanted is None or row["name"] in wanted]
+        configs = [row for row in rows if not wanted or row["name"] in wanted]
         return _result(resource, ErrorCode.NONE, "", configs=configs)
 
     def _rows(self, resource: Any, synonyms: bool, documented: bool) -> list[dict[str, object]]:
@@ -68,24 +68,24 @@ class DescribeConfigs:
         rows = []
         for setting in self._partitions.defaults.in_force(topic.name, topic.row.config, adopted=topic.row.adopted):
             rule, source = BY_NAME[setting.name], _SOURCES.get(setting.source, _STATIC_BROKER)
-            synonym_rows = [{"name": setting.name, "value": setting.text, "source": source}] if synonyms else ()
-            row = _setting(setting.name, setting.text, source, rule.wire_type, rule.doc if documented else None)
+            name = setting.name if source == _DYNAMIC_TOPIC else BROKER_NAMES.get(setting.name, setting.name)
+            synonym_rows = [{"name": name, "value": setting.text, "source": source}] if synonyms else ()
+            row = _setting(
+                setting.name,
+                setting.text,
+                source,
+                LIST if setting.name in _LISTS else find_config_type(rule.kind),
+                rule.doc if documented else None,
+            )
             rows.append({**row, "synonyms": synonym_rows})
         return rows
 
     def _broker_rows(self, documented: bool) -> Iterable[dict[str, object]]:
-        doc = "The address that each listener advertises to clients." if documented else None
-        row = _setting("advertised.listeners", self._advertised_listeners(), _STATIC_BROKER, _STRING, doc)
-        yield {**row, "read_only": True, "is_sensitive": False}
-        for entry in daemon_settings():
-            value: Any = self._settings
-            for attribute in entry.attributes:
-                value = getattr(value, attribute)
-            secret = isinstance(entry.setting.kind, Secret)
-            text = None if value is None or secret else entry.setting.kind.show(value)
-            source = _DEFAULT if value == entry.default and not entry.required else _STATIC_BROKER
-            row = _setting(entry.setting.path, text, source, _STRING, entry.setting.doc if documented else None)
-            yield {**row, "read_only": True, "is_sensitive": secret}
+        configs = list_broker_configs(self._settings, self._partitions.defaults, self._advertised_listeners())
+        for name, config in configs.items():
+            source = _DEFAULT if config.is_default else _STATIC_BROKER
+            row = _setting(name, config.text, source, config.type, config.doc if documented else None)
+            yield {**row, "read_only": True, "is_sensitive": config.type == PASSWORD}
 
     def _advertised_listeners(self) -> str:
         """Format the listeners as Kafka does: comma-separated `NAME://host:port`."""
@@ -109,8 +109,8 @@ class AlterConfigs:
             if resource.resource_type == BROKER and all(_is_delete(change) for change in resource.configs):
                 # Nothing is ever set on the broker, but kafka-reassign-partitions deletes its throttles.
                 return _result(resource, ErrorCode.NONE, None)
-            if resource.resource_type != TOPIC:
-                raise TopicError(ErrorCode.INVALID_REQUEST, "Only topic configs can be changed at run time.")
+            if resource.resource_type != TOPIC or not resource.resource_name:
+                raise TopicError(ErrorCode.INVALID_REQUEST, "Only the configs of a topic can be changed at run time.")
             topic = _topic(self._partitions, resource.resource_name)
             config = _apply_changes(topic.row.config, resource.configs, self._list_values(topic))
             await self._topics.reconfigure(topic, config, check_only=validate_only)
@@ -192,6 +192,8 @@ def _required_value(change: Any) -> str:
 
 def _topic(partitions: PartitionManager, name: str) -> Topic:
     topic = partitions.topic(name)
+    if topic is None and (reason := find_name_error(name)) is not None:
+        raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
     if topic is None:
         raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
     return topic

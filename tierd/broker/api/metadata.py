@@ -21,6 +21,8 @@ log = logging.getLogger(__name__)
 _MAX_AUTO_CREATED = 100
 """Topics auto-created per request. The rest are created when the client retries."""
 _TOPICS_PER_YIELD = 50
+_TOPIC_IDS_FROM = 12
+"""Versions 10 and 11 have the field, but Kafka refuses its use."""
 
 
 class MetadataHandler:
@@ -46,6 +48,9 @@ class MetadataHandler:
         self._default_partitions = default_partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        if header.version < _TOPIC_IDS_FROM and any(map(_is_by_id, request.topics or ())):
+            rows = [_error_row(row.name or "", row.topic_id, ErrorCode.INVALID_REQUEST) for row in request.topics]
+            return {"brokers": (), "topics": rows}
         host, port = self._advertised(header.session.listener)
         with_operations = getattr(request, "include_cluster_authorized_operations", False)
         return {
@@ -71,7 +76,7 @@ class MetadataHandler:
         rows = []
         async for requested in iter_yielding(dict.fromkeys(request.topics), _TOPICS_PER_YIELD):
             topic_id = getattr(requested, "topic_id", None)
-            if topic_id is not None and requested.name is None:
+            if topic_id is not None:  # It selects the topic, whatever the name is.
                 rows.append(self._by_id(topic_id))
             else:
                 name = requested.name or ""
@@ -145,6 +150,10 @@ class MetadataHandler:
             "isr_nodes": (leader,),
             "offline_replicas": (),
         }
+
+
+def _is_by_id(requested: Any) -> bool:
+    return requested.name is None or getattr(requested, "topic_id", None) is not None
 
 
 def _error_row(name: str | None, topic_id: UUID | None, code: ErrorCode) -> dict[str, object]:

@@ -166,6 +166,8 @@ def _describe_member(member: Member, protocol: str | None) -> Fields:
 
 
 def _check_offset_delete(shard: Shard, group_id: str) -> ErrorCode:
+    if not group_id:
+        return ErrorCode.INVALID_GROUP_ID
     group = shard.groups.get(group_id)
     if group is None:
         known = group_id in shard.consumers or shard.offsets_of(group_id)

@@ -115,7 +115,7 @@ class ConsumerGroupHandlers:
             "client_id": member.client_id,
             "client_host": member.client_host,
             "subscribed_topic_names": sorted(member.topics),
-            "subscribed_topic_regex": member.pattern,
+            "subscribed_topic_regex": member.pattern or "",
             "assignment": {"topic_partitions": self._with_names(member.assigned | member.revoking)},
             "target_assignment": {"topic_partitions": self._with_names(target)},
             "member_type": _CONSUMER_MEMBER if member.classic is None else _CLASSIC_MEMBER,

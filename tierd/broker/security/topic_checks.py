@@ -83,7 +83,7 @@ class TopicChecks:
 
     def _metadata_denial(self, auth: RequestAuth, request: Any, row: Any) -> Fields | None:
         topic_id, name = getattr(row, "topic_id", None), row.name
-        if topic_id is not None and name is None:
+        if topic_id is not None:
             topic = self._partitions.topic_by_id(Uuid(topic_id.bytes))
             if topic is None or auth.topic(Operation.DESCRIBE, topic.name):
                 return None

@@ -155,8 +155,6 @@ class TransactionHandlers:
         """Add the group's partition of `__consumer_offsets` to the transaction."""
         try:
             _check_id(request.transactional_id)
-            if not request.group_id:
-                raise TransactionError(ErrorCode.INVALID_GROUP_ID, "a group id must not be empty")
             offsets = TopicPartition(OFFSETS_TOPIC, partition_of(request.group_id, await self._offsets_partitions()))
             producer = Producer(request.producer_id, request.producer_epoch)
             await self._transactions.add(request.transactional_id, producer, [offsets], version=0)

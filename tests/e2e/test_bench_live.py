@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.clients.franz_go import require_go
+from kit.clients.programs import require_go
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from kit.clients import aiokafka_client, franz_go, kafka_tools, kcat, traffic
+from kit.clients import aiokafka_client, kafka_tools, kcat, traffic
+from kit.clients.programs import PROGRAMS
 from kit.harnesses import daemon_ops
+from kit.servers import kafka
 from kit.servers.daemon import Daemon, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
@@ -54,13 +56,9 @@ def upload_and_evict(tierd: Daemon, topic: str) -> None:
             aiokafka_client.offset_at,
             id="aiokafka",
         ),
-        pytest.param(
-            franz_go.produce,
-            franz_go.consume,
-            franz_go.group,
-            franz_go.offset_at,
-            id="franz-go",
-            marks=pytest.mark.programs,
+        *(
+            pytest.param(one.produce, one.consume, one.group, one.offset_at, id=name, marks=pytest.mark.programs)
+            for name, one in PROGRAMS.items()
         ),
     ],
 )
@@ -80,6 +78,16 @@ def test_client_reads_the_same_log_from_both_tiers(
             assert time(tierd.address, "c", traffic.T0_MS + start * traffic.STEP_MS) == start, where
         if where == "local":
             upload_and_evict(tierd, "c")
+
+
+@pytest.mark.kafka
+def test_java_pattern_consumer_reads_both_tiers(tierd: Daemon) -> None:
+    for topic in ("ev-1", "other"):
+        traffic.produce_confluent(tierd.address, topic, traffic.stream("k", 0, 10, 10))
+    upload_and_evict(tierd, "ev-1")
+    traffic.produce_confluent(tierd.address, "ev-1", traffic.stream("k", 10, 20, 10))
+    output = kafka.java(*kafka.prepare_program("ConsumePattern"), tierd.address, "g", "ev-.*", "20")
+    assert output.splitlines() == [*(f"ev-1 {n} k-{n}" for n in range(20)), "ev-1", "UnknownTopicIdException"]
 
 
 @pytest.mark.extra

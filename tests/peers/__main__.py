@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from kit.clients.franz_go import go
+from kit.clients.programs import go
 from kit.servers import daemon, kafka
 from kit.servers import secured_daemon as kit_secured
 from kit.servers.secured_daemon import SecuredDaemon
@@ -71,7 +71,7 @@ def run(suite: Suite, checkouts: Path | None, use_kafka: bool, keep: Path | None
 @click.command()
 @click.argument("names", metavar="[SUITE]...", nargs=-1)
 @click.option("--checkouts", type=click.Path(path_type=Path, exists=True), help="A folder with the clients' sources.")
-@click.option("--kafka", "use_kafka", is_flag=True, help="Against a real Kafka (Java 17 and Maven) instead.")
+@click.option("--kafka", "use_kafka", is_flag=True, help="Against a real Kafka (Java 25 and Maven) instead.")
 @click.option("--keep", type=click.Path(path_type=Path), help="A folder for what the suites print and write.")
 @click.option("--page", type=click.Path(path_type=Path, exists=True), help="A page whose table is to be replaced.")
 def main(names: tuple[str, ...], checkouts: Path | None, use_kafka: bool, keep: Path | None, page: Path | None) -> None:

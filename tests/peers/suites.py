@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from kit.clients.franz_go import go
+from kit.clients.programs import go
 from kit.servers.secured_daemon import PASSWORD, USER, SecuredDaemon
 from peers.environment import HERE, python
 from peers.outcome import Outcome, Reasons, parse_go_test, parse_junit

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from kit.clients.franz_go import program
+from kit.clients.programs import program
 
 
 class Kfake(NamedTuple):

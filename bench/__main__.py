@@ -41,7 +41,7 @@ NAMES = [*LOCAL, *STANDALONE]
 @click.argument("names", metavar="[ROW]...", nargs=-1, type=click.Choice(NAMES))
 @click.option("--rounds", default=3, show_default=True, help="Measured rounds, after a warm-up.")
 @click.option("--mib", default=256, show_default=True, help="MiB transferred per server and round.")
-@click.option("--kafka/--no-kafka", default=True, help="Also measure Kafka (needs Java 17 and Maven). Default: on.")
+@click.option("--kafka/--no-kafka", default=True, help="Also measure Kafka (needs Java 25 and Maven). Default: on.")
 @click.option("--cold", is_flag=True, help="Drop the logs from the page cache before recovery.")
 @click.option("--segments", default=10_000, show_default=True, help="Closed segments in the `start` benchmark.")
 @click.option(
@@ -122,7 +122,7 @@ def _start_local_servers(run: RunOptions) -> Iterator[list[Server]]:
             produce_fetch.warm_up(kafka)
             targets.append(kafka)
         elif run.with_kafka:
-            run.report("skipping Kafka: Java 17 or Maven is missing")
+            run.report("skipping Kafka: Java 25 or Maven is missing")
         yield targets
 
 

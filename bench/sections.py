@@ -76,7 +76,7 @@ def _list_missing_programs() -> list[str]:
     """Without these, a benchmark would fail late or leave out a comparison."""
     found = {"MinIO": minio.command(), "Go": shutil.which("go"), "kcat": shutil.which("kcat")}
     found |= {"jq": shutil.which("jq"), "gcc": shutil.which("gcc")}
-    return [name for name, is_found in {**found, "Java 17 and Maven": servers.has_kafka()}.items() if not is_found]
+    return [name for name, is_found in {**found, "Java 25 and Maven": servers.has_kafka()}.items() if not is_found]
 
 
 if __name__ == "__main__":

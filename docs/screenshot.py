@@ -1,6 +1,6 @@
 """Regenerates images/status-page.png from a real mirror: `PYTHONPATH=tests .venv/bin/python docs/screenshot.py`.
 
-It needs Chromium, Java 17 and Maven. The picture ends above the list of disks, which shows paths.
+It needs Chromium, Java 25 and Maven. The picture ends above the list of disks, which shows paths.
 """
 
 import random

@@ -26,7 +26,7 @@ def measure_replay_memory(testbed: Testbed) -> Iterator[Figure]:
     """Compare the peak memory of `tierd replay` with that for `FACTOR` times the segments."""
     shape = replace(testbed.scenario.shape, segments=testbed.scenario.shape.segments * FACTOR)
     if not servers.has_kafka():
-        click.echo("skipping tierd replay: a real Kafka needs Java 17 and Maven", err=True)
+        click.echo("skipping tierd replay: a real Kafka needs Java 25 and Maven", err=True)
         return
     small_mib = _measure_replay(testbed).peak_mib
     with open_testbed(replace(testbed.scenario, shape=shape), testbed.options) as large:

@@ -28,7 +28,7 @@ def measure_watch(testbed: Testbed) -> Iterator[Comparison]:
     tierd is suspended while Kafka is filled, so that neither its startup nor Kafka's work is measured.
     """
     if not servers.has_kafka():
-        click.echo("skipping the watch row: a real Kafka needs Java 17 and Maven", err=True)
+        click.echo("skipping the watch row: a real Kafka needs Java 25 and Maven", err=True)
         return
     workload = testbed.workload
     with kafka_kit.running(testbed.directory) as kafka:

@@ -71,7 +71,7 @@ def main(
 
 def _start_kafka(stack: ExitStack, place: Path | None) -> str:
     if not servers.has_kafka():
-        raise click.ClickException("a real Kafka needs Java 17 and Maven; or use --bootstrap")
+        raise click.ClickException("a real Kafka needs Java 25 and Maven; or use --bootstrap")
     return servers.prepare_kafka(stack, {"log.segment.delete.delay.ms": "1000"}, place).start().address
 
 

@@ -121,7 +121,7 @@ def measure_kcat(archive: ServedArchive) -> Iterator[Figure]:
     kcat gets its best time: after a warm-up, it runs with its defaults and with a large queue.
     """
     if not (servers.has_kafka() and shutil.which("kcat")):
-        click.echo("skipping the kcat row: it needs kcat, Java 17 and Maven", err=True)
+        click.echo("skipping the kcat row: it needs kcat, Java 25 and Maven", err=True)
         return
     records = archive.topic.total_records
     with servers.kafka(archive.directory / "kafka") as kafka:

@@ -60,7 +60,7 @@ def main(
     json_file: Path | None,
 ) -> None:
     if not servers.has_kafka():
-        raise click.ClickException("a real Kafka needs Java 17 and Maven")
+        raise click.ClickException("a real Kafka needs Java 25 and Maven")
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tierd-bench-", dir=options.place)))
         kafka = Kafka(home / "kafka", flags=servers.KAFKA_JVM)

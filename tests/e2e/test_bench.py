@@ -117,7 +117,7 @@ def test_missing_programs_are_reported_before_the_first_benchmark(monkeypatch):
     monkeypatch.setattr(sections, "SECTIONS", {"a": ("A", ["platform"])})
     done = CliRunner().invoke(sections.main)
     assert done.exit_code == 1
-    assert "Go, kcat, jq, gcc, Java 17 and Maven" in done.output
+    assert "Go, kcat, jq, gcc, Java 25 and Maven" in done.output
     assert "## A" not in done.output
 
 

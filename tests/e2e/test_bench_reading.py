@@ -59,7 +59,7 @@ def test_listings_have_every_object_in_pages_of_1000(archive: ServedArchive) -> 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(
     not (servers.has_kafka() and shutil.which("kcat") and shutil.which("jq")),
-    reason="needs kcat, jq, Java 17 and Maven",
+    reason="needs kcat, jq, Java 25 and Maven",
 )
 def test_all_rows_run(tmp_path: Path) -> None:
     figures = tmp_path / "figures.json"

@@ -72,7 +72,7 @@ def source(tmp_path_factory):
     def issue_token():
         now = int(time.time())
         claims = {"sub": "mirror", "aud": "kafka", "iss": "issuer", "iat": now, "exp": now + 2 * SESSION_S}
-        return jwt.encode(claims, key, "RS256", {"kid": "k"})
+        return jwt.encode(claims, jwt.Key.load(key, "RS256"), "RS256", {"kid": "k"})
 
     try:
         client = Target(broker.start().address)

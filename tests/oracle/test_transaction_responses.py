@@ -100,7 +100,7 @@ class Script:
         def send() -> tuple[int, ...]:
             response = self._client.call(
                 ApiKey.TXN_OFFSET_COMMIT, version, transactional_id="x", group_id=group, producer_id=self.producer_id,
-                producer_epoch=self.epoch + epoch, generation_id=generation, member_id=member,
+                producer_epoch=self.epoch + epoch, generation_id_or_member_epoch=generation, member_id=member,
                 topics=[{"name": topic, "partitions": [part]}],
             )  # fmt: skip
             return (int(response.topics[0].partitions[0].error_code),)

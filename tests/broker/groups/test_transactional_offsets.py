@@ -143,19 +143,23 @@ def test_group_membership_is_validated() -> None:
         assert await commit_error(harness, txn_commit(5, 8, group_id="")) is ErrorCode.INVALID_GROUP_ID
         assert await commit_error(harness, txn_commit(5, 8, topic="nope")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         assert (
-            await commit_error(harness, txn_commit(5, 8, generation_id=3, member_id="m"))
+            await commit_error(harness, txn_commit(5, 8, generation_id_or_member_epoch=3, member_id="m"))
             is ErrorCode.ILLEGAL_GENERATION
         )
         member = await single_member(harness)
         assert await commit_error(harness, txn_commit(2, 8), 2) is ErrorCode.NONE  # version 2 has no member id
         assert (
-            await commit_error(harness, txn_commit(5, 8, generation_id=1, member_id="m")) is ErrorCode.UNKNOWN_MEMBER_ID
+            await commit_error(harness, txn_commit(5, 8, generation_id_or_member_epoch=1, member_id="m"))
+            is ErrorCode.UNKNOWN_MEMBER_ID
         )
         assert (
-            await commit_error(harness, txn_commit(5, 8, generation_id=9, member_id=member))
+            await commit_error(harness, txn_commit(5, 8, generation_id_or_member_epoch=9, member_id=member))
             is ErrorCode.ILLEGAL_GENERATION
         )
-        assert await commit_error(harness, txn_commit(5, 8, generation_id=1, member_id=member)) is ErrorCode.NONE
+        assert (
+            await commit_error(harness, txn_commit(5, 8, generation_id_or_member_epoch=1, member_id=member))
+            is ErrorCode.NONE
+        )
         harness.coordinator.close()
 
     run(scenario())

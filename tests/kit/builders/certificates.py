@@ -56,6 +56,7 @@ class CertificateAuthority:
     def client(self, client_certificate: IssuedCertificate | None = None) -> ssl.SSLContext:
         """Return a client context that trusts this authority and presents *client_certificate*, if given."""
         context = ssl.create_default_context(cafile=str(self.file))
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Like many private authorities, this one has no key usage.
         if client_certificate is not None:
             context.load_cert_chain(str(client_certificate.certificate), str(client_certificate.key))
         return context

@@ -336,7 +336,13 @@ def _transactions() -> Iterator[Case]:
         [[writes], [writes, group(Op.READ)], [group(Op.READ)]],
     )
     yield Case(ApiKey.END_TXN, {**producer, "committed": True}, _each(txid, Op.WRITE, Op.DESCRIBE))
-    offsets = {**producer, "group_id": GROUP, "generation_id": -1, "member_id": "", "group_instance_id": None}
+    offsets = {
+        **producer,
+        "group_id": GROUP,
+        "generation_id_or_member_epoch": -1,
+        "member_id": "",
+        "group_instance_id": None,
+    }
     yield Case(
         ApiKey.TXN_OFFSET_COMMIT,
         {**offsets, "topics": _COMMITS},

@@ -22,7 +22,7 @@ from tierd.config.model import RemoteSettings
 from tierd.remote.store_factory import open_store
 from tierd.storage.fs.posix_disk import PosixDisk
 
-PROGRAM = Path.home() / ".cache/tierd-tests/azurite-3.35.0/node_modules/.bin/azurite-blob"
+PROGRAM = Path.home() / ".cache/tierd-tests/azurite-3.38.0/node_modules/.bin/azurite-blob"
 ACCOUNT, KEY = "tierdtests", base64.b64encode(b"the key of the test account").decode()
 
 

@@ -1,6 +1,6 @@
 """Runs a real Kafka broker and Kafka's tools, also on partition directories that tierd wrote.
 
-Needs Java 17 and Maven. The jars are downloaded once from Maven Central (kit/java/pom.xml) into `$TIERD_KAFKA_HOME` or
+Needs Java 25 and Maven. The jars are downloaded once from Maven Central (kit/java/pom.xml) into `$TIERD_KAFKA_HOME` or
 `~/.cache/tierd-tests`. Without Java or Maven, a test that calls `jars()` is skipped, or fails if CI=true.
 `running` starts the current Kafka in KRaft mode; `running_with_zookeeper` starts one of `ZOOKEEPER_VERSIONS`.
 """
@@ -112,7 +112,7 @@ def _read_current_version() -> str:
 def _require(program: str) -> None:
     if shutil.which(program):
         return
-    reason = f"{program} is not installed: a real Kafka needs Java 17 and Maven"
+    reason = f"{program} is not installed: a real Kafka needs Java 25 and Maven"
     if os.environ.get("CI") == "true":
         pytest.fail(reason)
     pytest.skip(reason)

@@ -63,7 +63,7 @@ class SecuredDaemon:
     def token(self, seconds: int = 300, **claims: Any) -> str:
         now = int(time.time())
         full = {"sub": USER, "aud": "tierd", "iat": now, "exp": now + seconds, **claims}
-        return jwt.encode(full, self.key, "RS256", headers={"kid": "k"})
+        return jwt.encode(full, jwt.Key.load(self.key, "RS256"), "RS256", headers={"kid": "k"})
 
     def librdkafka(self, listener: str, mechanism: str | None = None) -> dict[str, Any]:
         """Settings of confluent-kafka."""

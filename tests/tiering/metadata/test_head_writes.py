@@ -92,7 +92,11 @@ def test_concurrent_batches_share_an_fsync(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         parts = add_partitions(harness, harness.adopt("codec-none-0"), 20)
         await harness.open(run_identity())
-        assert all(await asyncio.gather(*(harness.tierer.publisher.write_heads([part]) for part in parts)))
+        publisher = harness.tierer.publisher
+        async with publisher._stamping:  # as during an earlier fsync
+            writes = asyncio.gather(*(publisher.write_heads([part]) for part in parts))
+            await asyncio.sleep(0)
+        assert all(await writes)
         assert int(harness.catalog.get(HEADS_MS) or 0) - harness.clock.now_ms() <= 1  # each fsync adds 1
 
     run_with_tierer(tmp_path, work)

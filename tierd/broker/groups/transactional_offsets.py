@@ -130,7 +130,7 @@ class TxnOffsetCommitHandler:
     def _check_member(self, shard: Shard, request: Any) -> ErrorCode:
         """Check group membership. Before version 3 the request has no member id, so it is accepted, as in Kafka."""
         group = shard.groups.get(request.group_id)
-        generation = getattr(request, "generation_id", -1)
+        generation = getattr(request, "generation_id_or_member_epoch", -1)
         member_id, instance_id = getattr(request, "member_id", ""), getattr(request, "group_instance_id", None)
         consumers = shard.consumers.get(request.group_id)
         if consumers is not None:

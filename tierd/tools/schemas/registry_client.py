@@ -31,6 +31,8 @@ class RegistryClient:
         self._prefix = quote(url.path.rstrip("/"), safe="/%:")
         self.name = f"the schema registry at {url.scheme}://{self._address}{self._prefix}"
         self._tls = ssl.create_default_context() if url.scheme == "https" else None
+        if self._tls is not None:  # Java and curl accept a private authority that lacks optional extensions.
+            self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self._headers = {"Accept": "application/vnd.schemaregistry.v1+json, application/json"}
         if secret := unquote(given, errors="surrogateescape") or user_info:
             self._headers["Authorization"] = "Basic " + b64encode(secret.encode(errors="surrogateescape")).decode()

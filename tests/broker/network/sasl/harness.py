@@ -51,7 +51,9 @@ class Issuer:
         full = {"sub": "carol", "iss": "https://issuer", "aud": "tierd", "iat": now, "exp": now + 300, **claims}
         algorithm = {"rsa": "RS256", "ec": "ES256"}[key]
         given = {name: value for name, value in full.items() if value is not None}
-        return jwt.encode(given, self.keys[key], algorithm, headers={"kid": key, **(header or {})})
+        return jwt.encode(
+            given, jwt.Key.load(self.keys[key], algorithm), algorithm, headers={"kid": key, **(header or {})}
+        )
 
 
 Pair = tuple[RunningBroker, Issuer]

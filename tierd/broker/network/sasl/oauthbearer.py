@@ -69,11 +69,11 @@ class TokenValidator:
         """Return the token's identity, or raise InvalidToken."""
         settings, claim = self._settings, self._settings.sub_claim
         try:
-            key = self._key_for(jwt.get_unverified_header(token))
+            header = jwt.get_unverified_header(token)
             claims = jwt.decode(
                 token,
-                key.key,
-                algorithms=sorted(_ALGORITHMS[str(key.key_type)]),
+                self._key_for(header),
+                algorithms=[header["alg"]],
                 audience=self._audience,
                 issuer=settings.issuer,
                 leeway=settings.clock_skew_s,
@@ -86,7 +86,7 @@ class TokenValidator:
             raise InvalidToken(f"claim {claim} is not a valid user name")
         return Bearer(user, (int(claims["exp"]) + settings.clock_skew_s) * 1000)
 
-    def _key_for(self, header: dict[str, Any]) -> jwt.PyJWK:
+    def _key_for(self, header: dict[str, Any]) -> jwt.Key:
         """Return the key with the token's key id. A token without one is accepted only if there is a single key."""
         key_id = header.get("kid")
         keys = [key for key in self._keys if key_id is None or key.key_id == key_id]
@@ -95,7 +95,7 @@ class TokenValidator:
         # "alg" can be any JSON value, including an unhashable one.
         if str(header.get("alg")) not in _ALGORITHMS[str(keys[0].key_type)]:
             raise InvalidToken("the token's algorithm does not match its key type")
-        return keys[0]
+        return jwt.Key.load(keys[0].key, header["alg"])
 
 
 def _is_encodable(name: str) -> bool:

@@ -23,7 +23,10 @@ class CorruptFile(TierdError):
 
 
 class StartRefused(TierdError):
-    """The daemon must not start (directory locked, bucket claimed by another instance, wrong bucket). Exit code 4."""
+    """The daemon must not start (directory locked, bucket claimed by another instance, wrong bucket). Exit code 4.
+
+    systemd does not retry after it, so a cause that can end without an operator needs another error.
+    """
 
 
 class WrongStartOptions(StartRefused):

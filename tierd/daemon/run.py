@@ -14,6 +14,7 @@ from tierd.base.full_collections import FullCollectionPolicy
 from tierd.base.loading import loading_modules
 from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
+from tierd.broker.network.acceptor import resolve_local_address
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.summary import explain_adopted
@@ -76,6 +77,9 @@ def run(settings: Settings, load_settings: SettingsLoader, early_start: EarlySta
     def reload() -> Settings:
         return with_adopted_node_id(load_settings())
 
+    # systemd repeats a start that lacks an address. Each attempt must not load the logs and claim the bucket first.
+    for endpoint in settings.endpoints.values():
+        resolve_local_address(endpoint.host, endpoint.port)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     FullCollectionPolicy(SystemClock()).install()
     daemon = _Daemon(with_adopted_node_id(settings), reload, flags)

@@ -108,6 +108,8 @@ class ErrorReply:
             return CorruptFile(self.where, self.position, self.detail)
         if self.kind == WrongStartOptions.__name__:
             return WrongStartOptions(self.detail, self.add, self.remove)
+        if self.kind == TierdError.__name__:  # its message is complete
+            return CallFailed(self.detail)
         known = _PRESERVED_ERRORS.get(self.kind)
         return CallFailed(f"{self.kind}: {self.detail}") if known is None else known(self.detail)
 

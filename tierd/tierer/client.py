@@ -12,7 +12,7 @@ from typing import Protocol
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock
-from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.child_process import STOP_TIMEOUT_S, ChildProcess
@@ -83,7 +83,7 @@ class TiererClient:
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
     async def start[Reply](self, session: Session[Reply]) -> Reply:
-        """Start the first tierer and return the result of opening it. Raises StartRefused or RemoteUnavailable."""
+        """Start the first tierer and return the result of opening it. Raises TierdError."""
         self._session = session
         self._tasks.append(asyncio.create_task(self.heartbeat.run()))
         try:
@@ -92,7 +92,7 @@ class TiererClient:
             exited = self._child.exited.is_set()
             await self.close()
             if exited and isinstance(error, RemoteUnavailable):
-                raise StartRefused(
+                raise TierdError(
                     f"the tierer process exited during startup: {error}; see the log for the cause"
                 ) from error
             raise

@@ -10,7 +10,7 @@ from pathlib import Path
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
-from tierd.base.errors import StartRefused
+from tierd.base.errors import TierdError
 from tierd.config.state_files import CATALOG, TIERER_LOCK, USAGE
 from tierd.config.units import show_ms
 from tierd.remote.http.endpoint_notice import describe_endpoint
@@ -45,7 +45,7 @@ class Resources:
 async def open_resources(
     options: TiererOptions, ring: KeyRing, clock: Clock, disk: Disk, *, read_only: bool
 ) -> Resources:
-    """Lock the state directory and open everything. Raises StartRefused, DiskFull or OSError."""
+    """Lock the state directory and open everything. Raises TierdError or OSError."""
     remote, state_dir = options.remote, options.state_dir
     assert remote.url is not None
     await _take_lock(state_dir / TIERER_LOCK, options.lock_wait_ms, clock)
@@ -84,9 +84,9 @@ async def _take_lock(path: Path, wait_ms: int, clock: Clock) -> None:
         except OSError as error:
             if clock.monotonic_ms() - started_ms > wait_ms:
                 os.close(fd)
-                raise StartRefused(
+                raise TierdError(
                     f"cannot lock {path}: another tierer still holds it after {show_ms(wait_ms)} ({error});"
-                    " stop that process"
+                    " if this persists, stop that process"
                 ) from error
         else:
             return

@@ -99,7 +99,7 @@ def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Re
 def test_restore_stays_pending_while_the_bucket_is_unreachable(registry: Registry) -> None:
     store = FakeBackupStore(claim=Claim(state=ClaimState.PENDING, epoch=1), kept=[ENFORCED])
     mark_pending(registry, was_used=False)
-    with pytest.raises(StartRefused, match="bucket is unreachable"):
+    with pytest.raises(RemoteUnavailable, match="bucket is unreachable"):
         asyncio.run(restore_pending(registry, store, OPEN))
     asyncio.run(restore_pending(registry, store, CLOSED))
     store.claim = Claim(state=ClaimState.HELD, epoch=1)

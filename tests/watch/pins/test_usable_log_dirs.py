@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from kit.builders.watched_log_dir import PART, WatchedLogDir, bases_of, stable_to
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, TierdError
+from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
 
@@ -49,8 +50,9 @@ def test_deleted_pin_directory_is_filled_again(tmp_path: Path) -> None:
 
 def test_log_directory_of_another_broker_or_cluster_is_refused(tmp_path: Path) -> None:
     ours, late = disk(tmp_path / "ours"), WatchedLogDir(tmp_path / "late")
-    with pytest.raises(StartRefused, match=r"meta\.properties"):
+    with pytest.raises(TierdError, match=r"meta\.properties") as caught:
         opened(late)
+    assert exit_code_for(caught.value) is Exit.FAILED, "systemd retries until Kafka's disk is mounted and formatted"
     with pytest.raises(StartRefused, match="belongs to node 1"):
         opened(ours, node_id=2)
     log_dirs = opened(ours, late)

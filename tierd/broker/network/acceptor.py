@@ -4,12 +4,14 @@ import asyncio
 import errno
 import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, TierdError
 from tierd.broker.network.sasl.listener_config import SaslListenerConfig
 from tierd.broker.network.tls.certificates import TlsListenerConfig
+from tierd.config.location_types import HostPort
 
 log = logging.getLogger(__name__)
 
@@ -18,6 +20,8 @@ _KEEPALIVE = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 15, socket.TCP_KEEP
 _BACKLOG = 1024
 _ACCEPTS_PER_YIELD = 64
 _OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_LASTING_ERRNOS = (errno.EADDRINUSE, errno.EACCES, errno.EAFNOSUPPORT)
+"""Any other failure to listen may pass: at boot, an address or its name can appear after the service has started."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,21 +53,13 @@ class Acceptor:
         self._listener: socket.socket | None = None
 
     def open(self, host: str, port: int) -> tuple[str, int]:
-        """Start listening and return the bound address. Raise StartRefused if it is in use or not local."""
-        try:
-            family, kind, proto, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-            listener = socket.socket(family, kind, proto)
-        except OSError as error:
-            raise StartRefused(f"cannot listen on {host}:{port}: {error}; check the address of the listener") from error
-        try:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        """Start listening and return the bound address. Raise TierdError, which is StartRefused for a lasting cause."""
+        with _explain_failure(host, port), ExitStack() as on_failure:
+            listener = on_failure.enter_context(_bind(host, port))
             _set_client_options(listener)
             listener.setblocking(False)
-            listener.bind(address)
             listener.listen(_BACKLOG)
-        except OSError as error:
-            listener.close()
-            raise StartRefused(f"cannot listen on {host}:{port}: {error}; choose another with --listen") from error
+            on_failure.pop_all()
         self._listener = listener
         self._loop.add_reader(listener.fileno(), self._accept)
         bound = listener.getsockname()
@@ -102,6 +98,33 @@ class Acceptor:
     def _resume(self) -> None:
         if self._listener is not None:
             self._loop.add_reader(self._listener.fileno(), self._accept)
+
+
+def resolve_local_address(host: str, port: int) -> str:
+    """Return the IP address on which a listener would open, without binding *port*. Raise like `Acceptor.open`."""
+    with _explain_failure(host, port), _bind(host, 0) as probe:
+        return str(probe.getsockname()[0])
+
+
+def _bind(host: str, port: int) -> socket.socket:
+    family, kind, proto, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    with ExitStack() as on_failure:
+        bound = on_failure.enter_context(socket.socket(family, kind, proto))
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        bound.bind(address)
+        on_failure.pop_all()
+    return bound
+
+
+@contextmanager
+def _explain_failure(host: str, port: int) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, UnicodeError) as error:
+        problem = f"cannot listen on {HostPort(host, port)}: {error}"
+        if isinstance(error, UnicodeError) or error.errno in _LASTING_ERRNOS:
+            raise StartRefused(f"{problem}; choose another with --listen") from error
+        raise TierdError(f"{problem}; if this persists, use an address of this machine") from error
 
 
 def _set_client_options(listener: socket.socket) -> None:

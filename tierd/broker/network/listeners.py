@@ -70,7 +70,7 @@ class Listeners:
         return list(dict.fromkeys(added.values()))
 
     def open(self, server: Server) -> tuple[str, int] | None:
-        """Start listening and return the address of the first listener, if there is one. Raise StartRefused."""
+        """Start listening and return the address of the first listener, if there is one. Raise TierdError."""
         for listener in self._listeners:
             if listener.name in self.refused:
                 continue

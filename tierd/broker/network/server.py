@@ -88,7 +88,7 @@ class Server:
         return self.memory_pool.used_bytes
 
     def listen(self, host: str, port: int, security: ListenerSecurity = PLAIN) -> tuple[str, int]:
-        """Open another listening socket and return its bound address. Raise StartRefused."""
+        """Open another listening socket and return its bound address. Raise like `Acceptor.open`."""
         self.loop = asyncio.get_running_loop()
         acceptor = Acceptor(security, self._on_accept)
         bound = acceptor.open(host, port)

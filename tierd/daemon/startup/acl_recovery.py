@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tierd.base.clock import format_utc
-from tierd.base.errors import ArchiveNotFound, CorruptFile, StartRefused
+from tierd.base.errors import ArchiveNotFound, CorruptFile, RemoteUnavailable, StartRefused
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.security.acl_quota_backup import RESTORE_PENDING_KEY, AccessBackupStore
 from tierd.config.authorization import AccessSettings
@@ -109,7 +109,7 @@ async def restore_pending(registry: Registry, tier: AccessBackupStore, access: A
         return
     if tier.claim.state is not ClaimState.HELD:
         if access.authorizer and access.allow_without_acl:
-            raise StartRefused(f"cannot load ACLs because the bucket is unreachable: {_REMEDY}")
+            raise RemoteUnavailable(f"cannot load ACLs because the bucket is unreachable: wait for it, or {_REMEDY}")
         log.warning("ACLs and quotas were not loaded; restart when the bucket is reachable")
         return
     try:

@@ -5,7 +5,6 @@ are in use are not tested, because they depend on the moment and the user; `tier
 """
 
 import os
-import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -15,6 +14,7 @@ from pathlib import Path
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.files import is_directory
+from tierd.broker.network.acceptor import resolve_local_address
 from tierd.broker.network.sasl.listener_config import load_token_validator
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.broker.partitions.registry import Registry
@@ -123,13 +123,9 @@ def _listener_checks(settings: Settings) -> Iterator[_Check]:
 def _check_address(path: str, address: HostPort, bound: dict[str, HostPort]) -> None:
     """Check that the host is local, and that no address in *bound* overlaps. The real port is not bound."""
     try:
-        family, kind, protocol, _, resolved = socket.getaddrinfo(address.host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.bind(resolved)
-    except (OSError, UnicodeError) as error:
-        remedy = f"use an address of this machine; {_OTHER_HOST}"
-        raise StartRefused(f"cannot listen on {address}: {error}; {remedy}") from error
-    own = HostPort(str(resolved[0]), address.port)
+        own = HostPort(resolve_local_address(address.host, address.port), address.port)
+    except TierdError as error:
+        raise TierdError(f"{error}; {_OTHER_HOST}") from error
     for other_path, other in bound.items():
         if own.port and own.port == other.port and (_covers(own, other) or _covers(other, own)):
             raise StartRefused(f"{address} overlaps {other_path}; choose another port")

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile, DiskFull, StartRefused
+from tierd.base.errors import CorruptFile, DiskFull, StartRefused, TierdError
 from tierd.storage.format import file_names
 from tierd.storage.format.metadata_files import parse_meta_properties
 from tierd.storage.fs.directory_lock import DirectoryLock
@@ -25,8 +25,8 @@ class WatchedLogDirs:
     def __init__(self, pin_dirs: Mapping[Path, Path], node_id: int, disk: Disk, *, by_links: bool) -> None:
         """*pin_dirs* maps each log directory to its pin directory.
 
-        Raises StartRefused if no directory is readable, or if one belongs to another broker, does not allow hard links
-        or is watched by another tierd. Also raises DiskFull.
+        Raises StartRefused if a directory belongs to another broker, does not allow hard links or is watched by another
+        tierd, and TierdError if none is readable yet. Also raises DiskFull.
         """
         self._pin_dirs, self._node_id, self.by_links = pin_dirs, node_id, by_links
         self._locks: dict[Path, DirectoryLock] = {}
@@ -37,7 +37,7 @@ class WatchedLogDirs:
         """The error message for each unusable directory."""
         self._open_all(tolerated=(OSError, CorruptFile))
         if not self._locks:
-            raise StartRefused("; ".join(self.unusable.values()))
+            raise TierdError("; ".join(self.unusable.values()))
 
     def refresh(self) -> bool:
         """Forget the pins on lost disks and open directories that have become usable. Return whether any was opened."""

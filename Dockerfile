@@ -1,15 +1,15 @@
-# docs/setup/container.md describes this image. BASE can be any Debian 12 root file system.
-ARG BASE=debian:bookworm-slim
+# docs/setup/container.md describes this image. BASE can be any Debian 13 with Python 3.15.
+ARG BASE=python:3.15-slim-trixie
 
 FROM $BASE AS build
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates gcc libc6-dev python3-dev python3-venv
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates gcc libc6-dev
 COPY . /src
 RUN python3 -m venv /opt/tierd \
     && /opt/tierd/bin/pip install --no-cache-dir -c /src/constraints.txt '/src[azure,parquet,schemas]'
 
 FROM $BASE
 # Without a machine id, the host name identifies the daemon in its claim on the bucket.
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates python3 tini \
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates tini \
     && apt-get clean && rm -rf /var/lib/apt/lists/* /etc/machine-id \
     && useradd --uid 10001 --user-group --home-dir /var/lib/tierd tierd \
     && install -d -o tierd -g tierd -m 700 /var/lib/tierd

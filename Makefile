@@ -23,7 +23,7 @@ PYTEST := PYTHONMALLOC=default $(RUN) -X dev -m pytest -q --tx "$(WORKERS)*popen
 	--dist loadfile --no-loadscope-reorder $(if $(BASETEMP),--basetemp $(BASETEMP))
 
 .PHONY: demo test test-python test-integration check full chaos simulate bench peers fuzz fuzz-native docs deb package \
-	lowest constraints clean
+	constraints clean
 
 demo: $(RUNTIME)
 	$(RUN) -m tierd demo --mib 256
@@ -82,13 +82,10 @@ docs: $(RUNTIME)
 	$(RUN) docs/generate.py
 
 deb:
-	debian/build
+	PYTHON=$(PYTHON) debian/build
 
 package: $(DEV)
 	$(RUN) .ci/package.py
-
-lowest: $(RUNTIME)
-	$(RUN) .ci/lowest.py
 
 constraints: $(DEV)
 	echo '# The versions with which tierd is tested. pip installs only the packages that it needs. Written by `make constraints`.' > constraints.txt

@@ -17,7 +17,7 @@ from kit.servers.debian import output_of
 DOCKERFILE = (REPOSITORY / "Dockerfile").read_text()
 IMAGE = "localhost/tierd"
 _BASE = "localhost/base"
-_RELEASE = re.search(r"^ARG BASE=debian:(\w+)", DOCKERFILE, re.MULTILINE)[1]
+_RELEASE = re.search(r"^ARG BASE=python:\S+-(\w+)", DOCKERFILE, re.MULTILINE)[1]
 
 
 def build_image(folder):
@@ -27,6 +27,8 @@ def build_image(folder):
     buildah = ["buildah", "--storage-driver", "vfs", "--root", f"{folder}/root", "--runroot", f"{folder}/run"]
     base = output_of(*buildah, "from", "scratch").strip()
     output_of(*buildah, "add", base, debian.bootstrap(_RELEASE), "/")
+    output_of(*buildah, "add", base, debian.PYTHON, debian.PYTHON)  # This stands in for the official image.
+    output_of(*buildah, "run", "--isolation=chroot", base, "ln", "-s", debian.PYTHON / "bin/python3", "/usr/local/bin")
     output_of(*buildah, "commit", "--rm", base, _BASE)
     options = ["--isolation", "chroot", "--pull-never", "--build-arg", f"BASE={_BASE}", *_share_host_settings(folder)]
     output_of(*buildah, "build", *options, "--tag", IMAGE, REPOSITORY)

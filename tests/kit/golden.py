@@ -18,7 +18,6 @@ def golden(name: str) -> Path:
     root = Path(tempfile.mkdtemp(prefix=f"tierd-golden-{name}-"))
     atexit.register(shutil.rmtree, root, ignore_errors=True)
     with tarfile.open(ARCHIVES / f"{name}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(root)
     return root
 

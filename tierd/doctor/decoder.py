@@ -10,7 +10,7 @@ def check_decoder() -> Result:
     if native.compiled is None:
         return warned(
             f"records are decoded slowly in Python, because the C module is unavailable: {native.unavailable_reason}",
-            "install a C compiler and Python's headers (`apt install gcc python3-dev`), and install tierd again",
+            "install GCC 14 or newer and Python's headers, and install tierd again",
         )
     if missing := native.load_codecs():
         return warned(

@@ -83,7 +83,6 @@ class ChildProcess:
         if process is None:
             return
         try:
-            # In Python 3.11, `wait_for` can swallow a simultaneous cancellation.
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await process.wait()
         except TimeoutError:

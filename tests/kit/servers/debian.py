@@ -17,6 +17,8 @@ from kit.harnesses.daemon_ops import until
 from kit.servers.systemd import Systemd
 
 SHARED = "/mnt"
+PYTHON = Path(sys.base_prefix).resolve()
+"""Debian lacks the Python that tierd needs, so its copies get the one that runs the tests."""
 _HOST_CA = "/opt/host-ca.pem"
 _PIP_OPTIONS = ("index-url", "extra-index-url", "trusted-host", "proxy")
 _APT_OPTIONS = ("Acquire::http", "Acquire::https", "Acquire::Check-Date", "Acquire::Check-Valid-Until")
@@ -73,7 +75,7 @@ def booted(folder, shared, *writable):
     # Without these two options, nspawn would need a systemd on the host.
     command = ["systemd-nspawn", "--register=no", "--keep-unit", "--boot", "--console=pipe", f"--directory={root}"]
     options = ["--machine=storage-1", "--resolv-conf=copy-host", f"--bind-ro={shared}:{SHARED}"]
-    options += [f"--bind={path}" for path in writable]
+    options += [f"--bind-ro={PYTHON}", *(f"--bind={path}" for path in writable)]
     with (folder / "console.log").open("w") as log:
         nspawn = subprocess.Popen([*command, *options], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:

@@ -151,7 +151,9 @@ def test_access_token_from_an_injected_credential(monkeypatch):
             assert released.wait(60)
             now = int(time.time())
             claims = {"aud": "https://storage.azure.com", "iss": "https://sts.windows.net/test/"}
-            token = jwt.encode(claims | {"iat": now, "nbf": now - 60, "exp": now + 3600}, "k" * 32)
+            token = jwt.encode(
+                claims | {"iat": now, "nbf": now - 60, "exp": now + 3600}, jwt.Key.load("k" * 32, "HS256")
+            )
             return AccessTokenInfo(token, now + 3600)
 
     monkeypatch.setattr("azure.identity.DefaultAzureCredential", Credential)

@@ -61,6 +61,8 @@ class LifecycleRule:
     """The rule expires only the versions that have newer ones. It never expires an object that was written once."""
     keeps_deleted_days: int | None = None
     """After this many days, the rule expires all versions of a deleted object."""
+    removes_markers: bool = False
+    """The rule removes a delete marker once its key has no other version."""
     selects_only_segment_data: bool = False
     """The rule applies only to the suffix `.log`."""
     unknown_elements: tuple[str, ...] = ()
@@ -279,6 +281,12 @@ def _covers(rule: LifecycleRule, prefix: str) -> bool:
 
 def expires_old_versions(facts: BucketConfig, prefix: str) -> bool:
     return any(_covers(rule, prefix) and rule.old_versions_go for rule in facts.rules or ())
+
+
+def keeps_delete_markers(facts: BucketConfig, prefix: str) -> bool:
+    """Return whether deletes under *prefix* leave markers, and no lifecycle rule is known to remove them."""
+    has_markers = bool(facts.versioning) and facts.server is not ServerKind.GOOGLE
+    return has_markers and not any(_covers(rule, prefix) and rule.removes_markers for rule in facts.rules or ())
 
 
 def find_days_until_expiry(facts: BucketConfig, prefix: str) -> int | None:

@@ -57,6 +57,7 @@ def parse_google_rule(element: Element, *, name: str) -> Iterator[LifecycleRule]
             moves_old_versions_to=classes if selects_old else (),
             old_versions_go=deletes_all_old,
             keeps_deleted_days=age_days if deletes_all_old else None,
+            removes_markers=True,  # Google has none
             keeps_newest_versions=deletes_old and keeps_newest,
             aborts_uploads=rule.find("Action/AbortIncompleteMultipartUpload") is not None,
             unknown_elements=(*map(str, flaws), *unsupported),

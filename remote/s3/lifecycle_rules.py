@@ -74,6 +74,7 @@ def _parse_rule(rule: Mapping[str, Any], element: Element) -> LifecycleRule:
 
     old_days = None if keeps_newest else old_expiration.get("NoncurrentDays")
     marker_days = understood.findtext("DelMarkerExpiration/Days")
+    expiration = rule.get("Expiration") or {}
     known_days = [int(days) for days in (old_days, marker_days) if days is not None]
 
     unknown = [*scope_flaws, *map(str, flaws)]
@@ -87,12 +88,13 @@ def _parse_rule(rule: Mapping[str, Any], element: Element) -> LifecycleRule:
         tags=tuple((tag["Key"], tag.get("Value", "")) for tag in tags),
         larger_than_bytes=conditions.get("ObjectSizeGreaterThan") or 0,
         smaller_than_bytes=conditions.get("ObjectSizeLessThan") or None,
-        expires=bool({"Days", "Date"} & set(rule.get("Expiration") or {})),
+        expires=bool({"Days", "Date"} & set(expiration)),
         moves_to=_list_classes(transitions),
         moves_old_versions_to=_list_classes(old_transitions),
         old_versions_go=old_days is not None,
         keeps_newest_versions=keeps_newest,
         keeps_deleted_days=min(known_days, default=None),
+        removes_markers=bool(expiration.get("ExpiredObjectDeleteMarker") or expiration.get("Days") or marker_days),
         aborts_uploads="AbortIncompleteMultipartUpload" in rule,
         unknown_elements=tuple(dict.fromkeys(unknown)),
         has_unknown_scope=bool(scope_flaws),

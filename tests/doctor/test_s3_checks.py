@@ -152,7 +152,27 @@ def test_probes_leave_no_versions(diagnose, bucket, minio_server):
     policy = documented_policy("Read and write", bucket.url)  # in MinIO, s3:DeleteObject also covers versions
     policy["Statement"].append(policy["Statement"][0] | {"Effect": "Deny", "Action": ["s3:DeleteObjectVersion"]})
     found = diagnose(env=minio_server.add_user(policy))
-    assert found.problems == {"versioning": "warn", "s3:DeleteObject": "unchecked", "capabilities": "unchecked"}
+    assert found.problems == {"versioning": "warn", "wal": "warn"} | dict.fromkeys(
+        ("s3:DeleteObject", "capabilities"), "unchecked"
+    )
+
+
+def test_delete_markers_of_the_wal_need_a_rule_or_the_sweep(diagnose, bucket, minio_server):
+    configure(bucket, "put_bucket_versioning", VersioningConfiguration={"Status": "Enabled"})
+    rule = {"ID": "wal", "Status": "Enabled", "Filter": {"Prefix": "tier/tierd/wal/"}}
+    rule["NoncurrentVersionExpiration"] = {"NoncurrentDays": 1}
+    configure(bucket, "put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": [rule]})
+    found = diagnose()
+    assert found.problems == {"versioning": "warn"}
+    assert "ExpiredObjectDeleteMarker" in found.text("versioning")
+    policy = documented_policy("Read and write", bucket.url)
+    policy["Statement"].append(policy["Statement"][0] | {"Effect": "Deny", "Action": ["s3:DeleteObjectVersion"]})
+    without_purge = minio_server.add_user(policy)
+    found = diagnose(env=without_purge)
+    assert (found.problems.get("wal"), "ExpiredObjectDeleteMarker" in found.text("wal")) == ("warn", True)
+    rule["Expiration"] = {"ExpiredObjectDeleteMarker": True}
+    configure(bucket, "put_bucket_lifecycle_configuration", LifecycleConfiguration={"Rules": [rule]})
+    assert "wal" not in diagnose(env=without_purge).problems
 
 
 def test_clock_is_compared_with_the_server(diagnose, monkeypatch):
@@ -199,6 +219,7 @@ def test_minio_rule_for_deleted_objects_is_understood(diagnose, bucket):
     found = diagnose(*NO_SWEEP)
     assert found.problems == {"versioning": "warn", "wal": "warn"}
     assert "until a lifecycle rule" in found.text("wal")
+    assert "delete marker" not in found.text("wal")
 
 
 def test_server_on_this_host_does_not_confirm_the_clock(diagnose):

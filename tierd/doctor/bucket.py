@@ -228,7 +228,7 @@ def _judge_known_versioning(config: BucketConfig, prefix: str, settings: Setting
     has_nothing_to_advise = not config.lists_versions  # the note on the listing has the only remedy that works
     if has_nothing_to_advise or settings.remote.sweep_versions or expires_old_versions(config, prefix):
         return passed(found)
-    remedy = "set remote.sweep.versions=true, or add a NoncurrentVersionExpiration rule"
+    remedy = "set remote.sweep.versions=true, or add an ExpiredObjectDeleteMarker and NoncurrentVersionExpiration rule"
     if any(rule.keeps_newest_versions for rule in config.rules_for_archive(prefix)):
         remedy += " without NewerNoncurrentVersions, which keeps the only version of each deleted object"
     return warned(found, remedy)

@@ -44,13 +44,14 @@ class S3Checklist(ServerChecklist[S3Store]):
 
     def _check_wal(self) -> Result:
         config, folder = self._probes.config, self._bucket.keys.wal_folder
+        judge = partial(judge_s3_wal, self._settings, config, folder, may_purge=self._probes.may_purge)
         is_always_standard = config.server in (ServerKind.AWS, ServerKind.MINIO)
         if is_always_standard:
-            return judge_s3_wal(self._settings, config, folder)
+            return judge()
         uploaded = self._probes.upload_like_wal() or find_wal_object(self._bucket)
         if uploaded is None or uploaded.storage_class is None:
-            return add_not_checked(judge_s3_wal(self._settings, config, folder), [UNSEEN_CLASS])
-        return judge_s3_wal(self._settings, config, folder, uploaded.storage_class)
+            return add_not_checked(judge(), [UNSEEN_CLASS])
+        return judge(uploaded.storage_class)
 
     def _check_action(self, action: str) -> Result:
         return self._probes.check_action(action)

@@ -136,6 +136,11 @@ class S3Probes:
             finally:
                 self._store.delete([key])
 
+    @property
+    def may_purge(self) -> bool:
+        """False if a probe has found that listing or deleting versions is denied."""
+        return all(self._allowed.get(action, True) for action in (LIST_VERSIONS, DELETE_VERSION))
+
     def find_missing(self, *actions: str) -> str | None:
         """Return the first of *actions* that is not known to be allowed."""
         return next((action for action in actions if not self._may_use(action)), None)

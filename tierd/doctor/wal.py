@@ -9,7 +9,7 @@ from tierd.config.topic_settings import GIB
 from tierd.config.units import show_ms
 from tierd.doctor.results import Result, add_not_checked, passed, warned
 from tierd.remote.errors import AccessRefused
-from tierd.remote.features.bucket_config import BucketConfig
+from tierd.remote.features.bucket_config import BucketConfig, keeps_delete_markers
 from tierd.remote.features.not_checked import NotChecked
 from tierd.remote.features.storage_classes import MIN_BILLED_DAYS
 from tierd.remote.store import ObjectInfo
@@ -56,17 +56,28 @@ def judge_wal(settings: Settings, billing: DeletedBilling | None = None) -> Resu
     return add_not_checked(warned(detail, remedy), billing.not_checked)
 
 
-def judge_s3_wal(settings: Settings, config: BucketConfig, folder: str, storage_class: str = STANDARD) -> Result:
+def judge_s3_wal(
+    settings: Settings, config: BucketConfig, folder: str, storage_class: str = STANDARD, *, may_purge: bool = True
+) -> Result:
     """Judge the cost of the write-ahead log in S3, and the lifecycle rules that apply to it.
 
-    *folder* is the key prefix of the objects, and *storage_class* the class that a new one gets.
+    *folder* is the key prefix of the objects, and *storage_class* the class that a new one gets. *may_purge* is False
+    if the sweep lacks a permission that it needs to purge old versions.
     """
-    billing = find_s3_billing(config, folder, [storage_class], sweeps_versions=settings.remote.sweep_interval_ms > 0)
+    sweeps_versions = may_purge and settings.remote.sweep_interval_ms > 0
+    billing = find_s3_billing(config, folder, [storage_class], sweeps_versions=sweeps_versions)
     result = judge_wal(settings, billing)
-    if not (warnings := list(_find_rule_warnings(config, folder))):
+    warnings = list(_find_rule_warnings(config, folder))
+    remedies = [f"exclude {folder!r} from these actions"] if warnings else []
+    is_purged = sweeps_versions and config.lists_versions
+    if settings.remote.wal_interval_ms is not None and not is_purged and keeps_delete_markers(config, folder):
+        warnings.append("each deleted object leaves a delete marker, and these slow down every start and restore")
+        remedies.append(f"give {folder!r} a rule with NoncurrentVersionExpiration and ExpiredObjectDeleteMarker")
+    if not may_purge and config.versioning and (warnings or result.remedy):
+        remedies.append("to let the sweep purge instead, allow s3:ListBucketVersions and s3:DeleteObjectVersion")
+    if not remedies:
         return result
-    remedies = (f"exclude {folder!r} from these actions", result.remedy)
-    return warned("; ".join([result.detail, *warnings]), "; ".join(filter(None, remedies)))
+    return warned("; ".join([result.detail, *warnings]), "; ".join(filter(None, [*remedies, result.remedy])))
 
 
 def find_wal_object(bucket: Bucket) -> ObjectInfo | None:

@@ -5,14 +5,15 @@ enough: if a claim shows that a run has written or found a WAL, its absence is a
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.errors import AccessRefused
+from tierd.remote.errors import AccessRefused, RequestTimedOut
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import WAL_START, WalKey, WalRecordKey
+from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 
 log = logging.getLogger(__name__)
@@ -39,8 +40,19 @@ def has_wal(bucket: Bucket) -> bool:
 
 def has_wal_keys(bucket: Bucket) -> bool:
     """Look for the WAL record and the objects with one request. Raise RemoteUnavailable."""
-    listed = bucket.store.list(bucket.keys.wal_folder.removesuffix("/"))
+    listed = list_wal_keys(bucket, bucket.keys.wal_folder.removesuffix("/"))
     return any(isinstance(bucket.keys.parse(info.key), WalKey | WalRecordKey) for info in listed)
+
+
+def list_wal_keys(bucket: Bucket, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
+    """List a *prefix* that includes the WAL's folder. Raise RemoteUnavailable."""
+    try:
+        yield from bucket.store.list(prefix, start_after=start_after)
+    except RequestTimedOut as error:
+        raise RequestTimedOut(
+            f"{error}; if other requests work, the WAL's delete markers may slow down this listing: raise "
+            "remote.request.timeout.ms, and remove them (docs/bucket/versioning.md)"
+        ) from error
 
 
 def expects_wal(claims: Sequence[OwnerClaim]) -> bool:

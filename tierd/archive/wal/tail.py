@@ -17,6 +17,7 @@ is *unknown*, and a recovery must report that, unless a later run has already de
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from tierd.archive.wal.presence import list_wal_keys
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
@@ -126,7 +127,7 @@ def _read_newest_state(bucket: Bucket, tail: WalTail) -> WalTail:
 def list_wal_objects(bucket: Bucket, after: WalPosition | None = None) -> dict[WalPosition, ObjectInfo]:
     """Return the objects in order, including void ones."""
     keys = bucket.keys
-    listing = bucket.store.list(keys.wal_folder, start_after=None if after is None else keys.wal_object(after))
+    listing = list_wal_keys(bucket, keys.wal_folder, None if after is None else keys.wal_object(after))
     return {key.position: info for info in listing if isinstance(key := keys.parse(info.key), WalKey)}
 
 

@@ -9,10 +9,10 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.cli.commands.doctor import format_result
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.topic_settings import DAY_MS, GIB, MIB
-from tierd.doctor import azure_checklist, bucket, disks, limits
+from tierd.doctor import bucket, disks, limits
 from tierd.doctor.directories import Directory, Role
 from tierd.doctor.kafka import KafkaProbes, judge_access
-from tierd.doctor.results import failed, passed
+from tierd.doctor.results import failed, judge_expiry, passed
 from tierd.doctor.runner import Runner
 from tierd.doctor.s3_probes import judge_capabilities
 from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule
@@ -230,4 +230,4 @@ def test_terminal_lines_are_wrapped_but_commands_are_not():
 
 
 def test_sas_token_warns_in_its_last_week():
-    assert [azure_checklist.judge_expiry(days * DAY_MS, 0).status for days in (6, 7)] == ["warn", "pass"]
+    assert [judge_expiry("it", days * DAY_MS, 0, "renew").status for days in (6, 7)] == ["warn", "pass"]

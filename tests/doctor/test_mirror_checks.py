@@ -8,6 +8,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import RunningBroker, settings
+from kit.builders.certificates import CertificateAuthority
 from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor
 from tierd.base.clock import SystemClock
@@ -15,7 +16,9 @@ from tierd.broker.partitions.registry import Registry
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.registry_state import record_source_cluster_id
+from tierd.doctor.kafka import KafkaProbes
 from tierd.doctor.mirror import judge_retention
+from tierd.doctor.results import failed
 from tierd.kafka_client.batch_client import BatchClient
 from tierd.kafka_client.source_cluster import FetchedPartition, FetchResult
 from tierd.status.source_expiry import SourceRetention
@@ -108,3 +111,15 @@ def test_short_retention_of_the_source_is_a_warning(hours, status):
 def test_plan_measures_the_selected_topics_of_the_source(capsys, source):
     (topic,) = json.loads(tierd(capsys, "plan", *CONFIG, "--json").out)["topics"]
     assert (topic["topic"], topic["partitions"], topic["bytes"]) == ("orders", 2, source.log("orders").size_bytes)
+
+
+@pytest.mark.parametrize(("days", "status"), [(-1, "fail"), (6, "warn"), (8, None)])
+def test_client_certificate_is_reported_a_week_before_it_expires(capsys, monkeypatch, tmp_path, days, status):
+    authority = CertificateAuthority(tmp_path)
+    issued = authority.sign("mirror", days=days)
+    files = f"ssl.ca.location={authority.file}\nssl.certificate.location={issued.certificate}\n"
+    (tmp_path / "client.properties").write_text(f"security.protocol=SSL\n{files}ssl.key.location={issued.key}\n")
+    monkeypatch.setattr(KafkaProbes, "check_connection", lambda _: failed("refused", "check it"))
+    found, problems = kafka_checks(capsys)
+    assert problems.get("kafka certificate") == status
+    assert "the client certificate expire" in found.text("kafka certificate")

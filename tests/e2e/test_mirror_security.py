@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import ssl
 import time
 from contextlib import closing, contextmanager
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ from kit.servers import kafka
 from kit.servers.daemon import ANONYMOUS
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.kafka_client.cluster_requests import ClusterRequests
+from tierd.kafka_client.login_probe import LoginProbe
 from tierd.kafka_client.producer_client import ProducerClient
 from tierd.kafka_client.source_cluster import AuthenticationFailed
 
@@ -196,3 +198,22 @@ def test_missing_acls_are_reported_and_take_effect_when_granted(source, tmp_path
         for topic in ("hidden", "unreadable"):
             allow(source, "limited", "TOPIC", topic, "READ")
             await_records(mirror, topic, 3)
+
+
+@pytest.mark.parametrize("protocols", ["TLSv1.2", "TLSv1.3"])
+@pytest.mark.parametrize("certificate", ["valid", "expired", "untrusted", "absent"])
+def test_login_probe_recognizes_a_refused_client_certificate(source, tmp_path, certificate, protocols):
+    authority = CertificateAuthority(tmp_path) if certificate == "untrusted" else source.authority
+    issued = authority.sign("probe", days=-1 if certificate == "expired" else 2)
+    properties = {
+        "bootstrap.servers": f"127.0.0.1:{source.mutual}",
+        "security.protocol": "SSL",
+        "ssl.ca.location": str(source.authority.file),
+    }
+    if certificate != "absent":
+        properties |= {"ssl.certificate.location": str(issued.certificate), "ssl.key.location": str(issued.key)}
+    probe = LoginProbe(properties)
+    probe._client._settings.tls.current().maximum_version = ssl.TLSVersion[protocols.replace(".", "_")]
+    for _ in range(10):
+        failure = asyncio.run(probe.attempt())
+        assert failure is None if certificate == "valid" else isinstance(failure, AuthenticationFailed), failure

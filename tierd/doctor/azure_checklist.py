@@ -6,11 +6,19 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tierd.base.clock import format_utc
 from tierd.config.modes import mode_of, writes_wal
-from tierd.config.topic_settings import DAY_MS
 from tierd.doctor.bucket import Remedies
-from tierd.doctor.results import NEEDS_WRITES, Result, add_not_checked, blocked_by, failed, not_checked, passed, warned
+from tierd.doctor.results import (
+    NEEDS_WRITES,
+    Result,
+    add_not_checked,
+    blocked_by,
+    failed,
+    judge_expiry,
+    not_checked,
+    passed,
+    warned,
+)
 from tierd.doctor.server_checklist import ServerChecklist
 from tierd.doctor.wal import UNSEEN_CLASS, find_wal_object, judge_wal
 from tierd.remote.crc import crc32c
@@ -39,11 +47,6 @@ _PROTECTION_REMEDIES = {
 }
 
 
-def judge_expiry(expiry_ms: int, now_ms: int) -> Result:
-    found = f"the SAS token expires at {format_utc(expiry_ms)}"
-    return warned(found, "restart tierd with a new one") if expiry_ms - now_ms < 7 * DAY_MS else passed(found)
-
-
 class AzureChecklist(ServerChecklist["AzureStore"]):
     _REMEDIES = Remedies(
         connection="check remote.url, remote.azure.account.url, and the network and proxy to the account",
@@ -64,7 +67,9 @@ class AzureChecklist(ServerChecklist["AzureStore"]):
     def _later_checks(self, check_owner: Callable[[Bucket], Result]) -> dict[str, Callable[[], Result]]:
         checks: dict[str, Callable[[], Result]] = {"lifecycle": lambda: _LIFECYCLE, "read": self._check_read}
         if self._is_open and (expiry_ms := self._store.token_expiry_ms) is not None:
-            checks["sas token"] = lambda: judge_expiry(expiry_ms, self._clock.now_ms())
+            checks["sas token"] = lambda: judge_expiry(
+                "the SAS token", expiry_ms, self._clock.now_ms(), "restart tierd with a new one"
+            )
         if mode_of(self._settings).writes_bucket:
             checks["write"] = self._check_write
             if self._settings.remote.tags_segments:

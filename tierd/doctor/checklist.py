@@ -381,6 +381,9 @@ class _Checklist:
         kind = MirrorProbes if mode_of(self._settings).mirrors_cluster else KafkaProbes
         stored_id = None if self._state is None else self._state.source_cluster_id
         probes = kind(source_of(self._settings), topics, self._cluster_id or stored_id)
+        certificate = self._runner.attempt(lambda: probes.check_certificate(self._clock.now_ms()))
+        if isinstance(certificate, Result):  # the next check reports files that cannot be loaded
+            self._runner.report("kafka certificate", certificate)
         is_connected = self._runner.run("kafka", probes.check_connection, probes.connection_remedy)
         self._cluster_id = self._cluster_id or probes.listing.cluster_id or ""
         self._runner.run_in_turn(probes.list_checks(), probes.connection_remedy, None if is_connected else "kafka")

@@ -8,10 +8,12 @@ from tierd.config.modes import KafkaSource
 from tierd.config.topic_names import OFFSETS_TOPIC, SCHEMAS_TOPIC
 from tierd.config.watch import is_topic_selected
 from tierd.doctor.commit_history import judge_offsets_topic
-from tierd.doctor.results import Result, Status, failed, list_names, not_checked, passed, warned
+from tierd.doctor.results import Result, Status, failed, judge_expiry, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S
-from tierd.kafka_client.client_properties import load_source_properties
+from tierd.kafka_client.client_properties import load_source_properties, normalize_properties
 from tierd.kafka_client.cluster_requests import SHARE
+from tierd.kafka_client.key_stores import load_certificate
+from tierd.kafka_client.tls import load_broker_tls
 from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.tiering.kafka_metadata.access_merge import CLUSTER_PERMISSIONS, describe_unread_access, merge_access
 from tierd.tiering.kafka_metadata.metadata_client import ClusterListing, MetadataClient, Unreadable
@@ -55,6 +57,17 @@ class KafkaProbes:
             "kafka cluster": self.check_cluster,
             "kafka acls": self.check_access,
         }
+
+    def check_certificate(self, now_ms: int) -> Result | None:
+        """Return None without a client certificate. It needs no connection."""
+        tls = load_broker_tls(normalize_properties(self._properties))
+        if tls is None or (certificate := tls.current_config().client_certificate) is None:
+            return None
+        try:
+            expiry_ms = int(load_certificate(certificate).not_valid_after_utc.timestamp() * 1000)
+        except ValueError as error:  # OpenSSL is less strict
+            return not_checked(f"cannot read the client certificate's expiry: {error}", "check it with `openssl x509`")
+        return judge_expiry("the client certificate", expiry_ms, now_ms, "replace its files; no restart is needed")
 
     def check_connection(self) -> Result:
         listing = self._client.list_cluster(reconnect=False)

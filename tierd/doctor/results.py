@@ -5,7 +5,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from tierd.base.clock import format_utc
 from tierd.base.text import list_some, printable
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.features.not_checked import NotChecked
 
 _MAX_TEXT_CHARS = 2000
@@ -13,6 +15,7 @@ _MIN_SECRET_CHARS = 8
 """Masking a shorter secret, such as `kafka`, would garble paths and reveal the secret by doing so."""
 _URL_CREDENTIALS = re.compile(r"(?<=://)[^/\s]*@")
 _LISTED_NAMES = 3
+_EXPIRY_WARNING_MS = 7 * DAY_MS
 BLOCKED_REMEDY = "fix that first"
 
 
@@ -82,3 +85,11 @@ def blocked_by(check: str) -> Result:
 def list_names(names: Iterable[object]) -> str:
     """Name the first few, and count the others."""
     return list_some(sorted(map(str, names)), _LISTED_NAMES)
+
+
+def judge_expiry(what: str, expiry_ms: int, now_ms: int, remedy: str) -> Result:
+    """Judge a credential that only an operator can renew."""
+    if expiry_ms <= now_ms:
+        return failed(f"{what} expired at {format_utc(expiry_ms)}", remedy)
+    found = f"{what} expires at {format_utc(expiry_ms)}"
+    return warned(found, remedy) if expiry_ms - now_ms < _EXPIRY_WARNING_MS else passed(found)

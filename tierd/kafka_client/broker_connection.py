@@ -6,6 +6,7 @@ the principal has changed, as it does with each new session of an IAM role.
 
 import asyncio
 import math
+import re
 import socket
 import ssl
 import threading
@@ -31,7 +32,8 @@ from tierd.kafka_client.messages import (
     read_throttle_ms,
 )
 from tierd.kafka_client.sasl import LoginRefused
-from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
+from tierd.kafka_client.source_cluster import AuthenticationFailed, LoginUnavailable, RequestFailed, UnsupportedRequest
+from tierd.kafka_client.token_cache import TokenUnavailable
 
 _CONNECT_TIMEOUT_S: Final = 10.0
 _MAX_THROTTLE_MS: Final = 600_000
@@ -44,6 +46,11 @@ _IAM_RETRY_DELAYS_S: Final = (1.0, 1.0)
 """MSK reports too many new connections, including those of other clients, as a failed login."""
 _FAILURES: Final = (OSError, ValueError, OverflowError, TierdError)
 """The socket module raises the middle two for an invalid address, which a broker may advertise."""
+_TLS_REFUSAL: Final = re.compile(
+    r"CERTIFICATE_VERIFY_FAILED|_ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR|HANDSHAKE_FAILURE"
+    r"|PROTOCOL_VERSION|INSUFFICIENT_SECURITY)"
+)
+"""OpenSSL's reasons for a handshake that either side has refused. With TLS 1.3, the alert follows the handshake."""
 
 _pacer: Final = ConnectionPacer()
 """Shared by all clients of the process."""
@@ -143,8 +150,10 @@ class BrokerConnection:
 
     def _explain(self, error: Exception) -> RequestFailed:
         message = self.format_error(self._settings.explain(error))
-        if isinstance(error, AuthenticationFailed | ssl.SSLCertVerificationError):
+        if isinstance(error, AuthenticationFailed) or _is_tls_refusal(error):
             return AuthenticationFailed(message)
+        if isinstance(error, TokenUnavailable):
+            return LoginUnavailable(message)
         return UnsupportedRequest(message) if isinstance(error, UnsupportedRequest) else RequestFailed(message)
 
     async def _await_socket(self, *, report_loss: bool = False) -> BrokerSocket:
@@ -244,6 +253,10 @@ class BrokerConnection:
             raise ConnectionRefusedError("connection refused") from None
         self._failed_addresses.discard(address)
         return opened
+
+
+def _is_tls_refusal(error: Exception) -> bool:
+    return isinstance(error, ssl.SSLError) and _TLS_REFUSAL.search(str(error)) is not None
 
 
 async def run_in_daemon_thread[T](function: Callable[[], T]) -> T:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from tierd.kafka_client.connection_settings import UnsupportedProperty
-from tierd.kafka_client.source_cluster import RequestFailed
+from tierd.kafka_client.source_cluster import AuthenticationFailed, LoginUnavailable, RequestFailed
 
 _TIMEOUT_S = 10.0
 
@@ -30,6 +30,8 @@ class LoginProbe:
             return None
         try:
             await self._client.connect()
+        except LoginUnavailable as failure:  # open connections also outlive a revoked client secret
+            return AuthenticationFailed(str(failure))
         except RequestFailed as failure:
             return failure
         finally:

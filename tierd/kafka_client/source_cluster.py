@@ -18,7 +18,11 @@ class RequestFailed(TierdError):
 
 
 class AuthenticationFailed(RequestFailed):
-    """The broker rejected the credentials, or its certificate is not trusted."""
+    """The broker rejected the credentials or the TLS handshake, or its certificate is not trusted."""
+
+
+class LoginUnavailable(RequestFailed):
+    """No login was attempted, because the service that issues tokens has provided none."""
 
 
 class UnsupportedRequest(RequestFailed):

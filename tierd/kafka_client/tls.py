@@ -17,7 +17,7 @@ from pathlib import Path
 from tierd.base.errors import UsageError
 from tierd.base.files import open_memory_file
 from tierd.kafka_client.client_certificate import load_client_certificate
-from tierd.kafka_client.pem import format_pem
+from tierd.kafka_client.pem import CERTIFICATE, format_pem
 from tierd.kafka_client.properties_file import explain_invalid
 from tierd.kafka_client.trust_anchors import (
     list_system_locations,
@@ -57,7 +57,10 @@ class TlsConfig:
         if self._verifies:
             require_authority(anchors)
         self.trusted_pem = format_pem(mark_intermediates(anchors))
-        self._client_pem = format_pem(load_client_certificate(properties, anchors))
+        client_blocks = load_client_certificate(properties, anchors)
+        self.client_certificate = next((block.content for block in client_blocks if block.label == CERTIFICATE), None)
+        """In DER, without its chain."""
+        self._client_pem = format_pem(client_blocks)
         self._revoked_pem = _load_revocations(properties.get("ssl.crl.location"))
         self.context = self._create_context()
         if "TLSv1.2" not in properties.get("ssl.enabled.protocols", "TLSv1.2"):

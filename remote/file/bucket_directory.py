@@ -11,7 +11,7 @@ from pathlib import Path
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
-from tierd.base.files import is_directory, path_exists
+from tierd.base.files import is_directory, match_paths, path_exists
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RemoteUnavailable, RequestRefused
 from tierd.remote.file.key_paths import META_FOLDER, locate, path_parts
@@ -135,24 +135,24 @@ class BucketDirectory:
 
     def _sweep_tmp(self) -> None:
         oldest_ms = self._clock.now_ms() - _TMP_AGE_MS
-        for path in self._tmp.glob("*"):
+        for path in match_paths(self._tmp, "*"):
             with suppress(FileNotFoundError):
                 if path.stat().st_mtime_ns // 1_000_000 < oldest_ms:
                     self.disk.unlink(path)
-        for folder in self.uploads.glob("*"):
+        for folder in match_paths(self.uploads, "*"):
             with suppress(OSError):  # another process removed it first
                 if folder.stat().st_mtime_ns // 1_000_000 < oldest_ms:
                     self._remove_keyless_upload(folder)
 
     def remove_abandoned_files(self) -> None:
         """Durably delete the temporary files of crashed writers, whatever their age. Waits for writes in progress."""
-        if paths := list(self._tmp.glob("*")):
+        if paths := list(match_paths(self._tmp, "*")):
             for number in range(_LOCKS):
                 with self._hold_lock(number):
                     pass  # once every lock has been free, no writer uses any of these files
             for path in paths:
                 self.remove(path)
-        for data in list(self.uploads.glob("*/data")):  # it is created after `info.json`
+        for data in list(match_paths(self.uploads, "*/data")):  # it is created after `info.json`
             with suppress(FileNotFoundError):
                 self._remove_keyless_upload(data.parent)
         for folder in (self._tmp, self.uploads):

@@ -9,7 +9,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from tierd.base.files import path_exists
+from tierd.base.files import match_paths, path_exists
 
 _UNIT_DIRECTORY = Path("/run/tierd")
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - `open_runtime_directory` checks the owner
@@ -55,7 +55,7 @@ def register_runtime_file(state_dir: Path) -> Path:
 def remove_orphaned_files(now_ms: int) -> None:
     """Remove the old files whose state directory no longer exists, such as those of tests. Errors are ignored."""
     with suppress(OSError):
-        for link in open_runtime_directory().glob(f"*{_LINK_SUFFIX}"):
+        for link in match_paths(open_runtime_directory(), f"*{_LINK_SUFFIX}"):
             is_old = now_ms - link.lstat().st_mtime * 1000 > _ORPHAN_AGE_MS
             if is_old and not path_exists(link):
                 link.with_suffix("").unlink(missing_ok=True)

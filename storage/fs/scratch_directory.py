@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from tierd.base.files import path_exists
+from tierd.base.files import match_paths, path_exists
 
 _PREFIX = ".tierd-scratch-"
 _NAME = re.compile(re.escape(_PREFIX) + "[a-z0-9_]{8}")
@@ -48,7 +48,7 @@ def _create_locked(parent: Path, cleanup: ExitStack) -> Path:
 
 def remove_abandoned_scratch(parent: Path) -> None:
     """Remove the directories that this user's killed runs have left."""
-    for path in parent.glob(f"{_PREFIX}*"):
+    for path in match_paths(parent, f"{_PREFIX}*"):
         with suppress(OSError), _open_directory(path) as fd:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if is_scratch_name(path.name) and os.fstat(fd).st_uid == os.geteuid():

@@ -38,7 +38,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, DiskFile, write_atomically
 from tierd.base.errors import DiskFull
-from tierd.base.files import path_exists
+from tierd.base.files import match_paths, path_exists
 from tierd.storage.format.file_names import COMMIT_JOURNAL
 from tierd.storage.format.journal_file import (
     EMPTY_BLOCK_BYTES,
@@ -165,7 +165,7 @@ class CommitJournal:
     def remove(self) -> None:
         """Durably delete the files, whose blocks must not be needed."""
         self.close()
-        found = [path for name in COMMIT_JOURNAL for path in self._directory.glob(f"{name}*")]
+        found = [path for name in COMMIT_JOURNAL for path in match_paths(self._directory, f"{name}*")]
         for path in found:
             self._disk.unlink(path)
         if found:

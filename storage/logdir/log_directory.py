@@ -12,7 +12,7 @@ from uuid import uuid4
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import DiskFull
-from tierd.base.files import is_directory, path_exists
+from tierd.base.files import is_directory, match_paths, path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_names import KRAFT_LOG
 from tierd.config.topic_precedence import is_internal
@@ -214,7 +214,11 @@ class LogDirectory:
                 clean=clean, recovery_point=points.get(tp, 0), log_start=starts.get(tp), cleaned_to=cleaned.get(tp)
             )
             topic_id, settings = self._resolve_topic_id(tp, directory, topic_id_for), settings_for(tp)
-            if topic_id is None and tp in self.unidentified and any(directory.glob(f"*{file_names.Suffix.LOG}")):
+            if (
+                topic_id is None
+                and tp in self.unidentified
+                and any(match_paths(directory, f"*{file_names.Suffix.LOG}"))
+            ):
                 topic_id, settings = placeholder_topic_id(tp.topic), replace(settings, remote_storage_enable=False)
             if topic_id is not None:
                 partition = PartitionToLoad(
@@ -336,7 +340,7 @@ class LogDirectory:
         """Create an empty log for a topic that is durably registered; `adopt` then adds it to `logs`. Safe in any
         thread. Raises FileExistsError, DiskFull, OSError."""
         directory = self.path / file_names.partition_directory(tp)
-        if tp in self.logs or (is_directory(directory) and any(directory.glob(f"*{file_names.Suffix.LOG}"))):
+        if tp in self.logs or (is_directory(directory) and any(match_paths(directory, f"*{file_names.Suffix.LOG}"))):
             raise FileExistsError(f"{directory} already contains a log")
         for name in CHECKPOINTS:  # entries of an earlier partition with this name must not apply to the new one
             self._files.strike(name, tp)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tierd.base.disk import DiskFile
 from tierd.base.errors import CorruptFile
-from tierd.base.files import path_exists
+from tierd.base.files import match_paths, path_exists
 from tierd.base.ids import PartitionId
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.file_names import COMMIT_JOURNAL, Suffix, segment_file
@@ -68,7 +68,7 @@ def replay_log(context: LogContext, partition: PartitionToLoad, journal: Journal
     directory, checkpoints = partition.directory, partition.given
     gaps = context.set_aside.gap_file(partition.name, partition.topic_id, directory).load()
     lost = (*gaps.found, *gaps.lost)
-    first_log = min((path.name for path in directory.glob(f"*{Suffix.LOG}")), default="")
+    first_log = min((path.name for path in match_paths(directory, f"*{Suffix.LOG}")), default="")
     needed = [
         entry
         for entry in entries

@@ -1,10 +1,12 @@
 """Tests for files that raise when the answer is unknown, and files in memory.
 
-`Path.exists`, `Path.is_dir` and `Path.is_file` return False after any error. tierd must not take a file on a failing
-disk, or in a directory that it may not read, for a missing one.
+`Path.exists`, `Path.is_dir`, `Path.is_file` and `Path.glob` ignore every error. tierd must not take a file on a failing
+disk for a missing one.
 """
 
 import stat
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import BinaryIO
 lazy import ctypes
@@ -23,6 +25,17 @@ def is_directory(path: Path) -> bool:
 
 def is_regular_file(path: Path) -> bool:
     return stat.S_ISREG(_read_mode(path) or 0)
+
+
+def match_paths(directory: Path, pattern: str) -> Iterator[Path]:
+    """Like `Path.glob`. It skips only missing and forbidden directories, such as `lost+found`."""
+    first, _, rest = pattern.partition("/")
+    try:
+        children = [child for child in directory.iterdir() if fnmatchcase(child.name, first)]
+    except FileNotFoundError, NotADirectoryError, PermissionError:
+        return
+    for child in children:
+        yield from match_paths(child, rest) if rest else (child,)
 
 
 def _read_mode(path: Path) -> int | None:

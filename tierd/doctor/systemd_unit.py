@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
+from tierd.base.files import match_paths
+
 UNIT_DIRECTORIES = tuple(
     Path(root, "systemd/system") for root in ("/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib")
 )
@@ -85,7 +87,7 @@ def find_unit(config: Path, default_config: Path, directories: Sequence[Path]) -
 
     Only units of root or of this user count, because their AWS variables can name a program to run.
     """
-    paths = {path.name: path for folder in reversed(directories) for path in folder.glob("*tierd*.service")}
+    paths = {path.name: path for folder in reversed(directories) for path in match_paths(folder, "*tierd*.service")}
     for path in sorted(paths.values(), key=lambda path: (directories.index(path.parent), path.name)):
         with suppress(OSError):
             if not _is_trusted(path):
@@ -98,7 +100,9 @@ def find_unit(config: Path, default_config: Path, directories: Sequence[Path]) -
 
 def read_unit(path: Path, directories: Sequence[Path] = ()) -> Unit:
     """Read a unit and its drop-ins in *directories*. Raises OSError."""
-    drop_ins = {file.name: file for folder in reversed(directories) for file in folder.glob(f"{path.name}.d/*.conf")}
+    drop_ins = {
+        file.name: file for folder in reversed(directories) for file in match_paths(folder, f"{path.name}.d/*.conf")
+    }
     values: dict[str, list[str]] = {}
     for file in (path, *(drop_ins[name] for name in sorted(drop_ins) if _is_trusted(drop_ins[name]))):
         for directive, value in _read_assignments(file):

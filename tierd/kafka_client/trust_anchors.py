@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tierd.base.errors import UsageError
+from tierd.base.files import match_paths
 from tierd.base.text import printable
 from tierd.kafka_client.der import read_names
 from tierd.kafka_client.pem import CERTIFICATE, Block, parse_pem
@@ -58,7 +59,7 @@ def read_pem_location(location: Path, source: str) -> list[Block]:
     if not os.path.isdir(location):
         return parse_pem(read_named_file(location, source))
     blocks: list[Block] = []
-    for file in sorted(location.glob("*")):
+    for file in sorted(match_paths(location, "*")):
         if _HASHED_NAME.fullmatch(file.name):
             with suppress(UsageError, ValueError):  # such as a link to a removed CA
                 blocks += parse_pem(read_named_file(file, source))

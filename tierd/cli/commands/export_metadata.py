@@ -15,7 +15,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
-from tierd.base.files import is_directory
+from tierd.base.files import is_directory, match_paths
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.base.text import counted
 from tierd.cli.common.bucket_scan import scan_bucket
@@ -142,7 +142,7 @@ def _find_wal_records(bucket: Bucket, export: ExportPlan) -> list[NotCovered]:
 
 def _check_topic_absent(target: Path) -> None:
     """Raise StartRefused if *target* already has `__remote_log_metadata` partitions: two logs cannot be merged."""
-    existing = sorted(path.name for path in target.glob(f"{TOPIC}-*") if not path.name.endswith("-delete"))
+    existing = sorted(path.name for path in match_paths(target, f"{TOPIC}-*") if not path.name.endswith("-delete"))
     if existing:
         raise StartRefused(f"{target} already contains {existing[0]}: move the directories of {TOPIC} away first")
 

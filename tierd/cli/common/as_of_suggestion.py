@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import format_iso
+from tierd.base.files import match_paths
 from tierd.cli.common.command_line import build_location_command, parse_running_command
 from tierd.config.model import Settings
 
@@ -52,7 +53,9 @@ def _rename_directories(name: str, values: Mapping[str, Any], settings: Settings
     to = Path(os.path.abspath(to))
     new_target = {"--to": f"{to}-{label}"}
     if name == "export":
-        return new_target if any(to.glob("*")) else {}
-    if not any(to.glob("[!_]*-[0-9]*")) and not any(settings.state_dir.glob("*")):  # neither partitions nor a journal
+        return new_target if any(match_paths(to, "*")) else {}
+    if not any(match_paths(to, "[!_]*-[0-9]*")) and not any(
+        match_paths(settings.state_dir, "*")
+    ):  # neither partitions nor a journal
         return {}
     return new_target if settings.state_dir == Path(f"{to}.tierd") else new_target | new_state

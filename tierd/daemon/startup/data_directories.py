@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused, WrongStartOptions
-from tierd.base.files import path_exists
+from tierd.base.files import match_paths, path_exists
 from tierd.broker.partitions.data_dirs import DataDir, unusable_data_dir
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.registry import Registry
@@ -105,7 +105,7 @@ def advise_lost(
 
 
 def has_partitions(path: Path) -> bool:
-    return any(path.glob(f"*/*{Suffix.LOG}"))
+    return any(match_paths(path, f"*/*{Suffix.LOG}"))
 
 
 @dataclass(slots=True)

@@ -9,7 +9,7 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
-from tierd.base.files import path_exists
+from tierd.base.files import match_paths, path_exists
 from tierd.base.ids import PartitionId
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
@@ -53,7 +53,7 @@ def record_boot(registry: Registry, data_dirs: Collection[Path]) -> None:
 
 
 def _has_unclosed_logs(data_dir: Path) -> bool:
-    return not path_exists(data_dir / CLEAN_SHUTDOWN) and any(data_dir.glob("*/*.log"))
+    return not path_exists(data_dir / CLEAN_SHUTDOWN) and any(match_paths(data_dir, "*/*.log"))
 
 
 def _has_complete_journal(data_dir: Path) -> bool:

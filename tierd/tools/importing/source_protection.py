@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.base.files import match_paths
 from tierd.config.safety import Protection
 from tierd.remote.metadata.kafka_access import AccessTable, KafkaAccessFile, encode_kafka_access, parse_kafka_access
 from tierd.remote.metadata.kafka_read_state import ReadState
@@ -27,7 +28,10 @@ def find_source_protection(log_dirs: Iterable[Path]) -> Protection:
     """An ACL or a user counts even if a later record removes it. Raises OSError."""
     types: set[int | None] = set()
     for log_dir in log_dirs:
-        for path in (*(log_dir / METADATA).glob("[0-9]*.checkpoint"), *(log_dir / METADATA).glob("[0-9]*.log")):
+        for path in (
+            *match_paths(log_dir / METADATA, "[0-9]*.checkpoint"),
+            *match_paths(log_dir / METADATA, "[0-9]*.log"),
+        ):
             with suppress(FileNotFoundError):  # a running broker has replaced it with a snapshot
                 types.update(_read_record_types(path))
     return Protection(source_has_acls=ACL in types, source_needs_login=SCRAM_CREDENTIAL in types)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
-from tierd.base.files import is_regular_file
+from tierd.base.files import is_regular_file, match_paths
 from tierd.storage.format import file_names
 from tierd.storage.format.metadata_files import parse_meta_properties
 from tierd.tools.restore.access_policy import AccessPlan
@@ -23,7 +23,7 @@ def check_formatted(to: Path) -> None:
     if missing:
         problem = f"{to} has no {' and no '.join(missing)}"
         raise StartRefused(f"{problem}: format it with kafka-storage.sh first, for a combined broker and controller")
-    if list((to / METADATA).glob("*.log")):
+    if list(match_paths(to / METADATA, "*.log")):
         raise StartRefused(f"Kafka was already started on {to} and will not read {BOOTSTRAP} again: format a new one")
 
 

@@ -58,3 +58,13 @@ def test_interrupted_recovery_resumes_despite_existing_data(registry: Registry) 
         disaster_recovery.begin_recovery(registry, [], None, requested=False)
     for requested in (True, False):
         assert begin(registry, Directory(logs={"t-0": 1}), requested=requested) is not None
+
+
+def test_only_a_recovery_that_has_restored_something_is_resumed(
+    registry: Registry, caplog: pytest.LogCaptureFixture
+) -> None:
+    begin(registry, Directory())  # the bucket's owner then refuses this start
+    begin(registry, Directory())
+    registry.add(TopicRow(id=Uuid(b"t" * 16), name="t", partitions=1, created_ms=1))
+    begin(registry, Directory())
+    assert [message.split()[0] for message in caplog.messages] == ["recovering", "recovering", "resuming"]

@@ -129,7 +129,8 @@ def begin_recovery(
     if not unfinished:
         require_empty(registry, directories)
         registry.put(_MARKER, _IN_PROGRESS)
-    log.warning("resuming the recovery from the bucket" if unfinished else "recovering from the bucket")
+    is_resumed = bool(registry.topics())  # a start that was refused has only set the marker
+    log.warning("resuming the recovery from the bucket" if is_resumed else "recovering from the bucket")
     return DisasterRecovery(registry, apply_retention, is_mirror)
 
 

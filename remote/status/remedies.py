@@ -33,7 +33,7 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "unknown": "try again when tierd is running (`tierd serve`) and has reached the bucket",
         "loading": "no action needed: uploads begin when tierd has loaded the partition's state",
         "lost": "see `tierd gaps list`: restore the object, or accept the loss with `tierd gaps accept`; data that is "
-        "still on the local disk is uploaded again automatically",
+        "still on the local disk or in the write-ahead log is uploaded again automatically",
         "dropped": "these records cannot be recovered (see `tierd gaps list`); add disk space to prevent further loss",
         "offline": "mount or repair the disk and restart tierd; if it is permanently lost, start once with --lost DIR, "
         "as `tierd status` shows",

@@ -120,8 +120,9 @@ class PresenceCheck:
             is_mirror = context.options.mirror is not None
             refetch = f"run {format_topic_command('refetch', topic)} if Kafka has them, " if is_mirror else ""
             error = (
-                "segments have been deleted or overwritten in the bucket (see `tierd gaps list`); put the objects back "
-                f"(see docs/recover/damaged-bucket.md), {refetch}or run {format_topic_command('gaps accept', topic)}"
+                "segments have been deleted or overwritten in the bucket (see `tierd gaps list`); unless tierd can "
+                "upload them again, put the objects back (see docs/recover/damaged-bucket.md), "
+                f"{refetch}or run {format_topic_command('gaps accept', topic)}"
             )
             yield Failure(operation=Operation.ARCHIVE, error=error, topic=topic)
 

@@ -82,3 +82,10 @@ def test_an_unreadable_home_directory_is_left_unwatched(tmp_path, monkeypatch):
         renewal.start()
         assert not renewal.look()
     renewal.close()
+
+
+def test_symlink_loop_is_not_an_empty_bucket(tmp_path):
+    (tmp_path / "bucket").symlink_to("bucket")
+    for read in (lambda store: store.get(KEY), lambda store: list(store.list(""))):
+        with pytest.raises(RemoteUnavailable, match="symbolic links"):
+            read(FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=SystemClock()))

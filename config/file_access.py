@@ -1,4 +1,4 @@
-"""Names the owners of files, and explains a denied access."""
+"""Names the owners of files, explains a denied access, and tells which printed commands need sudo."""
 
 import grp
 import os
@@ -21,6 +21,29 @@ def group_name(gid: int) -> str:
         return grp.getgrgid(gid).gr_name
     except KeyError:
         return str(gid)
+
+
+def advise_sudo() -> str:
+    """Return the prefix of a printed command that needs root. It is empty in a root shell."""
+    return "sudo " if _read_caller_uid() != 0 or "SUDO_USER" in os.environ else ""
+
+
+def repeat_sudo() -> str:
+    """Return the prefix that runs another tierd command as the same user, if this one was run with sudo.
+
+    A shell that sudo has started needs none, and another sudo would drop its variables.
+    """
+    if Path(os.environ.get("SUDO_COMMAND", "").partition(" ")[0]).name != "tierd":
+        return ""
+    if (uid := _read_caller_uid()) == 0:
+        return "sudo "
+    name = user_name(uid)
+    return f"sudo -u {shlex.quote(f'#{uid}' if name == str(uid) else name)} "
+
+
+def _read_caller_uid() -> int:
+    """The saved id stays root's while a command acts as the service's user."""
+    return os.getresuid()[2]
 
 
 def stat_nearest(path: Path) -> tuple[Path, os.stat_result]:

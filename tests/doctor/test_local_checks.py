@@ -117,7 +117,8 @@ def test_registry_is_read_without_writing(capsys, home):
 
 
 @needs_root
-def test_root_checks_access_as_the_owner_of_the_directories(capsys, home):
+def test_root_checks_access_as_the_owner_of_the_directories(capsys, monkeypatch, home):
+    monkeypatch.delenv("SUDO_USER", raising=False)
     assert "cannot create it" in doctor(capsys, *own_mode(home), "--user", str(USER)).text("ownership")
     for name in ("data", "data.tierd", "bucket", "data/orders-0"):
         make(home / name, USER)
@@ -127,7 +128,9 @@ def test_root_checks_access_as_the_owner_of_the_directories(capsys, home):
     found = doctor(capsys, *own_mode(home))
     assert found.problems == {"ownership": "fail"}
     assert ".log (owner root" in found.text("ownership")
-    assert f"chown -R {USER} {home / 'data'}" in found.text("ownership")
+    assert f"`chown -R {USER} {home / 'data'}" in found.text("ownership")
+    monkeypatch.setenv("SUDO_USER", "alice")
+    assert doctor(capsys, *own_mode(home)).text("ownership").count("`sudo ch") == 2
     assert os.geteuid() == os.getegid() == 0
 
 

@@ -41,8 +41,8 @@ class WrongStartOptions(StartRefused):
         self.remove = tuple(remove)
         super().__init__(self.describe())
 
-    def describe(self, other_words: Iterable[str] = ()) -> str:
-        return f"{self.reason}, run `{shlex.join(['tierd', 'serve', *self.add, *other_words])}`"
+    def describe(self, other_words: Iterable[str] = (), prefix: str = "") -> str:
+        return f"{self.reason}, run `{prefix}{shlex.join(['tierd', 'serve', *self.add, *other_words])}`"
 
 
 class RemoteUnavailable(TierdError):

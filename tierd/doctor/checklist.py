@@ -19,7 +19,7 @@ from tierd.base.files import path_exists
 from tierd.config import azure
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import DEFAULT_CONFIG
-from tierd.config.file_access import advise_on_denied_access
+from tierd.config.file_access import advise_on_denied_access, advise_sudo
 from tierd.config.load import SettingsReport, load
 from tierd.config.model import Settings, daemon_settings, get_value
 from tierd.config.modes import describe_mode, log_dirs_of, mode_of, source_of, writes_wal
@@ -223,7 +223,9 @@ class _Checklist:
             self._runner.report("other checks", blocked_by("state"))
             return
         check_user = partial(self._find_service, unused_unit)
-        self._runner.run("service user", check_user, "create it with `useradd --system`, or correct the unit")
+        self._runner.run(
+            "service user", check_user, f"create it with `{advise_sudo()}useradd --system`, or correct the unit"
+        )
         self._check_daemon()
         self._check_directories()
         self._check_disks()

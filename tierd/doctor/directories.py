@@ -14,7 +14,7 @@ from pathlib import Path
 from tierd.base.disk import Disk
 from tierd.base.files import is_directory
 from tierd.config import state_files
-from tierd.config.file_access import stat_nearest, user_name
+from tierd.config.file_access import advise_sudo, stat_nearest, user_name
 from tierd.config.model import Settings, daemon_settings, get_value
 from tierd.config.modes import mode_of
 from tierd.doctor.results import NEEDS_WRITES, Result, failed, list_names, not_checked, passed
@@ -94,7 +94,8 @@ def check_files(paths: Iterable[Path], user: User) -> Result:
     if denied := [path for path in paths if not _has_access(path, os.R_OK)]:
         return failed(
             f"user {user.name} cannot read {list_names(denied)}",
-            f"run `chgrp {user.gid} FILE` and `chmod g+r FILE`, and let that group enter its directory",
+            f"run `{advise_sudo()}chgrp {user.gid} FILE` and `{advise_sudo()}chmod g+r FILE`, and let that group enter "
+            "its directory",
         )
     return passed(f"user {user.name} can read {list_names(paths)}")
 
@@ -107,7 +108,7 @@ def check_directory(directory: Directory, user: User, unit: Unit | None) -> Resu
     if role.is_written and unit is not None and (directive := unit.find_missing_directive(path)) is not None:
         return failed(
             f"the sandbox of {unit.path.name} keeps the service from writing to {directory}",
-            f"run `systemctl edit {unit.path.stem}` and add {directive}",
+            f"run `{advise_sudo()}systemctl edit {unit.path.stem}` and add {directive}",
         )
     if role.is_written and unit is not None:
         for root in unit.state_directories:
@@ -129,7 +130,7 @@ def _check_missing(directory: Directory, ancestor: Path, user: User) -> Result:
     if not _has_access(ancestor, os.W_OK):
         return failed(
             f"{directory} does not exist, and user {user.name} cannot create it in {_describe_owner(ancestor)}",
-            f"run `install -d -o {user.name} -g {user.gid} {shlex.quote(str(directory.path))}`",
+            f"run `{advise_sudo()}install -d -o {user.name} -g {user.gid} {shlex.quote(str(directory.path))}`",
         )
     return passed(f"{directory} does not exist yet; user {user.name} can create it")
 
@@ -151,8 +152,11 @@ def _check_contents(directory: Directory, user: User) -> Result:
         return failed(detail, "run tierd as the owner of these files, or give its user read access to them")
     quoted = shlex.quote(str(directory.path))
     if role is Role.PINS:  # a recursive chown would also change Kafka's files, which are linked here
-        return failed(detail, f"run `find {quoted} -type d -exec chown {user.name} {{}} + -exec chmod u+rwx {{}} +`")
-    return failed(detail, f"run `chown -R {user.name} {quoted}` and `chmod -R u+rwX {quoted}`")
+        actions = f"-exec chown {user.name} {{}} + -exec chmod u+rwx {{}} +"
+        return failed(detail, f"run `{advise_sudo()}find {quoted} -type d {actions}`")
+    return failed(
+        detail, f"run `{advise_sudo()}chown -R {user.name} {quoted}` and `{advise_sudo()}chmod -R u+rwX {quoted}`"
+    )
 
 
 def _walk(directory: Directory) -> Iterator[tuple[str, int]]:

@@ -8,6 +8,7 @@ from tierd.base import fd_limits
 from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
+from tierd.config.file_access import advise_sudo
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.watch import DESCRIPTORS
@@ -63,7 +64,7 @@ def judge_inotify(max_watches: int, max_instances: int, directories: int, log_di
     limits = {"watches": (max_watches, directories), "instances": (max_instances, log_dirs)}
     found = "tierd needs " + " and ".join(f"{needed} of {limit} {name}" for name, (limit, needed) in limits.items())
     low = [f"fs.inotify.max_user_{name}={4 * needed}" for name, (limit, needed) in limits.items() if limit < 2 * needed]
-    remedy = f"run `sysctl -w {' '.join(low)}`, repeat that in /etc/sysctl.d, and restart tierd"
+    remedy = f"run `{advise_sudo()}sysctl -w {' '.join(low)}`, repeat that in /etc/sysctl.d, and restart tierd"
     if any(limit < needed for limit, needed in limits.values()):
         return failed(f"{found}, so only periodic scans find new segments", remedy)
     return warned(f"{found}, which the user's other processes share", remedy) if low else passed(found)

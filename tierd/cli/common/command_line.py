@@ -5,6 +5,7 @@ import re
 import click
 
 from tierd.base.shell_command import Option, ShellCommand, Variable
+from tierd.config.file_access import repeat_sudo
 from tierd.config.problems import without_credentials
 
 BUCKET_OPTIONS = ("-c", "--config", "--remote", "--set")
@@ -35,12 +36,12 @@ def parse_running_command() -> ShellCommand:
             options.append((word,))
         else:
             arguments.append(word)
-    return ShellCommand(f"tierd {context.command.name}", tuple(arguments), tuple(options))
+    return ShellCommand(f"{repeat_sudo()}tierd {context.command.name}", tuple(arguments), tuple(options))
 
 
 def build_location_command(name: str) -> ShellCommand:
     """Return the command *name* with those options of the running one that locate the bucket."""
-    return ShellCommand(f"tierd {name}").with_options_of(parse_running_command(), LOCATION_OPTIONS)
+    return ShellCommand(f"{repeat_sudo()}tierd {name}").with_options_of(parse_running_command(), LOCATION_OPTIONS)
 
 
 def _hide_secret(option: str, value: str) -> Option:

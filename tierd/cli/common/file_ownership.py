@@ -20,7 +20,7 @@ import click
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.files import is_directory, path_exists
 from tierd.config.default_location import DEFAULT_CONFIG
-from tierd.config.file_access import group_name, stat_nearest, user_name
+from tierd.config.file_access import advise_sudo, group_name, stat_nearest, user_name
 from tierd.config.location_types import FilePath, FilePaths
 from tierd.config.model import Settings, daemon_settings, get_value
 from tierd.config.modes import mode_of
@@ -161,10 +161,10 @@ def _require_owner(directories: Sequence[Path], denied: Sequence[Path], owner: O
     commands = [["install", "-d", "-m", "0700", "-o", user, "-g", group, *unowned]] if unowned else []
     commands += [["chown", "-R", f"{user}:{group}", *filled]] if filled else []
     if commands:
+        script = " && ".join(advise_sudo() + shlex.join(words) for words in commands)
         raise StartRefused(
             f"user {user} cannot write to {', '.join(dict.fromkeys(unowned + filled))} or its contents, so the service "
-            f"could not use what root recovers there. Run `{' && '.join(map(shlex.join, commands))}` as root, and "
-            "repeat this command"
+            f"could not use what root recovers there. Run `{script}`, and repeat this command"
         )
 
 

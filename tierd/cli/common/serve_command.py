@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from tierd.base.errors import WrongStartOptions
+from tierd.config.file_access import repeat_sudo
 from tierd.config.problems import without_credentials
 
 _ONE_TIME_OPTIONS = ("--lost", "--recover", "--take-over", "--apply-retention", "--no-consistent")
@@ -20,7 +21,7 @@ def completing_serve_command(context: click.Context) -> Iterator[None]:
     try:
         yield
     except WrongStartOptions as error:
-        error.args = (error.describe(_list_kept_words(context, error)),)
+        error.args = (error.describe(_list_kept_words(context, error), prefix=repeat_sudo()),)
         raise
 
 

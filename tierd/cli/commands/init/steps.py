@@ -10,6 +10,7 @@ from pathlib import Path
 from tierd.cli.commands.init.plan import UNIT_DIRECTORY, Plan, find_user
 from tierd.cli.common.environment_file import environment_file_of
 from tierd.config.default_location import DEFAULT_CONFIG
+from tierd.config.file_access import advise_sudo
 from tierd.config.modes import mode_of
 
 
@@ -23,7 +24,7 @@ class Step:
 def remaining_steps(plan: Plan) -> list[Step]:
     """Return the steps. The commands start with sudo unless the caller has a root shell."""
     unit = plan.unit
-    sudo = ["sudo"] if os.geteuid() != 0 or "SUDO_USER" in os.environ else []
+    sudo = advise_sudo().split()
     variables = ["env", "PYTHONPATH=" + ":".join(map(str, unit.python_path))] if unit.python_path else []
     location: list[str | Path] = (
         [] if unit.config == DEFAULT_CONFIG and "TIERD_CONFIG" not in os.environ else ["-c", unit.config]

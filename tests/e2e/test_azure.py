@@ -333,3 +333,28 @@ def test_watch_mode(url, start, command, tmp_path, capsys):
         assert command("verify", "--deep", "--remote", url)["verdict"] == "OK"
         assert command("erase", "t", "--yes", *watcher.location_args)["complete"]
         assert (offsets(url, kept_as), list_displaced()) == ([], None)
+
+
+@pytest.mark.full
+def test_conflict_on_each_first_read_and_write_is_retried(azurite_server, url, start, tmp_path, monkeypatch):
+    seen = set()
+
+    def edit(exchange, reply):
+        request = exchange.method, exchange.target
+        if exchange.method in ("GET", "PUT") and "restype" not in exchange.target and request not in seen:
+            seen.add(request)
+            reply.status, reply.body = 409, b""
+            reply.headers["x-ms-error-code"] = "BlobModifiedWhileReading"
+
+    with azurite.proxy_to(azurite_server, edit) as account_url:
+        account = replace(azurite_server, url=account_url)
+        monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", account.connection_string)
+        daemon = start(Daemon(tmp_path / "data", url))
+        sent = daemon_ops.fill(daemon, "t", 1)
+        daemon_ops.copy(daemon, roll=True)
+        daemon.stop()
+        seen.clear()
+        assert offsets(url, "t") == list(range(len(sent)))
+        seen.clear()
+        daemon.start().stop()
+    assert any(target.partition("?")[0].endswith("/tierd/wal.json") for _, target in seen)

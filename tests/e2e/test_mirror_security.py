@@ -217,3 +217,20 @@ def test_login_probe_recognizes_a_refused_client_certificate(source, tmp_path, c
     for _ in range(10):
         failure = asyncio.run(probe.attempt())
         assert failure is None if certificate == "valid" else isinstance(failure, AuthenticationFailed), failure
+
+
+@pytest.mark.timeout(400)
+def test_certificate_that_expires_under_open_connections_is_reported(source, tmp_path):
+    def list_login_problems():
+        return [problem["detail"] for problem in mirror.status()["problems"] if problem["kind"] == "login"]
+
+    issued = source.authority.sign("mirror", file="expiring", days=25 / 86_400)
+    keystore = write_pkcs12(tmp_path / "mirror.p12", issued.certificate, issued.key)
+    properties = f"security.protocol=SSL\nssl.keystore.location={keystore}\nssl.keystore.password={SECRET}"
+    with mirroring(source, tmp_path / "mirror", source.mutual, properties) as mirror:
+        assert not list_login_problems()
+        until("the login is a problem", lambda: bool(list_login_problems()), timeout_s=200)
+        assert "has not expired" in list_login_problems()[0]
+        renewed = source.authority.sign("mirror", file="renewed")
+        write_pkcs12(tmp_path / "mirror.p12", renewed.certificate, renewed.key)
+        until("the problem has ended", lambda: not list_login_problems())

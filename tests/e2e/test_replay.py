@@ -102,7 +102,7 @@ def received_pairs(replay):
 def test_killed_replay_of_the_state_keeps_the_end_offsets_of_its_first_run(replay, source):
     add_pairs(source, (b"a", b"1"), (b"b", b"1"), (b"c", b"1"))
     add_pairs(source, (b"b", b"2"), (b"c", None))
-    run_killed("committed", 1, *replay.words, "--latest-per-key")
+    run_killed("committed", 2, *replay.words, "--latest-per-key")
     add_pairs(source, (b"a", b"3"), (b"b", None))
     result = replay("--latest-per-key")
     assert received_pairs(replay) == [(b"a", b"1"), (b"b", b"2")]
@@ -258,8 +258,8 @@ def test_repeated_run_adds_only_new_records_and_starts_over_in_a_recreated_topic
     )
 
 
-def test_run_that_was_killed_before_its_first_commit_needs_no_append(replay, source):
-    source.fill(5)
+def test_run_that_was_killed_before_its_first_commit_needs_no_append(replay, tmp_path):
+    replay.source = random_source(tmp_path / "transactional", 2, 40)
     run_killed("checkpoint_delivered", 1, *replay.words)
     assert replay()["earlier_records"] == 0
     assert replay.is_exact()
@@ -415,11 +415,11 @@ def test_large_record_is_refused_and_fits_when_compressed(replay, source, target
     assert replay.is_exact()
 
 
-def test_rejected_batch_aborts_its_transaction(replay, source, target):
+def test_no_record_follows_a_rejected_batch(replay, source, target):
     source.add([Record(n, T0_MS, None, Random(n).randbytes(size)) for n, size in enumerate((10, 5000, 10))])
     target.create(replay.topic, 2, {"max.message.bytes": "1000"})
     assert "max.message.bytes" in replay("-X", "compression.type=zstd", code=1)["error"]
-    assert not replay.received()
+    assert len(replay.received()[0]) == 1
     alter(target, replay.topic, max_message_bytes="10000")
     replay()
     assert replay.is_exact()

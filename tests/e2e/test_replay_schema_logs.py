@@ -1,20 +1,19 @@
 """A replayed schema history or registry topic ends with a record, and has each record once for any consumer."""
 
 import json
-import signal
 from itertools import count
 
 import pytest
 from confluent_kafka import TopicPartition
 
-from kit.fault_injection.killed_replay import run_killed, start_suspended
+from kit.clients import transactions
+from kit.fault_injection.killed_replay import run_killed
 from kit.harnesses.cli import tierd
 from kit.harnesses.records import T0_MS
-from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents
+from kit.harnesses.replay import PROGRESS_TOPIC, WAIT_S, SourceTopic, Target, contents
 from kit.servers import daemon
 from tierd.storage.format.records import Record
-from tierd.tools.replay import schema_logs
-from tierd.tools.replay.topic_replay import TopicReplay
+from tierd.tools.replay import planner, schema_logs
 
 pytestmark = pytest.mark.e2e
 _NAMES = (f"log{number}" for number in count())
@@ -86,35 +85,42 @@ def test_records_of_a_killed_run_are_not_sent_again(log, target, client):
     assert target.committed("g", log.source.name) == {0: target.read(log.source.name)[0][4].offset}
 
 
-def test_overtaken_run_cannot_add_records_after_the_comparison(log, monkeypatch):
-    log.add(3)
-    begin = TopicReplay.begin
-
-    def begin_and_continue_first(*arguments):
-        begin(*arguments)
-        first.send_signal(signal.SIGCONT)
-        assert first.wait(WAIT_S) == 1
-
-    monkeypatch.setattr(TopicReplay, "begin", begin_and_continue_first)
-    with start_suspended("committed", 1, *log.words) as first:
-        log.replay()
-    log.assert_readable()
-
-
 def test_records_are_not_put_after_later_ones_of_a_killed_run(log):
     log.add(1)
     log.replay()
     gap = log.add(2, upload=False)
     log.add(2)
-    run_killed("records_delivered", 1, *log.words, "--skip-missing", commit_often=False)
+    run_killed("records_delivered", 3, *log.words, "--skip-missing", commit_often=False)
     log.source.logs[0].upload(log.source.store, gap)
-    assert "lacks the record at archived offset 1" in log.replay(code=4).err
+    assert "offsets 1 to 2" in log.replay(code=1).err
+    assert contents(log.target.read(log.source.name)) == contents({0: [log.source.records[0][n] for n in (0, 3, 4)]})
+
+
+def test_log_that_release_0_4_0_began_is_resumed_across_markers_and_other_records(log, target):
+    log.add(3)
+    run_killed("committed", 1, *log.words)
+    (checkpoint,) = (
+        item for item in target.read(PROGRESS_TOPIC)[0] if item.key.startswith(f"{log.source.name}/".encode())
+    )
+    document = json.loads(checkpoint.value) | {"version": 1, "plain_from": 0}
+    del document["plain"]
+    target.produce(PROGRESS_TOPIC, json.dumps(document).encode(), checkpoint.key)
+    writer = transactions.producer(target.address, "release")
+    writer.begin_transaction()
+    for record in log.source.records[0][:2]:
+        writer.produce(log.source.name, record.value, timestamp=record.timestamp_ms)
+    writer.commit_transaction()
+    target.produce(log.source.name, b"other")
+    assert "another producer" in log.replay("-X", "transaction.timeout.ms=8000").err
+    values = [record.value for record in log.source.records[0]]
+    assert [record.value for record in target.read(log.source.name)[0]] == [*values[:2], b"other", values[2]]
 
 
 def test_marker_of_an_earlier_release_is_named_with_its_remedy(log, target, monkeypatch):
     log.add(3)
     with monkeypatch.context() as patch:
         patch.setattr(schema_logs, "classify_record", lambda *_: None)
+        patch.setattr(planner, "had_transactions", lambda *_: True)
         log.replay()
     assert f"{log.source.name} ends with a transaction marker at offset 3" in log.replay().err
     target.delete(log.source.name)

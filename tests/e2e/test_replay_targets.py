@@ -160,7 +160,7 @@ def test_repeated_run_advances_its_own_offsets_and_keeps_moved_ones(replay, sour
     source.fill(10)
     source.commit({"idle": {0: 15}, "moved": {0: 15}})
     assert [row["outcome"] for row in replay("--groups")["groups"]] == ["set", "kept"]
-    assert [target.committed(group, topic) for group in ("idle", "moved")] == [{0: 16}, {0: 7}]
+    assert [target.committed(group, topic) for group in ("idle", "moved")] == [{0: 15}, {0: 7}]
 
 
 def test_offset_is_not_below_the_start_of_the_target(replay, source, target, topic):
@@ -273,6 +273,7 @@ def test_dry_run_does_not_report_the_records_of_a_run_in_progress(run, replay, s
 @pytest.mark.parametrize("is_concurrent", [True, False])
 def test_replay_that_begins_during_the_checks_of_another_is_reported(run, replay, source, monkeypatch, is_concurrent):
     source.fill(3)
+    monkeypatch.setattr("tierd.tools.replay.planner.had_transactions", lambda *_: True)
     create = ReplayPlanner.create
 
     def create_and_replay(*arguments):

@@ -11,7 +11,8 @@ It uses the transaction protocol of KIP-98, which every Kafka since 0.11 accepts
 - Only the requests of one connection stay in order, so a partition changes its lane only with nothing in flight.
 - A commit names only the producer's epoch, so one without a response could arrive late and commit half of the next
   transaction. The producer then continues with a new epoch (KIP-360).
-- Between transactions, a leader accepts the producer's batches without the transactional flag, by the same sequences.
+- A leader checks a batch without the transactional flag only by its own state, so it accepts an epoch that the
+  coordinator has fenced.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from crc32c import crc32c
 
 from tierd.kafka_client.produce_codec import ProduceResult
 from tierd.kafka_client.produce_lanes import MAX_IN_FLIGHT, PRODUCER_LANES, ProduceLanes
-from tierd.kafka_client.producer import FENCED, OnAck, Producer
+from tierd.kafka_client.producer import FENCED, OnAck, Producer, ProducerEpoch
 from tierd.kafka_client.producer_client import BACKOFF_S, ProducerClient
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest, error_name
 from tierd.kafka_client.transaction_coordinator import CoordinatorResult, TransactionCoordinator
@@ -124,13 +125,11 @@ class BatchProducer(Producer[Buffer]):
         timeout_ms: int,
         brokers: Mapping[int, ProduceLanes],
         number: int,
-        plain_topic: str | None = None,
     ) -> None:
         """The producers of a *client* have consecutive numbers, and share *brokers*, which must accept any id."""
         super().__init__()
         self._client, self._transactional_id, self._timeout_ms = client, transactional_id, timeout_ms
         self._brokers, self._number = brokers, number
-        self._plain_topic = plain_topic
         self._producer_id = self._epoch = -1
         self._failed_requests = 0
         self._coordinator: TransactionCoordinator | None = None
@@ -152,17 +151,16 @@ class BatchProducer(Producer[Buffer]):
         if self._transactional_id is not None:
             await self._start_epoch()
 
-    async def fence_partition(self, topic: str, partition: int) -> None:
-        if self._transactional_id is None:
-            return
-        part = self._find_partition(topic, partition)
-        await self._add_partitions([part])
-        self._added.add(part)
-        await self._end_transaction(is_commit=False)
-        await self._start_epoch()  # the coordinator responds only once the marker is written
+    def continue_sequences(self, identity: ProducerEpoch, topic: str, sequences: Mapping[int, int]) -> None:
+        self._producer_id, self._epoch = self.identity = identity
+        for number, sequence in sequences.items():
+            self._find_partition(topic, number).next_sequence = sequence % _SEQUENCES
 
     async def find_leaders(self, topics: Sequence[str]) -> None:
         self._client.topics.update(topics)
+
+    def may_have_repeated(self, topic: str, partition: int) -> bool:
+        return self._find_partition(topic, partition).is_in_doubt
 
     def prepare(self, topic: str, partition: int) -> None:
         if self._must_add(part := self._find_partition(topic, partition)):
@@ -203,8 +201,8 @@ class BatchProducer(Producer[Buffer]):
         header.base_offset, header.leader_epoch, header.base_sequence, header.attributes = 0, -1, -1, header.codec
         header.producer_id, header.producer_epoch = self._producer_id, self._epoch
         if self._transactional_id is not None:
-            if part.topic != self._plain_topic:
-                header.attributes |= TRANSACTIONAL
+            header.attributes |= TRANSACTIONAL
+        if self._producer_id >= 0:
             header.base_sequence = part.next_sequence
             part.next_sequence = (part.next_sequence + header.count) % _SEQUENCES
         # Getting the GIL back would take longer than the CRC.
@@ -247,11 +245,11 @@ class BatchProducer(Producer[Buffer]):
         """Number the batches from 0, as a leader that has lost the producer's state requires before Kafka 2.5.
 
         Raises KafkaException if that could hide a duplicate or a loss. Without a log start offset, the batches are
-        retried unchanged instead.
+        retried unchanged instead. Outside of a transaction the state can expire, and the next offset reveals a loss.
         """
-        may_have_lost_records = part.has_acks and log_start < part.next_offset
+        may_have_lost_records = self._transactional_id is not None and part.has_acks and log_start < part.next_offset
         if not (part.is_in_doubt or may_have_lost_records):
-            part.next_sequence, part.has_acks = 0, False
+            part.next_sequence, part.has_acks, self.identity = 0, False, None
             for batch in part.batches:
                 batch.header = self._stamp_header(part, parse_header(batch.header), batch.records)
         elif log_start >= 0:
@@ -274,7 +272,7 @@ class BatchProducer(Producer[Buffer]):
         lane.ready[part] = None
 
     def _must_add(self, part: _Partition) -> bool:
-        return self._transactional_id is not None and part.topic != self._plain_topic and part not in self._added
+        return self._transactional_id is not None and part not in self._added
 
     def _block(self, part: _Partition) -> None:
         if not self._blocked:
@@ -355,6 +353,8 @@ class BatchProducer(Producer[Buffer]):
             if code not in _SEQUENCE_ERRORS:
                 part.is_interrupted = True
                 part.is_in_doubt |= code not in _NOT_APPENDED
+            elif self._transactional_id is None and not part.is_in_doubt and batch is part.batches[0]:
+                raise KafkaException(self.last_error)  # another producer with this identity has used the sequence
             if code == ErrorCode.UNKNOWN_PRODUCER_ID:
                 part.forgotten_at = result.log_start_offset
         elif batch in part.batches:
@@ -367,18 +367,20 @@ class BatchProducer(Producer[Buffer]):
             reason = f"{part} has lost acknowledged records, by a deletion or an unclean election"
             raise KafkaException(KafkaError(KafkaError._LOG_TRUNCATION, reason))
         part.sent -= len(batches)
-        part.has_acks = self._transactional_id is not None
+        part.has_acks = self._producer_id >= 0
         for batch in batches:
             start = offset if batch is last else part.next_offset
             part.next_offset = start + batch.count
             self._acknowledge(batch.on_ack, start, part.next_offset)
+        if self._transactional_id is None and not part.batches:
+            part.is_in_doubt = False
 
     async def _start_epoch(self) -> None:
         """The request has the current epoch, if there is one, so that a producer that is fenced stays so."""
         result = await self._call_coordinator(
             lambda coordinator: coordinator.init_producer_id(self._producer_id, self._epoch, self._timeout_ms)
         )
-        self._producer_id, self._epoch = result.producer_id, result.epoch
+        self._producer_id, self._epoch = self.identity = ProducerEpoch(result.producer_id, result.epoch)
         for part in self._partitions.values():
             part.next_sequence = 0
 

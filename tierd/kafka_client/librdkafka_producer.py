@@ -29,18 +29,25 @@ def producer_properties(
         "batch.size": str(max(1, max_batch_bytes)),
     }
     if transactional_id is None:
-        idempotence = {"enable.idempotence": "true"} if is_idempotent else {}
-        return properties | idempotence | {"max.in.flight": "1", "message.timeout.ms": "0"}
+        # Without the second property, librdkafka would continue after a batch that the broker has rejected.
+        ordering = {"enable.idempotence": "true", "enable.gapless.guarantee": "true"}
+        return properties | (ordering if is_idempotent else {"max.in.flight": "1"}) | {"message.timeout.ms": "0"}
     return properties | {"transactional.id": transactional_id, "transaction.timeout.ms": str(timeout_ms)}
 
 
 class LibrdkafkaProducer(Producer[RecordColumns]):
     """See `Producer`. Only `check` is different: it fences, so it needs a transactional id of its own."""
 
-    def __init__(self, client: confluent_kafka.Producer, timeout_s: float, *, is_transactional: bool) -> None:
+    def __init__(
+        self, client: confluent_kafka.Producer, timeout_s: float, *, is_transactional: bool, is_idempotent: bool
+    ) -> None:
         """*timeout_s* ends the blocking calls that a cancelled method leaves behind."""
         super().__init__()
         self._client, self._timeout_s, self._is_transactional = client, timeout_s, is_transactional
+        self._is_idempotent = is_idempotent
+        self._started: set[tuple[str, int]] = set()
+        self._held: dict[tuple[str, int], list[tuple[RecordColumns, OnAck | None]]] = {}
+        """The payloads that wait until the first record of their partition is acknowledged."""
         self._is_open = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -63,6 +70,31 @@ class LibrdkafkaProducer(Producer[RecordColumns]):
         if self._is_transactional and not self._is_open:
             self._client.begin_transaction()
             self._is_open = True
+        if (held := self._held.get((topic, partition))) is not None:
+            held.append((payload, on_ack))
+        elif self._is_idempotent and not self._is_transactional and (topic, partition) not in self._started:
+            self._start_partition(topic, partition, payload, on_ack)
+        else:
+            self._produce(topic, partition, payload, on_ack)
+        if self._timer is None:
+            self._poll()
+
+    def _start_partition(self, topic: str, partition: int, payload: RecordColumns, on_ack: OnAck | None) -> None:
+        """Send one record alone. A leader without the producer's state would accept a batch after a refused one."""
+
+        def send_rest(start: int, stop: int) -> None:
+            if len(payload) > 1:
+                self._produce(topic, partition, payload[1:], on_ack and (lambda _, end: on_ack(start, end)))
+            elif on_ack is not None:
+                on_ack(start, stop)
+            for later in self._held.pop((topic, partition)):
+                self._produce(topic, partition, *later)
+
+        self._started.add((topic, partition))
+        self._held[topic, partition] = []
+        self._produce(topic, partition, payload[:1], send_rest)
+
+    def _produce(self, topic: str, partition: int, payload: RecordColumns, on_ack: OnAck | None) -> None:
         offsets: list[int] = []
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
@@ -73,8 +105,8 @@ class LibrdkafkaProducer(Producer[RecordColumns]):
                 if len(offsets) == reports:
                     self._acknowledge(on_ack, min(offsets), offsets[-1] + 1)
 
-        # A record that fails also fails its transaction, so the first and the last suffice for the offsets.
-        reports = min(2, len(payload)) if self._is_transactional else len(payload)
+        # A record that fails also fails all later ones, so the first and the last suffice for the offsets.
+        reports = min(2, len(payload)) if self._is_idempotent else len(payload)
         callbacks = [*repeat(on_delivery, reports - 1), *repeat(None, len(payload) - reports), on_delivery]
         # The positional parameters of `produce`, of which the sixth is an alias of the callback.
         arguments: list[Iterable[Any]] = [repeat(topic), payload.values, payload.keys, repeat(partition), callbacks]
@@ -86,8 +118,6 @@ class LibrdkafkaProducer(Producer[RecordColumns]):
             deque(map(self._client.produce, *arguments), maxlen=0)  # a loop without bytecode
         except KafkaException as error:
             raise self._explain(error) from None
-        if self._timer is None:
-            self._poll()
 
     async def commit(self) -> None:
         await self.flush()

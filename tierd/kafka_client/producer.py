@@ -2,7 +2,8 @@
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException
 
@@ -18,12 +19,16 @@ OnAck = Callable[[int, int], None]
 """Takes the offset of the first record, and the offset after the last."""
 
 
+class ProducerEpoch(NamedTuple):
+    producer_id: int
+    epoch: int
+
+
 class Producer[Payload](ABC):
     """Writes with acks=all, and keeps the order within each partition. All methods run on one event loop.
 
     With a transactional id, each record is written once, and the first `send` after a commit begins a transaction.
-    Without one, the producer is not idempotent, so a retry may duplicate records.
-    The records of a *plain topic* are written once, but are part of no transaction, so no marker follows them.
+    Without one, no marker follows the records. A retry may then duplicate them, unless the producer is idempotent.
 
     Methods raise KafkaException, after which only `close` may be called. They retry transient errors until they are
     cancelled, so the caller must limit their time.
@@ -34,6 +39,8 @@ class Producer[Payload](ABC):
         """The last transient error, which explains a call that does not return."""
         self.round_trip_s = 0.0
         """To the broker that has responded last, or 0 if it is unknown."""
+        self.identity: ProducerEpoch | None = None
+        """What its batches are stamped with. None if another producer could not continue its sequence numbers."""
         self._failure: BaseException | None = None
         self._unacknowledged = 0
         self._changed = asyncio.Event()
@@ -50,8 +57,15 @@ class Producer[Payload](ABC):
     async def find_leaders(self, topics: Sequence[str]) -> None:
         """Announce the topics that `send` will be called for."""
 
-    async def fence_partition(self, topic: str, partition: int) -> None:  # noqa: B027
-        """Make the leader reject the plain records of fenced producers too, with a marker. No transaction is open."""
+    def continue_sequences(self, identity: ProducerEpoch, topic: str, sequences: Mapping[int, int]) -> None:  # noqa: B027
+        """Send as *identity*, which has sent these numbers of records by partition, if the client can do that.
+
+        It is for a producer without a transactional id that has sent nothing yet, and makes it idempotent.
+        """
+
+    def may_have_repeated(self, topic: str, partition: int) -> bool:
+        """Return whether the payload that is being acknowledged may have been sent more than once."""
+        return True
 
     def prepare(self, topic: str, partition: int) -> None:  # noqa: B027
         """Announce a `send` before the next commit, so that the partition can join the transaction in advance."""

@@ -52,7 +52,6 @@ class Replay:
         self._flags += rng.choice([[], [], ["--rate", 20], ["--rate", 100]])
         self._flags += rng.choice([[], [], ["-X", "batch.size=150"]])
         self._reader = " ".join(map(str, ["replay", *self._names[:1], *self._selection.words, *self._flags]))
-        self._has_interrupted_run = False
         self._next_steps = []
         self._outputs = defaultdict(self._create_output)
 
@@ -160,7 +159,6 @@ class Replay:
         return "replay", *self._names, *exclusions, "--bootstrap", self._target.address, *options
 
     def _run_interrupted(self, *flags):
-        self._has_interrupted_run = True
         self._target.failure_rate = self._rng.choice([0, 0.03, 0.1])
         process = self._archive.run_interrupted(*self._prepare(*flags), max_steps=self._rng.choice([10, 25]))
         self._target.failure_rate = 0
@@ -170,7 +168,6 @@ class Replay:
         """Freeze a run, and thaw it during or after the next one."""
         if "--at-least-once" in self._flags:
             return
-        self._has_interrupted_run = True
         first = self._archive.start(*self._prepare(*flags))
         first.interrupt(self._rng.randrange(40), first.freeze)
         while first.is_alive and not first.is_frozen:
@@ -274,8 +271,8 @@ class Replay:
             self._outputs[topic.id].check_complete(records, report)
         else:
             self._check_prefix(topic, records, report)
-        if self._is_schema_log(topic) and written[0]:
-            self._check_schema_log(topic, result)
+        if (self._is_schema_log(topic) and written[0]) or not self._had_transactions(topic):
+            self._check_no_markers(topic, result)
         name = self._name_target(topic)
         rows = {(row["group"], row["partition"]): row for row in result["groups"]}
         for partition, pairs in written.items():
@@ -289,20 +286,29 @@ class Replay:
                     passed = [record for at, record in pairs if at < offset and record[1:] not in unread]
                     self._commits.require_read(where, group, topic, partition, passed, self._find_groups_ms(row, cut))
                 self._check_translation(where, (group, topic.id, partition), row, offset, pairs)
+                self._check_no_lag(where, row, offset, pairs, self._target.topics[name].partitions[partition])
 
     def _is_schema_log(self, topic):
         """A lost segment may hide the records by which a run recognizes it."""
         return len(topic.offsets) == 1 and clients.is_schema_log(topic.id) and not self._is_damaged()
 
-    def _check_schema_log(self, topic, result):
-        """Only a killed or overtaken run can leave its marker at the end, and the next one must say so."""
-        partition = self._target.topics[self._name_target(topic)].partitions[0]
-        if any(transaction for _, transaction in partition.batches):
-            raise Violation(f"3: {self._reader} wrote the schema log {topic} in a transaction")
-        is_reported = result["final_marker"] is not None
-        if partition.ends_with_marker != is_reported or (is_reported and not self._has_interrupted_run):
-            raise Violation(f"8: {self._reader} reports {result['final_marker']} as the final marker of {topic}")
-        kernel.count("replay: schema log that ends with a marker" if is_reported else "replay: schema log")
+    def _had_transactions(self, topic):
+        entries = self._archive.ledger.entries.values()
+        return any(entry.transaction is not None for entry in entries if entry.topic == topic.ledger_name)
+
+    def _check_no_markers(self, topic, result):
+        """Not even a killed or overtaken run leaves one."""
+        partitions = self._target.topics[self._name_target(topic)].partitions
+        if result["final_marker"] is not None or any(item.end != len(item.read_committed()) for item in partitions):
+            raise Violation(f"3: {self._reader} wrote a marker or an aborted record to {topic}: {result}")
+        kernel.count("replay: no markers")
+
+    def _check_no_lag(self, where, row, offset, pairs, partition):
+        """A group that has read every replayed record is at the end of the target, after any marker."""
+        if row is None or row["outcome"] not in ("set", "unchanged") or "--at-least-once" in self._flags:
+            return
+        if pairs and not row["lowered"] and pairs[-1][1].offset < row["source_offset"] and offset != partition.end:
+            raise Violation(f"10: {where}, which ends at {partition.end}, although it had no lag: {row}")
 
     def _find_groups_ms(self, row, cut):
         """Return the time after which the group's commits do not count."""

@@ -55,10 +55,6 @@ class Partition:
     def last_stable(self):
         return next((batch.base for batch, owner in self.batches if owner and self in owner.partitions), self.end)
 
-    @property
-    def ends_with_marker(self):
-        return self.end > (self.batches[-1][0].stop if self.batches else 0)
-
     def read_committed(self, stop=math.inf):
         batches = (batch for batch, owner in self.batches if batch.base < stop and (not owner or owner.is_committed))
         return [record for batch in batches for record in batch.records]

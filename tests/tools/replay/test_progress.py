@@ -78,7 +78,7 @@ def test_checkpoints_of_a_deleted_target_are_stale(written_id, current_id, is_un
         (encode_checkpoint(KEY, "id", 1, STEP), "lost checkpoint 0"),
         ((RECORDED[0], RECORDED[1].replace(b'"since_ms"', b'"later_filter"')), "later_filter.*upgrade tierd"),
         ((b"copy/x", b"[]"), "cannot parse the checkpoint copy/x"),
-        ((b"copy/x", b'{"version":3}'), "newer version"),
+        ((b"copy/x", b'{"version":4}'), "newer version"),
     ],
 )
 def test_unusable_progress_is_refused(record, expected):

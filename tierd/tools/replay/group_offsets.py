@@ -68,12 +68,14 @@ def translate_offsets(
     replays: Mapping[ReplayKey, Progress],
     offsets: Iterable[SourceOffset],
     target_starts: Mapping[int, int],
+    target_ends: Mapping[int, int],
 ) -> dict[SourceOffset, Translation]:
     """Translate source offsets into offsets of the target.
 
     *replays* are all replays of the topic into the target, so that a group skips the unread records of none.
 
     No result is below its partition's offset in *target_starts*, because `auto.offset.reset` could then skip records.
+    A group that has read all replayed records gets the offset in *target_ends*, if that is after the last span.
     """
 
     @lru_cache(maxsize=len(replays))
@@ -101,7 +103,7 @@ def translate_offsets(
             if entry.offset < spans[-1].source_stop
         ]
         end = max((spans[-1].target_stop for _, spans in replayed), default=0)
-        found = min(first_unread, default=Translation(end, True))
+        found = min(first_unread, default=Translation(max(end, target_ends.get(entry.partition, 0)), True))
         return found._replace(offset=max(found.offset, target_starts.get(entry.partition, 0)))
 
     ordered = sorted(offsets, key=lambda entry: (entry.partition, entry.offset))

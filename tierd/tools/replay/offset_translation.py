@@ -15,7 +15,8 @@ be too high, because the group would skip records. If it is too low, the group o
     ** The archive has changed, or the selection has `decoding` or `latest_per_key`, so that the span alone does not
        decide which records it has.
 
-This module performs no I/O. `group_offsets.py` rereads, combines the replays that share a target, and commits.
+This module performs no I/O. `group_offsets.py` rereads, combines the replays that share a target, moves an
+offset after all spans past the markers that follow them, so that the group has no lag, and commits.
 """
 
 from bisect import bisect_left, bisect_right

@@ -31,6 +31,7 @@ from tierd.tools.replay.schema_logs import find_schema_logs
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.source_policy import check_names
 from tierd.tools.replay.source_resolver import resolve_sources
+from tierd.tools.replay.source_transactions import had_transactions
 from tierd.tools.replay.target_cluster import UNREACHABLE, TargetError, unless_error
 from tierd.tools.replay.target_creation import create_topics, plan_topics
 from tierd.tools.replay.target_history import HistoryLoader
@@ -74,13 +75,13 @@ class ReplayPlanner:
     def plan(self, results: list[ReplayResult], *, is_rehearsal: bool = False) -> list[TopicReplay]:
         """Return the topics that pass the checks which need no progress. *results* changes as in `plan_sources`.
 
-        A rehearsal for `--thaw` does not look for schema logs, because it would try every frozen segment.
+        A rehearsal for `--thaw` does not classify the topics, because it would try every frozen segment.
         """
         topics = self.plan_sources(results, reads_records=True)
         if not topics:
             return []
         if not is_rehearsal:
-            self._mark_schema_logs(topics)
+            self._classify(topics)
         targets = self.existing | self._plan_missing(topics, self.existing)
         self._progress_topic = unless_error(targets[self._request.progress_topic])
         for topic in topics:
@@ -181,11 +182,18 @@ class ReplayPlanner:
         self._check_groups(topics, where=sources[0].name if len(sources) == 1 else "these topics")
         return topics
 
-    def _mark_schema_logs(self, topics: Sequence[TopicReplay]) -> None:
+    def _classify(self, topics: Sequence[TopicReplay]) -> None:
+        """Find the schema logs, and the topics whose records are sent in transactions."""
         plans = {topic.result.topic: plan for topic in topics if (plan := topic.only_plan) is not None}
         kinds = find_schema_logs(self._context.archive, plans)
         for topic in topics:
             topic.schema_log = kinds.get(topic.result.topic)
+        others = [topic for topic in topics if topic.schema_log is None and not self._request.at_least_once]
+        bucket = self._context.archive.inventory.bucket
+        with bucket.transfers.group() as group:
+            found = group.imap(partial(had_transactions, bucket), [topic.source_logs for topic in others])
+            for topic, is_transactional in zip(others, found, strict=True):
+                topic.is_transactional = is_transactional
 
     def _load_metadata(self, sources: Sequence[ArchivedTopic]) -> SourceMetadata:
         """Return the archived settings and group offsets. With `--consistent`, first apply the cut to the sources."""
@@ -230,7 +238,7 @@ class ReplayPlanner:
 
     def fence(self, topics: Sequence[TopicReplay]) -> None:
         """Open the writers, which ends the earlier runs and their transactions. Raises TargetError."""
-        writers = [self._writer.open(item.key, item.target, is_plain=item.schema_log is not None) for item in topics]
+        writers = [self._writer.open(item.key, item.target) for item in topics]
         for topic, writer in zip(topics, writers, strict=True):
             topic.writer = writer
             writer.await_fence()
@@ -249,6 +257,7 @@ class ReplayPlanner:
             has_relative_time=request.has_relative_time,
             is_fenced=is_fenced,
             has_groups=request.groups is not None,
+            at_least_once=request.at_least_once,
             warn=self._context.warn,
         )
         archive = self._context.archive

@@ -22,6 +22,10 @@ A checkpoint has the *position* of each partition that it advances, which is the
 
 The next run resumes at source offset 113. A group that had committed offset 111 in the source gets offset 7.
 
+Some clients deliver commit markers to the application. Unless the source is known to have had transactions, only the
+checkpoints are therefore in transactions, and the records are *plain*. A run then compares the records after the last
+span with those that it has to send. `plain_records.py` explains how that keeps the rule.
+
 Runs continue each other if they have the same `ReplayKey`, which also gives them the same transactional id. Each run
 takes these steps in order (`planner.py`):
 
@@ -59,8 +63,6 @@ The filters change
 Records cannot be read from the archive
     Their partition stops before them, unless `--skip-missing` is set or the archive records them as lost for good (an
     *accepted gap*). If it continues, the checkpoint lists them, and every later run reports them again.
-The topic must not end with a commit marker
-    Its records are sent outside of the transactions, and a later run compares them (`plain_records.py`).
 
 `--at-least-once` allows duplicates. It uses no transactions and fences nothing. A checkpoint is still written only
 after its records are acknowledged, so none is lost.
@@ -96,6 +98,8 @@ from tierd.base.text import printable
 _VERSION = 1
 _EXTENDED_VERSION = 2
 """For a checkpoint with `left_out` or `summary`, so that a release that would ignore these refuses to resume."""
+_PLAIN_VERSION = 3
+"""For one with `plain`, likewise."""
 SKIPPED_ENTRIES = 5
 """The size of a skipped range in *entries*, the unit in which checkpoints are measured. A span is one entry."""
 _HEADER_ENTRIES = 10
@@ -170,6 +174,20 @@ class ReplayedRange(NamedTuple):
         )
 
 
+@dataclass(frozen=True, slots=True)
+class PlainWrites:
+    """Says that plain records may follow the last spans. The offsets are the target's, and 0 for other partitions."""
+
+    starts: Mapping[int, int]
+    """The end offsets before the first of these records."""
+    producer: tuple[int, int] | None = None
+    """The producer id and epoch with which they are sent. None if a later run cannot continue its sequence numbers."""
+    sequence_starts: Mapping[int, int] = field(default_factory=dict)
+    """The offsets of the records to which that producer gives sequence number 0."""
+    is_sparse: bool = False
+    """Whether release 0.4.0 has begun them. It never ended them, and it wrote markers among them."""
+
+
 @dataclass(slots=True)
 class Progress:
     """What has been replayed, either by one transaction or by a whole replay.
@@ -202,8 +220,10 @@ class Progress:
     The first checkpoint and the first one of each summary have it."""
     after_unknown: bool = False
     """Whether records were sent after committed ones that no checkpoint describes, which they may repeat."""
-    plain_from: int | None = None
-    """The target offset from which records may have been sent outside of transactions, before their checkpoint."""
+    plain: PlainWrites | None = None
+    """In a step, those that begin or change. In a sum, those that are in force."""
+    ends_plain: bool = False
+    """Whether the spans up to this step count all plain records."""
 
     @property
     def records(self) -> int:
@@ -219,6 +239,13 @@ class Progress:
             by_partition[span.partition].append(span)
         return dict(by_partition)
 
+    def find_tail_starts(self, partitions: Iterable[int]) -> dict[int, int]:
+        """Return the target offsets from which *partitions* may have plain records that no span counts."""
+        if self.plain is None:
+            return {}
+        ends = {span.partition: span.target_stop for span in self.spans}
+        return {number: max(self.plain.starts.get(number, 0), ends.get(number, 0)) for number in partitions}
+
     def add(self, later: Progress) -> None:
         """Add the step of the next checkpoint."""
         self.positions |= later.positions
@@ -231,7 +258,7 @@ class Progress:
         self.unevaluated += later.unevaluated
         self.bounds = self.bounds or later.bounds
         self.after_unknown |= later.after_unknown
-        self.plain_from = later.plain_from if self.plain_from is None else self.plain_from
+        self.plain = None if later.ends_plain else later.plain or self.plain
 
     def replace_with(self, summary: Iterable[Progress]) -> None:
         """Continue with the checkpoints of a *summary* that has been stored."""
@@ -342,12 +369,14 @@ def encode_checkpoint(
         document["bounds"] = asdict(step.bounds)
     if step.after_unknown:
         document["after_unknown"] = True
-    if step.plain_from is not None:
-        document["plain_from"] = step.plain_from
     if step.left_out:
         document |= {"version": _EXTENDED_VERSION, "left_out": sorted(step.left_out)}
     if summary is not None:
         document |= {"version": _EXTENDED_VERSION, "summary": [summary.start, summary.stop]}
+    if step.plain is not None:
+        document |= {"version": _PLAIN_VERSION, "plain": asdict(step.plain)}
+    if step.ends_plain:
+        document["ends_plain"] = True
     return encode_checkpoint_key(key, target_id, number), _encode(**document)
 
 
@@ -495,7 +524,7 @@ def _parsing(record_key: bytes) -> Iterator[None]:
 
 def _parse_document(value: bytes) -> dict[str, Any]:
     document: dict[str, Any] = json.loads(value)
-    if document["version"] not in (_VERSION, _EXTENDED_VERSION):
+    if document["version"] not in (_VERSION, _EXTENDED_VERSION, _PLAIN_VERSION):
         raise ValueError("a newer version of tierd wrote it")
     return document
 
@@ -537,8 +566,25 @@ def _parse_step(document: dict[str, Any]) -> Progress:
         unevaluated=int(document.get("unevaluated", 0)),
         bounds=_parse_bounds(document["bounds"]) if "bounds" in document else None,
         after_unknown=bool(document.get("after_unknown")),
-        plain_from=int(document["plain_from"]) if "plain_from" in document else None,
+        plain=_parse_plain(document),
+        ends_plain=bool(document.get("ends_plain")),
     )
+
+
+def _parse_plain(document: dict[str, Any]) -> PlainWrites | None:
+    if "plain_from" in document:
+        return PlainWrites({0: int(document["plain_from"])}, is_sparse=True)
+    if (fields := document.get("plain")) is None:
+        return None
+    starts, sequence_starts = (
+        {int(partition): int(offset) for partition, offset in fields[name].items()}
+        for name in ("starts", "sequence_starts")
+    )
+    producer = None
+    if fields["producer"] is not None:
+        producer_id, epoch = map(int, fields["producer"])
+        producer = producer_id, epoch
+    return PlainWrites(starts, producer, sequence_starts, bool(fields["is_sparse"]))
 
 
 def _parse_missing(rows: Iterable[dict[str, Any]], *, is_accepted: bool) -> list[MissingRecords]:

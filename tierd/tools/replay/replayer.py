@@ -14,8 +14,9 @@ from tierd.tools.replay.planner import ReplayPlanner, without_error
 from tierd.tools.replay.request import AccessResult, ReplayResult
 from tierd.tools.replay.settings_applier import SettingsApplier, TargetChange
 from tierd.tools.replay.target_access import TargetAccess
+from tierd.tools.replay.target_cluster import Offsets
 from tierd.tools.replay.target_groups import TargetGroups
-from tierd.tools.replay.target_records import ProgressAppender
+from tierd.tools.replay.target_records import ProgressAppender, pass_markers
 from tierd.tools.replay.target_settings import SettingsScope
 from tierd.tools.replay.target_share_groups import TargetShareGroups
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
@@ -23,6 +24,11 @@ from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.access_policy import summarize_access
 from tierd.tools.thaw.needed_objects import NeededObjects
 from tierd.tools.thaw.record_rehearsal import rehearse_read
+
+_BRIEF_STEADY_S = 0.25
+"""Longer than the time between two batches under a rate limit."""
+_FENCED_RUN_S = 15
+"""By then, a fenced run has reached its next commit."""
 
 
 class Replayer:
@@ -33,7 +39,12 @@ class Replayer:
         request, clock = context.request, context.clock
         rate = RateLimit(request.records_per_s, request.bytes_per_s, clock)
         self._writer = Writer(
-            context.cluster, request.progress_topic, clock, rate=rate, at_least_once=request.at_least_once
+            context.cluster,
+            request.progress_topic,
+            clock,
+            rate=rate,
+            at_least_once=request.at_least_once,
+            append=request.append,
         )
         self._planner = ReplayPlanner(context, self._writer)
         self._topics: list[TopicReplay] = []
@@ -157,8 +168,10 @@ class Replayer:
         self._finish(topics)
 
     def _read(self, topics: Sequence[TopicReplay]) -> None:
+        self._await_fenced_runs([topic for topic in topics if topic.plain_writes is not None])
         for topic in topics:
             with topic.result.catch():
+                topic.read_tails()
                 topic.prepare(partial(self._on_progress, self._topics))
         for topic in without_error(topics):
             with topic.result.catch():
@@ -181,6 +194,21 @@ class Replayer:
                     topic.end()
                 self._on_progress(self._topics)
 
+    def _await_fenced_runs(self, topics: Sequence[TopicReplay]) -> None:
+        """Wait until earlier runs have stopped sending plain records, and update the end offsets of the targets."""
+        if not topics or self._request.dry_run:
+            return
+        writer = self._writer
+        shares_sequences = not writer.librdkafka_property and all(
+            topic.plain_writes and topic.plain_writes.producer for topic in topics
+        )
+        steady_s = _BRIEF_STEADY_S + (0 if shares_sequences else writer.commit_interval_s)
+        ends = {topic.target.name: topic.history.end_offsets for topic in topics}
+        targets = [topic.target for topic in topics]
+        steady = self._context.cluster.await_steady_ends(targets, ends, steady_s, _FENCED_RUN_S)
+        for topic in topics:
+            topic.history.end_offsets = steady[topic.target.name]
+
     def _finish(self, topics: Sequence[TopicReplay]) -> None:
         for topic in topics:
             topic.end()
@@ -191,10 +219,20 @@ class Replayer:
             with topic.result.catch():
                 topic.check_log_end()
 
+    def _find_marker_ends(self, topics: Sequence[TopicReplay]) -> Offsets:
+        """Return the offsets after the markers that follow the last spans, where there may be any."""
+        span_ends = {topic.target.name: found for topic in topics if (found := topic.find_ends_before_markers())}
+        if not span_ends:
+            return {}
+        targets = [topic.target for topic in topics if topic.target.name in span_ends]
+        committed = {(topic.target.name, number) for topic in topics for number in topic.committed_partitions}
+        return pass_markers(self._context.cluster, targets, span_ends, committed)
+
     def _set_offsets(self, topics: Sequence[TopicReplay]) -> None:
         request, cluster = self._request, self._context.cluster
         progress = ProgressAppender(cluster, request.progress_topic)
-        offsets = [topic.translate_offsets() for topic in topics]
+        ends = self._find_marker_ends(topics)
+        offsets = [topic.translate_offsets(ends.get(topic.target.name)) for topic in topics]
         if (cut := self._context.cut) is not None:
             translations = (pair for item in offsets for pair in item.translations.items())
             cut.record_approximate(entry.group for entry, found in translations if found and not found.is_exact)

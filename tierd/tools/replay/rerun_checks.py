@@ -53,19 +53,20 @@ class _CommandShape(NamedTuple):
 
 def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping[int, int]) -> None:
     """Raise StartRefused if the target ends below the records that *progress* counts."""
-    for span in reversed(progress.spans):
-        end = end_offsets.get(span.partition, 0)
-        if end < span.target_stop:
+    written = {span.partition: span.target_stop for span in progress.spans} | progress.find_tail_starts(end_offsets)
+    for partition, stop in written.items():
+        end = end_offsets.get(partition, 0)
+        if end < stop:
             raise StartRefused(
-                f"{key.target}-{span.partition} ends at offset {end}, but this replay has written up to "
-                f"{span.target_stop}: the topic was truncated or replaced; delete it, or {RENAME_TARGET}"
+                f"{key.target}-{partition} ends at offset {end}, but this replay has written up to "
+                f"{stop}: the topic was truncated or replaced; delete it, or {RENAME_TARGET}"
             )
 
 
 def find_unknown_starts(history: TargetHistory, end_offsets: Mapping[int, int]) -> dict[int, int]:
     """Return the offset after the last span, for each partition that ends later.
 
-    Usually only the span's commit marker follows, but a run with `--at-least-once` writes none.
+    Usually only the span's commit marker follows, if it was written in a transaction.
     """
     starts = history.find_span_ends()
     return {partition: start for partition, start in starts.items() if end_offsets.get(partition, 0) > start}
@@ -112,7 +113,9 @@ def is_restart_resumable(key: ReplayKey, history: TargetHistory) -> bool:
     """
     if history.restart_offsets is None or key not in history.replays:
         return False
-    return not any(_has_deleted_records(span, history.start_offsets) for span in history.replays[key].spans)
+    progress, starts = history.replays[key], history.start_offsets
+    has_deleted_tail = any(tail < starts[number] for number, tail in progress.find_tail_starts(starts).items())
+    return not has_deleted_tail and not any(_has_deleted_records(span, starts) for span in progress.spans)
 
 
 def _has_deleted_records(span: ReplayedRange, start_offsets: Mapping[int, int]) -> bool:

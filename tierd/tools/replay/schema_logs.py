@@ -2,7 +2,7 @@
 
 A *schema log* is the schema history of a Debezium connector, or the topic of a schema registry. Their readers start
 only once they have seen a record at the last offset, and they may also read aborted records. So a replay writes these
-topics outside of its transactions, and `plain_records.py` explains how each record is still written once.
+topics as plain records (`plain_records.py`), even if their source had transactions.
 
 Users choose the names of these topics. They have one partition, and any of their records identifies them.
 """

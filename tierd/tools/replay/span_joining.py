@@ -72,7 +72,7 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
         unevaluated=progress.unevaluated,
         bounds=progress.bounds,
         after_unknown=progress.after_unknown,
-        plain_from=progress.plain_from,
+        plain=progress.plain,
     )
     return [
         totals,

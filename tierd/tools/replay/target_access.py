@@ -12,7 +12,6 @@ from tierd.base.text import counted, list_some
 from tierd.config.topic_precedence import COMPACTED_INTERNAL_TOPICS
 from tierd.remote.metadata.topic_files import list_topic_keys
 from tierd.remote.store_factory import Bucket
-from tierd.tools.replay.plain_records import PLAIN_PARTITION
 from tierd.tools.replay.progress import ProgressRecord, parse_history
 from tierd.tools.replay.request import AccessResult
 from tierd.tools.replay.target_cluster import TargetError
@@ -187,5 +186,5 @@ def _find_first_offsets(
         return {}
     own = [progress for key, progress in replays.items() if key.topic_id in source_ids]
     starts = [(span.partition, span.target_start) for progress in own for span in progress.spans]
-    starts += [(PLAIN_PARTITION, progress.plain_from) for progress in own if progress.plain_from is not None]
+    starts += [item for progress in own for item in progress.find_tail_starts(range(target.partitions)).items()]
     return dict(sorted(starts, reverse=True))  # the lowest offset of a partition comes last, and wins

@@ -322,13 +322,25 @@ class TargetCluster:
         self, topics: Sequence[TargetTopic], ends: Mapping[str, Mapping[int, int]], timeout_s: float
     ) -> set[str]:
         """Wait until the transactions below *ends* have ended. Return the topics in which one is still open."""
-        deadline_ms = self.deadline_ms(timeout_s)
+        deadline_ms, delay_s = self.deadline_ms(timeout_s), POLL_S / 10
         while True:
             stable = self.stable_offsets(topics)
-            topics = [item for item in topics if any(at < ends[item.name][n] for n, at in stable[item.name].items())]
+            topics = [item for item in topics if any(stable[item.name][n] < at for n, at in ends[item.name].items())]
             if not topics or self.clock.monotonic_ms() >= deadline_ms:
                 return {topic.name for topic in topics}
-            time.sleep(4 * POLL_S)
+            time.sleep(delay_s := min(2 * delay_s, 4 * POLL_S))
+
+    def await_steady_ends(
+        self, topics: Sequence[TargetTopic], ends: Mapping[str, Mapping[int, int]], steady_s: float, timeout_s: float
+    ) -> Offsets:
+        """Return the end offsets once they have not changed for *steady_s*, or after the timeout. They were *ends*."""
+        deadline_ms = self.deadline_ms(timeout_s)
+        while True:
+            time.sleep(steady_s)
+            current = self.end_offsets(topics)
+            if current == ends or self.clock.monotonic_ms() >= deadline_ms:
+                return current
+            ends = current
 
 
 def unless_error[T](outcome: T | TierdError) -> T:

@@ -27,7 +27,6 @@ from tierd.base.errors import StartRefused
 from tierd.base.text import list_some
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay import rerun_checks
-from tierd.tools.replay.plain_records import PLAIN_PARTITION
 from tierd.tools.replay.progress import ProgressRecord, ReplayKey, TargetHistory, encode_restart, parse_history
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
 from tierd.tools.replay.target_policy import TargetTopic, check_progress_topic
@@ -77,6 +76,7 @@ class HistoryLoader:
     is_fenced: bool
     """False if the run will not write. An open transaction may then be that of an earlier run, and is not awaited."""
     has_groups: bool
+    at_least_once: bool
     warn: Callable[[str], None]
 
     def load(
@@ -165,10 +165,10 @@ class HistoryLoader:
         """Set `has_unknown_records`. Warn of these records, and of those after which an earlier run has continued."""
         starts: dict[tuple[str, int], int] = {}
         for key, history in resumed.items():
-            for partition, start in rerun_checks.find_unknown_starts(history, states[key].ends).items():
-                is_compared_later = partition == PLAIN_PARTITION and history.replays[key].plain_from is not None
-                if not is_compared_later:
-                    starts[key.target, partition] = start
+            is_compared_later = history.replays[key].plain is not None and not self.at_least_once
+            if not is_compared_later:
+                unknown = rerun_checks.find_unknown_starts(history, states[key].ends)
+                starts |= {(key.target, partition): start for partition, start in unknown.items()}
         resumed_states = {key.target: states[key] for key in resumed}
         found = self._find_with_records_from(resumed_states, starts)
         if found and not self.is_fenced:

@@ -3,7 +3,7 @@
 Blocking, with time limits. Everything here raises TargetError.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from types import MappingProxyType
 
@@ -12,10 +12,11 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 from tierd.kafka_client.admin import describe_names, require
 from tierd.storage.format.records import Record
 from tierd.tools.replay.progress import ProgressRecord, target_of
-from tierd.tools.replay.target_cluster import POLL_S, TRANSIENT, TargetCluster
+from tierd.tools.replay.target_cluster import POLL_S, TRANSIENT, Offsets, TargetCluster, TargetError
 from tierd.tools.replay.target_policy import TargetTopic
 
 _EOF = KafkaError._PARTITION_EOF
+_MARKER_WAIT_S = 5
 _CONSUMER = {
     "group.id": "tierd-replay",  # required by the client, but never joined
     "enable.auto.commit": "false",
@@ -62,10 +63,38 @@ def read_records(cluster: TargetCluster, topic: TargetTopic) -> list[tuple[int, 
     return [(message.offset() or 0, message.key(), message.value()) for message in _read_committed(cluster, [topic])]
 
 
-def read_partition(cluster: TargetCluster, topic: TargetTopic, partition: int, start: int) -> list[Record]:
-    """Return the committed records of a small partition from offset *start* on, without their headers."""
-    messages = _read_committed(cluster, [topic], {(topic.name, partition): start})
-    return [Record(item.offset() or 0, item.timestamp()[1], item.key(), item.value()) for item in messages]
+def read_from(cluster: TargetCluster, topic: TargetTopic, starts: Mapping[int, int]) -> Iterator[tuple[int, Record]]:
+    """Yield the partition and each committed record from the offsets *starts* on, without its headers."""
+    for item in _read_committed(cluster, [topic], {(topic.name, number): start for number, start in starts.items()}):
+        yield item.partition() or 0, Record(item.offset() or 0, item.timestamp()[1], item.key(), item.value())
+
+
+def pass_markers(
+    cluster: TargetCluster, topics: Sequence[TargetTopic], span_ends: Offsets, committed: Container[tuple[str, int]]
+) -> Offsets:
+    """Return *span_ends*, moved past the markers and the aborted records that follow them.
+
+    *committed* has the partitions whose last span this run has written in a transaction. If one offset follows it, that
+    is its marker, and need not be read. The offsets stay as they are if the topics cannot be read.
+    """
+    if committed:  # a commit returns before its markers are written
+        cluster.await_transactions(topics, span_ends, _MARKER_WAIT_S)
+    stable, ends = cluster.stable_offsets(topics), cluster.end_offsets(topics)
+    passed = {name: {n: max(at, stable[name][n]) for n, at in row.items()} for name, row in span_ends.items()}
+    unknown = {
+        (name, number): start
+        for name, row in span_ends.items()
+        for number, start in row.items()
+        if start < stable[name][number] and not ((name, number) in committed and ends[name][number] == start + 1)
+    }
+    try:
+        for message in _read_committed(cluster, topics, unknown, first_only=True) if unknown else ():
+            row, number = passed[message.topic() or ""], message.partition() or 0
+            row[number] = min(row[number], message.offset() or 0)
+    except TargetError:  # resuming must not need the permission to read the target
+        for (name, number), start in unknown.items():
+            passed[name][number] = start
+    return passed
 
 
 def find_final_marker(cluster: TargetCluster, topic: TargetTopic, partition: int) -> int | None:
@@ -73,7 +102,7 @@ def find_final_marker(cluster: TargetCluster, topic: TargetTopic, partition: int
     last_offset = cluster.end_offsets([topic])[topic.name][partition] - 1
     if last_offset < cluster.start_offsets([topic])[topic.name][partition]:
         return None
-    return None if read_partition(cluster, topic, partition, last_offset) else last_offset
+    return None if list(read_from(cluster, topic, {partition: last_offset})) else last_offset
 
 
 def read_progress(

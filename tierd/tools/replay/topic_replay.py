@@ -12,18 +12,20 @@ The reader reports the offsets that it cannot read as `MissingRecords`. What fol
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Concatenate
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.records.archive_reader import ArchiveReader
-from tierd.archive.records.batch_builder import BatchRules
+from tierd.archive.records.batch_builder import BatchRules, PreparedBatch
 from tierd.archive.records.earlier_skips import reassess_skipped
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
 from tierd.archive.records.not_covered import has_failure
+from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
@@ -31,12 +33,11 @@ from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
 from tierd.config.topic_names import SCHEMAS_TOPIC
-from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.replay import schema_records, target_policy
 from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult, TopicOffsets, translate_offsets
 from tierd.tools.replay.offset_translation import SourceOffset, Translation, cut_points
-from tierd.tools.replay.plain_records import PLAIN_PARTITION, UncountedRecords, match_uncounted
-from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
+from tierd.tools.replay.plain_records import SparseTail, Tail
+from tierd.tools.replay.progress import PlainWrites, Progress, ReplayKey, TargetHistory
 from tierd.tools.replay.record_checker import RecordChecker
 from tierd.tools.replay.request import ReplayRequest, ReplayResult
 from tierd.tools.replay.rerun_checks import concurrency_warnings, describe_unknown_records
@@ -44,8 +45,8 @@ from tierd.tools.replay.schema_logs import SchemaLogKind, describe_final_marker
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
-from tierd.tools.replay.target_records import find_final_marker, read_partition, read_records
-from tierd.tools.replay.topic_writer import TopicWriter
+from tierd.tools.replay.target_records import find_final_marker, read_from, read_records
+from tierd.tools.replay.topic_writer import TopicWriter, to_span
 from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.access_policy import ArchivedAccess
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
@@ -77,8 +78,8 @@ class ReplayContext:
 class TopicReplay:
     """The state of one topic during a run. The methods raise TierdError, and are called in this order:
 
-    `check_target`, `resume`, `prepare`, `begin`, `send` for each event, `end_read`, `end`, `wait`, `check_log_end`,
-    `translate_offsets`.
+    `check_target`, `resume`, `read_tails`, `prepare`, `begin`, `send` for each event, `end_read`, `end`, `wait`,
+    `check_log_end`, `translate_offsets`.
     """
 
     def __init__(self, context: ReplayContext, result: ReplayResult, metadata: SourceMetadata) -> None:
@@ -113,7 +114,8 @@ class TopicReplay:
         self._purges = ReplayPurges((plan.log for plan in self._all_plans), resumed)
         self._cuts = cut_points(self.offsets)
         self.schema_log: SchemaLogKind | None = None
-        """Set by the planner."""
+        self.is_transactional = False
+        """Whether the records are sent in transactions. The planner sets it and `schema_log`."""
 
         # What the target has. Set by `check_target` and `resume`.
         self.target: TargetTopic
@@ -124,7 +126,8 @@ class TopicReplay:
         self._starts: Mapping[int, int] = {}
         """Where this run begins in each partition that it does not read from the start."""
         self._left_out: Collection[LeftOut] = ()
-        self._uncounted = UncountedRecords()
+        self._tails: dict[int, Tail] = {}
+        """By partition, those that are not proven yet."""
 
         # What this run has done.
         self.writer: TopicWriter | None = None
@@ -161,6 +164,20 @@ class TopicReplay:
     def only_plan(self) -> ReadPlan | None:
         """The plan for the whole selection, if the topic has one partition."""
         return self._all_plans[0] if len(self.source.partitions) == 1 and self._all_plans else None
+
+    @property
+    def source_logs(self) -> list[PartitionLog]:
+        return [plan.log for plan in self._all_plans]
+
+    @property
+    def plain_writes(self) -> PlainWrites | None:
+        """Those of an interrupted run, which this one has to compare."""
+        return None if self._request.at_least_once else self._progress.plain
+
+    @property
+    def committed_partitions(self) -> Collection[int]:
+        """Those to which this run has added records in a transaction."""
+        return self._extended if self.is_transactional and self.writer is not None else ()
 
     @property
     def has_schemas(self) -> bool:
@@ -201,7 +218,7 @@ class TopicReplay:
         self._check_left_out_transactions()
         self._report_earlier_runs()
         self._plan_remaining_read()
-        self._match_uncounted()
+        self.is_transactional &= self.plain_writes is None
         self.check_oldest_records()
 
     def _check_passed_offsets(self) -> None:
@@ -242,36 +259,22 @@ class TopicReplay:
         self._starts = after_purges | progress.positions  # a begun partition continues without a hole
         if not progress.checkpoints and not self._starts:
             return  # the first reader has the whole selection
-        self.reader = self._read_remaining()
-
-    def _read_remaining(self, partitions: tuple[int, ...] | None = None) -> RecordReader:
         selection = self._request.selection
         if selection.limit is not None:
-            selection = replace(selection, limit=max(0, selection.limit - self._progress.records))
-        if partitions is not None:
-            selection = replace(selection, partitions=partitions)
-        return self._read(selection, self._starts, self._progress)
+            selection = replace(selection, limit=max(0, selection.limit - progress.records))
+        self.reader = self._read(selection, self._starts, progress)
 
-    def _match_uncounted(self) -> None:
-        """Find the plain records that earlier runs have stored after their last checkpoint."""
-        if self._progress.plain_from is None:
+    def read_tails(self) -> None:
+        """Read the plain records that earlier runs have stored after their last checkpoint."""
+        if (plain := self.plain_writes) is None:
             return
-        start = max(self._progress.plain_from, self.history.find_span_ends().get(PLAIN_PARTITION, 0))
-        stored = read_partition(self._context.cluster, self.target, PLAIN_PARTITION, start)
-        reader = self._read_remaining((PLAIN_PARTITION,))
-        reader.stop_counting()
-        reader.prepare()
-        with closing(reader.events(skip_missing=self._request.skip_missing)) as events:
-            self._uncounted = match_uncounted(stored, self._list_records(events), self.target.name)
-        if self._uncounted.has_unknown:
-            self.history.has_unknown_records = True
-            self._context.warn(describe_unknown_records([self.target.name]))
-
-    def _list_records(self, events: Iterator[Event]) -> Iterator[RecordColumns]:
-        """Yield the records of *events* as they are sent."""
-        for block in (event for event in events if isinstance(event, RecordBlock)):
-            records = block.records
-            yield schema_records.rewrite_records(records, self._context.warn) if self.has_schemas else records
+        ends = self.history.end_offsets
+        starts = self._progress.find_tail_starts(log.partition for log in self.source_logs)
+        starts = {partition: start for partition, start in starts.items() if start < ends.get(partition, 0)}
+        kind = SparseTail if plain.is_sparse else Tail
+        self._tails = {number: kind(self.target, number, start, ends[number]) for number, start in starts.items()}
+        for partition, record in read_from(self._context.cluster, self.target, starts) if starts else ():
+            self._tails[partition].add(record)
 
     def check_oldest_records(self) -> None:
         """Refuse before anything is written if a partition starts with records that are too old for the target."""
@@ -319,9 +322,8 @@ class TopicReplay:
         for notice in self.reader.notices():
             self._context.warn(notice)
         if self.writer is not None:
-            if self._uncounted.has_unsent:
-                self.writer.fence_partition(PLAIN_PARTITION)
-                self._match_uncounted()  # an earlier run may have written until now
+            is_plain = not (self.is_transactional or self._request.at_least_once)
+            self.writer.after_unknown = self.history.has_unknown_records
             self.writer.begin(
                 self.target,
                 self._progress,
@@ -329,13 +331,9 @@ class TopicReplay:
                 self._cuts,
                 left_out=self._left_out,
                 bounds=self.reader.bounds,
-                after_unknown=self.history.has_unknown_records,
-                plain_from=None if self.schema_log is None else self.history.end_offsets.get(PLAIN_PARTITION, 0),
+                starts=self._starts,  # or a later run without --groups would send the purged records
+                plain_ends=self.history.end_offsets if is_plain else None,
             )
-            # Store the starts even if no record follows. Otherwise, a later run without --groups would send the purged
-            # records.
-            for partition, start in self._starts.items():
-                self.writer.advance(partition, start, ())
         self.rules = self._checker.batch_rules(
             encodes=writer.librdkafka_property is None,
             max_batch_bytes=writer.max_batch_bytes,
@@ -349,45 +347,79 @@ class TopicReplay:
         if isinstance(event, MissingRecords):
             self._add_missing(event)
             return
-        writer = self.writer
-        self._count_unevaluated(event.partition)
-        if writer is not None:
-            self._record_skips(writer, event)
+        partition = event.partition
+        self._count_unevaluated(partition)
+        self._record_skips(event)
         self._send_batches(event)
-        if writer is not None:
-            writer.advance(event.partition, event.next_offset, ())  # also passes the offsets that are not selected
+        self._call_writer(partition, TopicWriter.advance, partition, event.next_offset, ())  # passes unselected offsets
+
+    def _call_writer[**P](
+        self, partition: int, method: Callable[Concatenate[TopicWriter, P], None], *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Call the writer, if there is one. No checkpoint may describe a partition before its tail is proven."""
+        if self.writer is None:
+            return
+        if (tail := self._tails.get(partition)) is None:
+            method(self.writer, *args, **kwargs)
+        else:
+            tail.deferred.append(partial(method, self.writer, *args, **kwargs))
 
     def _count_unevaluated(self, partition: int) -> None:
         """Count the records that the reader has passed since the last block because `--where` cannot be evaluated."""
         new_count = self.reader.unevaluated - self.result.unevaluated
-        if self.writer is not None and new_count > 0:
-            self.writer.count_unevaluated(partition, new_count)
+        if new_count > 0:
+            self._call_writer(partition, TopicWriter.count_unevaluated, partition, new_count)
         self.result.unevaluated = self.reader.unevaluated
 
-    def _record_skips(self, writer: TopicWriter, block: RecordBlock) -> None:
+    def _record_skips(self, block: RecordBlock) -> None:
         """Give the writer the missing ranges that precede *block*."""
         skipped = self._pending_skips.pop(block.partition, None)
         if skipped:
             # The range and a position after it share a checkpoint, which precedes any later record.
             position = block.records.offsets[0] if block.records else block.next_offset
-            writer.advance(block.partition, position, skipped)
+            self._call_writer(block.partition, TopicWriter.advance, block.partition, position, skipped)
 
     def _send_batches(self, block: RecordBlock) -> None:
-        result = self.result
         batches = block.batches
         if self.has_schemas:
             batches = schema_records.remove_sequence_numbers(batches, self.rules, self._context.warn)
-        parts = (part for batch in batches for part in self._uncounted.split(batch, self.rules, self.target.name))
-        for batch, stored_at in parts:
-            altered = self._checker.check(batch)
-            if self.writer is not None and stored_at is None:
-                self.writer.write(batch, altered)
-            elif self.writer is not None and stored_at is not None:
-                self.writer.count_stored(batch, altered, stored_at)
-            self._extended.add(block.partition)
+        for batch in batches:
+            if (tail := self._tails.get(block.partition)) is None:
+                self._send_batch(batch, None)
+                continue
+            for part, offsets in tail.split(batch, self.rules):
+                self._send_batch(part, offsets)
+            if tail.is_proven:
+                self._accept_tail(block.partition)
+
+    def _send_batch(self, batch: PreparedBatch, stored_at: range | None) -> None:
+        """Only count the batch if an earlier run has stored it at the target offsets *stored_at*."""
+        result, partition = self.result, batch.partition
+        altered = self._checker.check(batch)
+        if stored_at is None:
+            self._call_writer(partition, TopicWriter.write, batch, altered)
             result.records += batch.count
             result.size_bytes += batch.size_bytes
-            result.altered.update(altered)
+        else:
+            self._call_writer(
+                partition, TopicWriter.count_stored, to_span(batch, stored_at.start, stored_at.stop), altered
+            )
+            result.earlier_records += batch.count
+            self._earlier_bytes += batch.size_bytes
+        self._extended.add(partition)
+        result.altered.update(altered)
+
+    def _accept_tail(self, partition: int) -> None:
+        """Pass what a proven tail has deferred to the writer. Raises UnprovenTail."""
+        tail = self._tails.pop(partition)
+        tail.finish()
+        if tail.has_unknown_records:
+            self.history.has_unknown_records = True
+            self._context.warn(describe_unknown_records([self.target.name]))
+            if self.writer is not None:
+                self.writer.after_unknown = True
+        for call in tail.deferred:
+            call()
 
     def _add_missing(self, missing: MissingRecords) -> None:
         if missing not in self.result.missing:
@@ -406,7 +438,14 @@ class TopicReplay:
         self._stops[missing.partition] = missing.start
 
     def end_read(self) -> None:
-        """Record that `send` has got every event."""
+        """Record that `send` has got every event. Raises UnprovenTail."""
+        for partition in sorted(self._tails.keys() - self._stops.keys()):
+            self._accept_tail(partition)
+        self._stops = {
+            n: 0 if n in self._tails else stop for n, stop in self._stops.items()
+        }  # its records have no spans
+        if self.writer is not None and not self._stops:  # a fenced run may have read further
+            self.writer.confirm_tails()
         self.result.not_covered = self.reader.not_covered()
         self.result.has_failed_read = has_failure(self.result.not_covered, self.reader.selection)
         self.result.unverified = self.reader.unverified()
@@ -431,8 +470,8 @@ class TopicReplay:
         try:
             self.writer.wait()
         finally:
-            result.records = self._progress.records - result.earlier_records
-            result.size_bytes = sum(span.size_bytes for span in self._progress.spans) - self._earlier_bytes
+            result.records = max(0, self._progress.records - result.earlier_records)
+            result.size_bytes = max(0, sum(span.size_bytes for span in self._progress.spans) - self._earlier_bytes)
             for warning in concurrency_warnings(self.key, self.history):
                 self._context.warn(warning)
         if isinstance(result.error, StartRefused) and self._progress.records:
@@ -444,7 +483,7 @@ class TopicReplay:
         will_grow = self._request.dry_run and bool(self._extended)
         if self.schema_log is None or self.target.is_planned or will_grow:
             return
-        self.result.final_marker = find_final_marker(self._context.cluster, self.target, PLAIN_PARTITION)
+        self.result.final_marker = find_final_marker(self._context.cluster, self.target, 0)
         if self.result.final_marker is not None:
             self._context.warn(describe_final_marker(self.target.name, self.result.final_marker))
 
@@ -456,8 +495,17 @@ class TopicReplay:
         assessed = self._purges.assess(result.missing)
         result.missing = sorted(assessed, key=lambda missing: (missing.partition, missing.start))
 
-    def translate_offsets(self) -> TopicOffsets:
-        """Return the offsets to commit. Those after missing records are added to the result instead."""
+    def find_ends_before_markers(self) -> dict[int, int]:
+        """Return the end of the last span in each partition of the target in which a marker may follow it."""
+        span_ends, ends = self.history.find_span_ends(), self.history.end_offsets
+        has_more = (number for number, end in ends.items() if end > span_ends.get(number, 0))
+        return {number: span_ends.get(number, 0) for number in (*has_more, *self.committed_partitions)}
+
+    def translate_offsets(self, marker_ends: Mapping[int, int] | None = None) -> TopicOffsets:
+        """Return the offsets to commit. Those after missing records are added to the result instead.
+
+        *marker_ends* are the offsets for the groups that have read all replayed records.
+        """
         incomplete = {offset for offset in self.offsets if self._is_beyond_stop(offset)}
         self.result.groups = [GroupResult(offset, None, GroupOutcome.INCOMPLETE) for offset in incomplete]
         translations: dict[SourceOffset, Translation | None] = dict.fromkeys(set(self.offsets) - incomplete)
@@ -465,7 +513,7 @@ class TopicReplay:
         unsent_partitions = self._extended if self._request.dry_run else set()
         translatable = [offset for offset in translations if offset.partition not in unsent_partitions]
         translations |= translate_offsets(
-            self._archive, self.result.topic, self._replays, translatable, self.history.start_offsets
+            self._archive, self.result.topic, self._replays, translatable, self.history.start_offsets, marker_ends or {}
         )
         return TopicOffsets(self.key, self.target, self.history, translations)
 

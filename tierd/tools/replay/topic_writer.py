@@ -13,15 +13,18 @@ The thread that reads the archive only queues the changes. They are applied in o
 position never passes a record that is unsent. A change that is still queued at a commit belongs to a later transaction.
 The task runs on an event loop in another thread, so no transaction times out while the reader waits for the bucket.
 
+Plain records (`plain_records.py`) take the same steps, but a second producer sends them outside of the transaction.
+
 Any error may leave records that no checkpoint counts. It aborts the transaction, and ends all writing to this topic.
 """
 
 import asyncio
+import math
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
@@ -32,13 +35,15 @@ from tierd.archive.records.batch_builder import PreparedBatch
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.clock import Clock
-from tierd.kafka_client.producer import FENCED, Producer
+from tierd.kafka_client.producer import FENCED, Producer, ProducerEpoch
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 from tierd.tools.replay.pacing import SendWindow
 from tierd.tools.replay.partition_queues import PartitionQueues
+from tierd.tools.replay.plain_records import UnprovenTail
 from tierd.tools.replay.progress import (
+    PlainWrites,
     Progress,
     ProgressRecord,
     ReplayedRange,
@@ -68,8 +73,12 @@ _LINGER_S = 0.01
 """Waking the event loop for each batch would slow the reader to its pace, and leave one batch for each request."""
 _NEAR_ROUND_TRIP_S = 0.007
 _MAX_INTERVAL_FACTOR = 3
+_CONFIRMED_MS = 250
 _ABORT_TIMEOUT_S = 5.0
 _CODEC_ERRORS = (KafkaError.UNSUPPORTED_COMPRESSION_TYPE, KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT)
+_TOO_LARGE = KafkaError(KafkaError.MSG_SIZE_TOO_LARGE).str()
+"""An idempotent librdkafka producer has this cause only in the text of its fatal error."""
+_SEQUENCE_ERRORS = (KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, KafkaError.DUPLICATE_SEQUENCE_NUMBER)
 NO_COORDINATOR_HINT = "check that the cluster has at least transaction.state.log.replication.factor brokers"
 
 
@@ -86,6 +95,7 @@ class WriterContext:
     """The transaction timeout."""
     commit_interval_s: float
     at_least_once: bool
+    append: bool
     sends_batches: bool
     """False if the producers take records."""
     partitions: Counter[str] = field(default_factory=Counter)
@@ -96,7 +106,7 @@ class _Change(NamedTuple):
     """A change of the step, to be applied on the event loop."""
 
     partition: int
-    apply: Callable[[], None]
+    apply: Callable[[], object]
     memory_bytes: int = 0
     """Of its batch, if it sends one."""
 
@@ -115,12 +125,24 @@ class TopicWriter:
     failed. A writer that is ended without `begin` has only fenced.
     """
 
-    def __init__(self, context: WriterContext, key: ReplayKey, target: TargetTopic, producer: Producer[Any]) -> None:
+    def __init__(
+        self,
+        context: WriterContext,
+        key: ReplayKey,
+        target: TargetTopic,
+        producer: Producer[Any],
+        create_plain_producer: Callable[[], Producer[Any]],
+    ) -> None:
         """Start fencing the earlier runs of this replay."""
         self._context = context
         self._key = key
         self._target = target
         self._producer = producer
+        self._create_plain_producer = create_plain_producer
+        self.after_unknown = False
+        """Whether the next records follow committed ones that no checkpoint describes."""
+        self._may_end_plain = False
+        self._allows_other_writes = False
 
         # Set by `begin`, and then used only on the event loop.
         self._progress = Progress()
@@ -131,7 +153,11 @@ class TopicWriter:
         self._stale_keys: Sequence[bytes] = ()
         self._cuts: Cuts = {}
         self._left_out: Collection[tuple[int, int, int]] = ()
-        self._after_unknown = False
+        self._record_producer = producer
+        self._plain_ends: dict[int, int] | None = None
+        """The offset at which each partition must store its next record. None unless the records are plain."""
+        self._confirmed_until_ms = -math.inf
+        """After this time, plain records wait for a commit, which shows that no later run has fenced this one."""
         self._max_stored_entries = 0
         self._recent_spans = 0
         """How many of the newest spans a summary leaves as they are."""
@@ -140,7 +166,7 @@ class TopicWriter:
         """The positions after all queued changes. Only the caller's thread uses them."""
         self._queue: deque[_Change | _Signal] = deque()
         """Passes the changes from the caller's thread to the event loop."""
-        self._backlog = PartitionQueues[Callable[[], None]]()
+        self._backlog = PartitionQueues[Callable[[], object]]()
         """Holds back the changes of a partition while it has enough unacknowledged batches."""
         self._has_changes = asyncio.Event()
         self._is_wake_up_due = False
@@ -152,15 +178,6 @@ class TopicWriter:
         """Wait until the earlier runs are fenced, and their last transaction is committed or aborted."""
         self._fenced.result()
 
-    def fence_partition(self, partition: int) -> None:
-        """Wait until the leader rejects the plain records of earlier runs. Call it before `begin`."""
-        loop = self._context.loop
-        fencing = self._await_with_timeout(self._producer.fence_partition(self._target.name, partition))
-        try:
-            asyncio.run_coroutine_threadsafe(fencing, loop).result()
-        except KafkaException as error:
-            raise self._explain(error.args[0]) from None
-
     def begin(
         self,
         target: TargetTopic,
@@ -170,13 +187,13 @@ class TopicWriter:
         *,
         left_out: Collection[tuple[int, int, int]] = (),
         bounds: StateBounds | None = None,
-        after_unknown: bool = False,
-        plain_from: int | None = None,
+        starts: Mapping[int, int] | None = None,
+        plain_ends: Mapping[int, int] | None = None,
     ) -> None:
         """Allow writes, and delete the checkpoints *stale_keys*. Each commit is added to *progress*, on another thread.
 
-        A checkpoint lists the transactions of *left_out* that begin below its positions. The first one has *bounds*.
-        Those with records have *after_unknown*. *plain_from* is committed before any record, unless *progress* has it.
+        A checkpoint lists the transactions of *left_out* that begin below its positions. The first one has *bounds*,
+        and the positions *starts*. With *plain_ends*, which are the target's end offsets, the records are plain.
         """
         self._target = target
         self._progress = progress
@@ -184,14 +201,34 @@ class TopicWriter:
         self._stale_keys = stale_keys
         self._cuts = cuts
         self._left_out = left_out
-        self._after_unknown = after_unknown
         self._step.bounds = None if progress.bounds else bounds
-        self._step.plain_from = plain_from if progress.plain_from is None else None
+        self._step.positions = {n: start for n, start in (starts or {}).items() if n not in progress.positions}
+        if plain_ends is not None:
+            self._begin_plain({partition: end for partition, end in plain_ends.items() if end})
+        else:
+            self._step.ends_plain = progress.plain is not None  # with --at-least-once, which repeats the tails
         self._joiner = SpanJoiner(self._step.spans, cuts)
         partition_entries = max(_MAX_STORED_ENTRIES // self._context.partitions.total(), _MIN_PARTITION_ENTRIES)
         self._max_stored_entries = partition_entries * target.partitions
         self._recent_spans = self._max_stored_entries // 4
         self._put(_Signal.BEGIN)
+        for partition, start in (starts or {}).items():
+            self.advance(partition, start, ())
+
+    def _begin_plain(self, ends: Mapping[int, int]) -> None:
+        """Continue the sequence numbers of an interrupted run, or else use the epoch that the fence has given."""
+        earlier, identity = self._progress.plain, self._producer.identity
+        plain = earlier or PlainWrites(ends)
+        if plain.producer is None or identity is None:
+            plain = replace(plain, producer=identity, sequence_starts=ends if identity else {})
+        self._record_producer = self._create_plain_producer()
+        if plain.producer is not None:
+            sequences = {number: end - plain.sequence_starts.get(number, 0) for number, end in ends.items()}
+            self._record_producer.continue_sequences(ProducerEpoch(*plain.producer), self._target.name, sequences)
+        self._step.plain = plain
+        self._plain_ends = dict(ends)
+        self._may_end_plain = earlier is None
+        self._allows_other_writes = self._context.append and earlier is None
 
     def write(self, batch: PreparedBatch, altered: Counter[str]) -> None:
         """Send *batch*, and move its partition's position after it. Waits for the rate limit and the window."""
@@ -203,17 +240,16 @@ class TopicWriter:
             memory_bytes = batch.size_bytes + _CLIENT_RECORD_BYTES * batch.count
         self._raise_failure()
         self._context.window.acquire(self, memory_bytes, batch.count, batch.size_bytes)
-        span = _to_span(batch, _UNACKNOWLEDGED, _UNACKNOWLEDGED)
+        span = to_span(batch, _UNACKNOWLEDGED, _UNACKNOWLEDGED)
         send = partial(self._send, span, payload, memory_bytes, altered)
         self._put(_Change(batch.partition, send, memory_bytes))
         self._queued_positions[batch.partition] = batch.source_stop
 
-    def count_stored(self, batch: PreparedBatch, altered: Counter[str], target_start: int) -> None:
-        """Like `write`, for records that an earlier run has stored from offset *target_start* on."""
+    def count_stored(self, span: ReplayedRange, altered: Counter[str]) -> None:
+        """Like `write`, for records that an earlier run has stored."""
         self._raise_failure()
-        span = _to_span(batch, target_start, target_start + batch.count)
-        self._put(_Change(batch.partition, partial(self._count_stored, span, altered)))
-        self._queued_positions[batch.partition] = batch.source_stop
+        self._put(_Change(span.partition, partial(self._add_span, span, altered)))
+        self._queued_positions[span.partition] = span.source_stop
 
     def advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
         """Record that the partition is done below *position*, except for the *skipped* ranges."""
@@ -225,6 +261,10 @@ class TopicWriter:
     def count_unevaluated(self, partition: int, count: int) -> None:
         """Record that `--where` could not be evaluated for records that the next calls pass."""
         self._put(_Change(partition, partial(self._count_unevaluated, count)))
+
+    def confirm_tails(self) -> None:
+        """Record that all plain records of earlier runs have been given to `count_stored`."""
+        self._may_end_plain = True
 
     def end(self) -> None:
         """Start committing what has been written. This does not block or raise."""
@@ -256,7 +296,7 @@ class TopicWriter:
         self._is_wake_up_due = False
         self._has_changes.set()
 
-    async def _take(self) -> Callable[[], None] | _Signal:
+    async def _take(self) -> Callable[[], object] | _Signal:
         """Wait for the next change that may be applied, or for a signal that no unapplied change precedes."""
         while not self._backlog.ready:
             if self._must_wait():
@@ -289,64 +329,78 @@ class TopicWriter:
         finally:
             with suppress(KafkaException, TimeoutError):
                 async with asyncio.timeout(_ABORT_TIMEOUT_S):
-                    await self._producer.close()  # aborts the open transaction
+                    # This aborts the open transaction.
+                    await asyncio.gather(
+                        *(item.close() for item in dict.fromkeys([self._producer, self._record_producer]))
+                    )
             self._context.window.close(self)
             self._queue.clear()
             self._backlog = PartitionQueues()
 
     async def _write_until_end(self) -> None:
         await self._await_with_timeout(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
+        if self._plain_ends is not None:
+            await self._await_with_timeout(self._record_producer.find_leaders([self._target.name]))
         await self._delete_progress_records(self._stale_keys)
-        if self._step.plain_from is not None or (self._context.at_least_once and not self._progress.checkpoints):
+        if self._context.at_least_once and not self._progress.checkpoints:
             await self._commit_step()  # so that the next run recognizes the records as those of this replay
         has_ended = False
         while not has_ended:
             first_change = await self._take()  # no transaction is open, so this may wait for any time
             if isinstance(first_change, _Signal):
-                return
+                break
+            if self._plain_ends is not None and self._context.clock.monotonic_ms() > self._confirmed_until_ms:
+                await self._commit_step()
             has_ended = await self._fill_step(first_change)
+            self._step.ends_plain |= has_ended and self._may_end_plain
             await self._commit_step()
             if self._progress.stored_entries > self._max_stored_entries:
                 await self._summarize()
+        if self._progress.plain is not None and self._may_end_plain:
+            self._step = Progress(ends_plain=True)
+            await self._commit_step()
 
-    async def _fill_step(self, first_change: Callable[[], None]) -> bool:
+    async def _fill_step(self, first_change: Callable[[], object]) -> bool:
         """Apply changes until the transaction is due for its commit. Return True if the writing has ended."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._choose_interval_s()):
                 first_change()
-                while self._step.count_entries() < _MAX_CHECKPOINT_ENTRIES:
+                while not self._is_step_full():
                     change = await self._take()
                     if isinstance(change, _Signal):
                         return True
                     change()
         return False
 
+    def _is_step_full(self) -> bool:
+        """A skipped range must be committed before a plain record follows it."""
+        has_plain_skip = self._plain_ends is not None and bool(self._step.skipped)
+        return has_plain_skip or self._step.count_entries() >= _MAX_CHECKPOINT_ENTRIES
+
     def _choose_interval_s(self) -> float:
         """A commit leaves the connections idle for about ten round trips, so a distant target gets fewer of them."""
         context = self._context
         if context.at_least_once:  # the interval bounds the duplicates
             return context.commit_interval_s
-        factor = min(max(self._producer.round_trip_s / _NEAR_ROUND_TRIP_S, 1), _MAX_INTERVAL_FACTOR)
+        factor = min(max(self._record_producer.round_trip_s / _NEAR_ROUND_TRIP_S, 1), _MAX_INTERVAL_FACTOR)
         return min(factor * context.commit_interval_s, context.timeout_s / 10)
 
     def _send(self, span: ReplayedRange, payload: object, memory_bytes: int, altered: Counter[str]) -> None:
-        span_index = self._joiner.add(span)
+        on_ack = partial(self._on_ack, self._add_span(span, altered), span.records, memory_bytes)
+        self._record_producer.send(self._target.name, span.partition, payload, on_ack)
+
+    def _add_span(self, span: ReplayedRange, altered: Counter[str]) -> int:
+        """Return the index of the step's span that has these records."""
         self._step.positions[span.partition] = span.source_stop
         self._step.altered.update(altered)
-        self._step.after_unknown = self._after_unknown
-        on_ack = partial(self._on_ack, span_index, memory_bytes)
-        self._producer.send(self._target.name, span.partition, payload, on_ack)
+        self._step.after_unknown = self.after_unknown
+        return self._joiner.add(span)
 
-    def _count_stored(self, span: ReplayedRange, altered: Counter[str]) -> None:
-        """The span is joined to no other, because a marker may be between them."""
-        self._step.spans.append(span)
-        self._step.positions[span.partition] = span.source_stop
-        self._step.altered.update(altered)
-        self._step.after_unknown = self._after_unknown
-
-    def _on_ack(self, span_index: int, memory_bytes: int, start: int, stop: int) -> None:
+    def _on_ack(self, span_index: int, count: int, memory_bytes: int, start: int, stop: int) -> None:
         """Record that a batch has the target offsets [start, stop). The batches of a span are acknowledged in order."""
         span = self._step.spans[span_index]
+        if self._plain_ends is not None:
+            self._check_plain_offsets(span.partition, count, start, stop, self._plain_ends)
         is_first_batch = span.target_start == _UNACKNOWLEDGED
         target_start = start if is_first_batch else span.target_start
         self._step.spans[span_index] = span._replace(target_start=target_start, target_stop=stop)
@@ -354,6 +408,20 @@ class TopicWriter:
         self._backlog.acknowledge(span.partition, memory_bytes)
         if self._backlog.ready:
             self._has_changes.set()
+
+    def _check_plain_offsets(self, partition: int, count: int, start: int, stop: int, ends: dict[int, int]) -> None:
+        """Move *ends* past a batch. Raise UnprovenTail if the records before it may be copies of replayed ones."""
+        expected, producer = ends.get(partition, 0), self._record_producer
+        if (start, stop) != (expected, expected + count):
+            if (
+                not self._allows_other_writes
+                or start < expected
+                or producer.may_have_repeated(self._key.target, partition)
+            ):
+                finding = "or a later one was written by another producer, or holds a repeated record"
+                raise UnprovenTail(self._key.target, partition, expected, finding)
+            producer.identity = None  # the offsets no longer show its sequence numbers
+        ends[partition] = stop
 
     def _advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
         self._step.positions[partition] = position
@@ -365,8 +433,10 @@ class TopicWriter:
     async def _commit_step(self) -> None:
         """Commit the open transaction with its checkpoint, and begin a new step."""
         self._producer.prepare(self._context.progress_topic, 0)
-        await self._await_with_timeout(self._producer.flush())  # the acknowledgements complete the spans
+        await self._await_with_timeout(self._record_producer.flush())  # the acknowledgements complete the spans
         step = self._step
+        if (plain := self._progress.plain) and plain.producer and not (step.plain or self._record_producer.identity):
+            step.plain = replace(plain, producer=None)
         step.left_out = {
             (partition, first_offset, producer_id)
             for partition, first_offset, producer_id in self._left_out
@@ -374,6 +444,7 @@ class TopicWriter:
         }
         checkpoint = encode_checkpoint(self._key, self._target.topic_id, self._progress.checkpoints, step)
         await self._commit([checkpoint])
+        self._confirmed_until_ms = self._context.clock.monotonic_ms() + _CONFIRMED_MS
         self._progress.add(step)
         self._step = Progress()
         self._joiner = SpanJoiner(self._step.spans, self._cuts)
@@ -420,7 +491,9 @@ class TopicWriter:
             async with asyncio.timeout(timeout_s):
                 await call
         except TimeoutError:
-            last = self._producer.last_error
+            last = self._record_producer.last_error
+            if last.code() == KafkaError._TIMED_OUT:
+                last = self._producer.last_error
             cause = "" if last.code() == KafkaError._TIMED_OUT else f"; last error: {last.str()}"
             raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"timed out after {timeout_s:g} s{cause}")) from None
 
@@ -433,14 +506,16 @@ class TopicWriter:
         text = str(explain(f"write to topic {self._target.name}", error))
         if code in FENCED:
             text += "; another run of this replay has started, or the transaction timed out"
-        elif code == KafkaError.MSG_SIZE_TOO_LARGE:
+        elif code in _SEQUENCE_ERRORS:
+            text += "; another run of this replay has written at the same time, or the target has lost records"
+        elif code == KafkaError.MSG_SIZE_TOO_LARGE or _TOO_LARGE in error.str():
             text += f"; raise the topic's max.message.bytes, which is {self._target.max_message_bytes}"
         elif code in _CODEC_ERRORS and self._context.sends_batches:
             text += "; if the target refuses the archived compression, add -X compression.type=none"
         return TargetError(f"{text}; the same command resumes after the last commit", code)
 
 
-def _to_span(batch: PreparedBatch, target_start: int, target_stop: int) -> ReplayedRange:
+def to_span(batch: PreparedBatch, target_start: int, target_stop: int) -> ReplayedRange:
     return ReplayedRange(
         partition=batch.partition,
         source_start=batch.source_start,

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import wait
 from contextlib import suppress
+from functools import partial
 from typing import Any, Self
 
 import confluent_kafka
@@ -39,7 +40,14 @@ class Writer:
     """A context manager that is used from one thread. Exit commits the complete writes, even after an error."""
 
     def __init__(
-        self, cluster: TargetCluster, progress_topic: str, clock: Clock, *, rate: RateLimit, at_least_once: bool
+        self,
+        cluster: TargetCluster,
+        progress_topic: str,
+        clock: Clock,
+        *,
+        rate: RateLimit,
+        at_least_once: bool,
+        append: bool = False,
     ) -> None:
         properties = {"client.id": "tierd-replay", **cluster.properties, "bootstrap.servers": cluster.servers}
         self.librdkafka_property = find_librdkafka_property(properties)
@@ -49,6 +57,7 @@ class Writer:
         self._brokers = defaultdict[int, ProduceLanes](lambda: ProduceLanes(clock))
         self._timeout_ms = int(properties.get("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS))
         interval_ms = min(_COMMIT_INTERVAL_MS, self._timeout_ms // 10)
+        self.commit_interval_s = interval_ms / 1000
         self._context = WriterContext(
             cluster=cluster,
             loop=asyncio.new_event_loop(),
@@ -56,8 +65,9 @@ class Writer:
             window=SendWindow(rate, interval_ms, clock),
             progress_topic=progress_topic,
             timeout_s=self._timeout_ms / 1000,
-            commit_interval_s=interval_ms / 1000,
+            commit_interval_s=self.commit_interval_s,
             at_least_once=at_least_once,
+            append=append,
             sends_batches=self._client is not None,
         )
         self._thread = threading.Thread(target=self._run_loop, name="replay-writer", daemon=True)
@@ -85,15 +95,11 @@ class Writer:
             if self._client is not None:
                 self._client.close()
 
-    def open(self, key: ReplayKey, target: TargetTopic, *, is_plain: bool = False) -> TopicWriter:
-        """Start fencing the earlier runs of a replay. *target* may be a topic that is only planned.
-
-        With *is_plain*, its records are sent outside of the transactions.
-        """
+    def open(self, key: ReplayKey, target: TargetTopic) -> TopicWriter:
+        """Start fencing the earlier runs of a replay. *target* may be a topic that is only planned."""
         transactional_id = None if self._context.at_least_once else key.transactional_id
-        plain_topic = target.name if is_plain else None
-        producer = self._create_producer(len(self._topics), transactional_id, target.max_batch_bytes, plain_topic)
-        self._topics.append(TopicWriter(self._context, key, target, producer))
+        create = partial(self._create_producer, len(self._topics), max_message_bytes=target.max_batch_bytes)
+        self._topics.append(TopicWriter(self._context, key, target, create(transactional_id), partial(create, None)))
         return self._topics[-1]
 
     def check(self, keys: Sequence[ReplayKey]) -> None:
@@ -135,16 +141,14 @@ class Writer:
                 return f"the cluster has {counted(brokers, 'broker')} but {_FACTOR}={factor}; change either, or "
         return None
 
-    def _create_producer(
-        self, number: int, transactional_id: str | None, max_message_bytes: int, plain_topic: str | None = None
-    ) -> Producer[Any]:
+    def _create_producer(self, number: int, transactional_id: str | None, max_message_bytes: int) -> Producer[Any]:
         if self._client is not None:
-            return BatchProducer(self._client, transactional_id, self._timeout_ms, self._brokers, number, plain_topic)
-        is_idempotent = transactional_id is not None
-        if plain_topic is not None:
-            transactional_id = None  # librdkafka would send every record in a transaction
+            return BatchProducer(self._client, transactional_id, self._timeout_ms, self._brokers, number)
+        is_idempotent = not self._context.at_least_once
         batch_bytes = min(self.max_batch_bytes or _LIBRDKAFKA_BATCH_BYTES, max_message_bytes)
         required = producer_properties(transactional_id, self._timeout_ms, batch_bytes, is_idempotent=is_idempotent)
         client = self._cluster.new_client(confluent_kafka.Producer, {}, required)
         timeout_s = max(self._context.timeout_s, 2 * self._cluster.timeout_s) + 1
-        return LibrdkafkaProducer(client, timeout_s, is_transactional=transactional_id is not None)
+        return LibrdkafkaProducer(
+            client, timeout_s, is_transactional=transactional_id is not None, is_idempotent=is_idempotent
+        )

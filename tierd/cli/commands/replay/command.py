@@ -129,7 +129,8 @@ def replay(archive: Archive, /, *, dry_run: bool, thaw: Thaw | None, **values: A
     """Produce archived records into a running Kafka cluster or tierd. TOPIC is a name or a pattern such as 'app.*'.
 
     Records keep their partition, order, key, headers and timestamp. Every target is checked before anything is written.
-    Repeating the command resumes it, without duplicates for read_committed consumers.
+    Repeating the command resumes it, without duplicates for read_committed consumers. A topic that had no transactions
+    gets no transaction markers, and no consumer sees duplicates in it.
 
     An archive of mirror or watch mode is replayed as it was at the cut: all partitions end at the same time, and each
     transaction is in all of its partitions or in none. Topics that Kafka had deleted by then are replayed only if they

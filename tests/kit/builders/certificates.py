@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 _DAY = datetime.timedelta(days=1)
+_SIGNS_CERTIFICATES = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,12 +26,15 @@ class IssuedCertificate:
 class CertificateAuthority:
     """Writes its certificates and keys to *folder*."""
 
-    def __init__(self, folder: Path, name: str = "test authority") -> None:
+    def __init__(self, folder: Path, name: str = "test authority", *, has_key_usage: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        made = self._builder(self._name, self._key, x509.BasicConstraints(True, 0)).sign(self._key, hashes.SHA256())
+        builder = self._builder(self._name, self._key, x509.BasicConstraints(True, 0))
+        if has_key_usage:  # urllib3 requires it
+            builder = builder.add_extension(_SIGNS_CERTIFICATES, critical=True)
+        made = builder.sign(self._key, hashes.SHA256())
         self.file = folder / "ca.pem"
         self.file.write_bytes(made.public_bytes(serialization.Encoding.PEM))
 

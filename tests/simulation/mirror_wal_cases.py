@@ -2,9 +2,10 @@
 
 from simulation import readers
 from simulation.kafka.cluster import Transaction
+from simulation.kafka.groups import GroupCoordinator
 from simulation.kernel import kernel
 from simulation.mirror_cases import Case
-from simulation.wal import recoveries
+from simulation.wal import checks, recoveries
 from simulation.wal.setup import INTERVAL
 
 _SETTINGS = {INTERVAL: 2_000, "remote.head.interval.ms": 600_000, "defaults.local.retention.ms": 3_600_000}
@@ -82,6 +83,23 @@ def mirror_wal_is_copied_with_a_head_from_before_a_gap(rng, root):
     code, report = readers.run_restore(copy, "--topic", "t")
     absent = [(item["start"], item["stop"]) for item in report["consistent"]["absent"]]
     assert (code, absent, report["partitions"][0]["log_end"]) == (1, [(2, 4)], 2), report["consistent"]
+
+
+def mirror_wal_is_cleaned_up_while_offsets_of_deleted_topics_expire(rng, root):
+    """Their expiry after a week changes the groups snapshot, and so adds objects to the WAL of an idle mirror."""
+    case = Case(rng, root, settings=_SETTINGS | {"remote.groups.interval.ms": 10_000})
+    groups = GroupCoordinator(case.cluster)
+    topics = [case.cluster.create_topic(f"t{number}", 1) for number in range(5)]
+    for topic in topics:
+        groups.commit("g", topic.partitions[0], 0)
+    kernel.sleep(30)
+    for topic in topics:
+        case.cluster.delete_topic(topic)
+        kernel.sleep(30)
+        case.pass_day()
+    case.produce("a")
+    kernel.sleep(5)
+    checks.require_cleanup(case.mirror)
 
 
 CASES = {name: function for name, function in list(globals().items()) if name.startswith("mirror_wal_")}

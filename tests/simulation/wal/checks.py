@@ -2,6 +2,7 @@
 
 import struct
 from base64 import urlsafe_b64encode
+from collections import Counter
 from contextlib import suppress
 
 from kit.checkers.compressed_objects import expand
@@ -15,6 +16,8 @@ ALLOWANCE_S = 5
 """A healthy host may lose the records of one interval and this time."""
 _CLEANUP_STEPS = 5
 """The upload of segments, the delete delay, the grace period and the age guard can each wait for the one before."""
+_DELETED_OFFSETS_STEPS = 7
+"""The snapshots keep the group offsets of a deleted topic for a week."""
 _FAST_CLOCK_WAIT_S = 10_000
 
 
@@ -92,13 +95,20 @@ def require_absent_from_parts(bucket, values):
 
 
 def require_cleanup(node):
-    """Nothing may be written to *node*, and its losses must be accepted."""
-    for _ in range(_CLEANUP_STEPS):
+    """Nothing may be written to *node*, and its losses must be accepted.
+
+    Each object has its own time limit, because a mirror writes further ones as the offsets of deleted topics expire.
+    """
+    steps = Counter()
+    for _ in range(_CLEANUP_STEPS + _DELETED_OFFSETS_STEPS):
         node.bucket.drain()
         kernel.skip(SKIPPED_S)
         kernel.sleep(12)
         if not (left := [*objects.list_keys(node.bucket), *node.bucket.store.list_uploads(objects.FOLDER)]):
             return
+        steps.update(getattr(item, "key", item) for item in left)
+        if max(steps.values()) >= _CLEANUP_STEPS:
+            break
     raise Violation(f"23: {node.name} is idle, but keeps {left}. It reports {node.command('status')[1]['problems']}")
 
 

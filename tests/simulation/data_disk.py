@@ -4,11 +4,13 @@ import errno
 import os
 from stat import S_ISDIR
 
+from simulation import power_cuts
+from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
+from simulation.power_cuts import JOURNAL_PREFIX
 from tierd.base.disk import fsync_each
 from tierd.storage.fs.posix_disk import PosixDisk
-
-JOURNAL_PREFIX = "tierd-journal-"
+from tierd.tiering.upload.segment_uploader import SegmentUploader
 
 
 class DataDisk:
@@ -23,6 +25,8 @@ class DataDisk:
         """None if there is no limit. Deleting files frees nothing."""
         self.capacity_bytes = None
         """The space for the log files of user topics, which deletions free again. `free_bytes` takes precedence."""
+        self.segment_sync_s = 0
+        """How long the fsync of a segment takes. Without a delay, nothing can happen between a roll and its flush."""
         self._synced_bytes = {}
         """By inode. Each has an open descriptor, so that its number is not reused."""
         self._overwritten = {}
@@ -33,6 +37,22 @@ class DataDisk:
         os.pwrite, os.statvfs, os.fsync = self._write, self._measure, self._sync
         os.fdatasync = self._sync
         PosixDisk.fsync_files = fsync_each  # the C module would bypass `os.fsync`
+        stage = SegmentUploader.stage
+        SegmentUploader.stage = lambda uploader: self._require_durable(uploader._path) or stage(uploader)
+
+    def _require_durable(self, path):
+        """Guarantee 21, at the start of an upload: a power failure would leave every batch of the segment *path*."""
+        if not path.is_relative_to(self._path) or not path.exists():
+            return
+        kernel.count("upload checked against a power failure")
+        synced_bytes, raw = self._synced_bytes.get(path.stat().st_ino, 0), path.read_bytes()
+        if synced_bytes >= len(raw):
+            return
+        journaled, end = b"".join(batches for *_, batches in power_cuts.read_journal(self._path)), 0
+        for batch in decode_batches(raw):
+            start, end = end, end + len(batch.raw)
+            if end > synced_bytes and raw[start:end] not in journaled:
+                kernel.fail(f"21: {path} is uploaded, but a power failure could take its offset {batch.base}")
 
     def cut_power(self, rng):
         """Keep a random part of what was appended to each file since its last fsync, sometimes followed by zeros."""
@@ -79,6 +99,8 @@ class DataDisk:
         if self._is_journal(fd):
             kernel.step()
         if self._holds(fd):
+            if self.segment_sync_s and os.readlink(f"/proc/self/fd/{fd}").endswith(".log"):
+                kernel.sleep(self.segment_sync_s)
             stat = os.fstat(fd)
             self._overwritten.pop(stat.st_ino, None)
             if stat.st_ino not in self._synced_bytes:

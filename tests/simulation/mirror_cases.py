@@ -84,6 +84,26 @@ def mirror_misses_an_unclean_election(rng, root):
     assert case.wait_for_mirror()["topic_id"] != first["topic_id"]
 
 
+def _truncate_the_last_record(rng, root, *, written, is_compacted=False):
+    """Only one kind of evidence shows it: the log's end, the last batch, or after a compaction the leader epoch."""
+    case = Case(rng, root, is_compacted=is_compacted, delete_retention_ms=10**9)
+    case.network.checks_fetch_epoch = is_compacted
+    stale = min(case.partition.state.in_sync - {case.partition.state.leader})
+    case.produce("ab")
+    case.cluster.shrink_in_sync(case.partition, stale)
+    case.produce("c")
+    case.wait_for_mirror()
+    case.mirror.stop()
+    case.cluster.elect(case.partition, stale)
+    case.produce(written)
+    if is_compacted:
+        case.cluster.clean(case.partition, stale, segment_bytes=2**20)
+    case.start()
+    case.wait_for_mirror()
+    problems = [(row["kind"], row["topic"]) for row in case.mirror.observe()["problems"]]
+    assert ("stopped", "t") in problems, problems
+
+
 def _discard_a_later_value(case, kept="x"):
     """Write the keys *kept*, and have the leader compact "x" in favor of a value that an unclean election discards.
 
@@ -678,6 +698,9 @@ def mirror_catches_up_over_several_lanes(rng, root):
 
 
 CASES = {
+    "mirror_finds_a_log_that_is_one_record_shorter": partial(_truncate_the_last_record, written=""),
+    "mirror_finds_another_last_record": partial(_truncate_the_last_record, written="d"),
+    "mirror_finds_a_shorter_epoch": partial(_truncate_the_last_record, written="ddde", is_compacted=True),
     "mirror_loses_a_topic_with_an_open_transaction": partial(_delete_a_topic_with_an_open_transaction, has_tierer=True),
     "mirror_loses_a_topic_without_its_tierer": partial(_delete_a_topic_with_an_open_transaction, has_tierer=False),
     "mirror_catches_up_over_several_lanes": mirror_catches_up_over_several_lanes,

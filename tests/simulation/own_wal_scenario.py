@@ -43,7 +43,7 @@ class Scenario(Hosts):
         }
         self.nodes = [Node(name, root, self.bucket, settings) for name in "ab"]
         self.owner = self.nodes[0]
-        self._disks = {node: DataDisk(node.data) for node in self.nodes}
+        self.disks = {node: DataDisk(node.data) for node in self.nodes}
         self._durable_share = rng.choice([0, 0.5, 1])
         self._cached_share = rng.choice([0, 0, 0.5])
         self._is_paused = False
@@ -63,6 +63,8 @@ class Scenario(Hosts):
         self.add_topic(_NOT_ARCHIVED, 1, {"remote.storage.enable": "false"})
         for _ in range(2):
             self.create_topic(self.owner)
+        for disk in self.disks.values():
+            disk.segment_sync_s = rng.choice([0, 0.1])
         self.start_faults()
         actors = self._start_clients()
         for event in rng.choices(EVENTS, k=rng.randint(4, 8)):
@@ -75,6 +77,8 @@ class Scenario(Hosts):
                 self.check_copy()
         self.stay_healthy(self.owner)
         self.stop_faults(actors)
+        self.stay_healthy(self.owner)
+        self.write_last_record(self.owner, self.clients.choose_place())
         for _ in range(2):
             self._check_damaged_copy()
         self.finish()
@@ -169,6 +173,13 @@ class Scenario(Hosts):
             self.await_cut(node)
         checks.require_same_as_disk(node)
 
+    def write_last_record(self, node, place):
+        """The WAL must get a single record of a quiet daemon, although no later one brings its partition into a cut."""
+        with suppress(OSError):
+            self.clients.produce(node, place, count=1)
+            kernel.count("wal: last record")
+        self.await_cut(node)
+
     def await_cut(self, node):
         on_disk = {record.value for record in checks.read_disk(node)}
         entries = [
@@ -224,7 +235,7 @@ class Scenario(Hosts):
         other.crash()
         shutil.rmtree(other.data.parent, ignore_errors=True)
         shutil.copytree(node.data.parent, other.data.parent, ignore=shutil.ignore_patterns("*.sock", "*-shm"))
-        self._disks[other].sync_all()
+        self.disks[other].sync_all()
         kernel.sleep(self.rng.uniform(0, 6))
         self.take_over(other)
 
@@ -264,7 +275,7 @@ class Scenario(Hosts):
         kernel.record(node.name, "loses power")
         node.reboot()
         self.ledger.waive_atomicity()
-        checks.require_flushed(node, lambda: self._disks[node].cut_power(self.rng))
+        checks.require_flushed(node, lambda: self.disks[node].cut_power(self.rng))
 
     def stop_writing_in_an_outage(self, node):
         """The last records of a partition are in a cut that fails, and no later append brings it into another."""

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from crc32c import crc32c
 
-from simulation.data_disk import JOURNAL_PREFIX
 from simulation.kernel import Violation, kernel
 
+JOURNAL_PREFIX = "tierd-journal-"
 _STARTUP_STEPS = 40
 """The replay, the recovery of the logs and the creation of the next journal take about this many."""
 _SALT = slice(12, 20)

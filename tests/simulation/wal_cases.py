@@ -110,6 +110,26 @@ def wal_host_loses_power_after_discarding_a_longer_log(case):
     assert not case.a.command("gaps", "list")[1]
 
 
+def wal_gets_the_last_record_of_a_quiet_partition(case):
+    """The second time, the partition has a cursor that is at the end of its log."""
+    for _ in range(2):
+        case.write_last_record(case.a, _PLAIN)
+
+
+def wal_host_uploads_a_segment_after_a_slow_flush(case):
+    """No commit puts the segment's end into the journal. `DataDisk` checks the upload."""
+    case.a.stop()
+    case.a.settings[INTERVAL] = 600_000
+    case.a.start()
+    assert case.a.wait_until_ready(), case.a.daemon.err
+    case.add_topic("t-cached", 1, {"tierd.acks.durability": "cache", "segment.ms": 1_000})
+    case.disks[case.a].segment_sync_s = 2
+    for _ in range(20):
+        case.clients.produce(case.a, ("t-cached", 0))
+        kernel.sleep(0.6)
+    assert any(key.startswith("t-cached") for key in case.bucket.keys(".rsm-manifest"))
+
+
 def wal_has_the_only_copy_when_the_host_is_lost(case):
     """The segments of another topic cover the later objects."""
     case.clients.produce(case.a, _PLAIN)

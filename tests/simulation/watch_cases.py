@@ -649,7 +649,20 @@ def watch_has_no_false_alarm(rng, root, *, is_compacted):
         assert not (alarms := status["problems"] + status["unverified"]), alarms
 
 
+def watch_waits_for_a_stable_record(rng, root, *, is_replicated):
+    """The record is alone at the end of the active segment, and then of a closed one."""
+    case, transaction = Case(rng, root), Transaction(100, 0) if is_replicated else None
+    for roll_bytes in (2**20, 1):
+        case.cluster.produce(case.partition, [b"k"], transaction, roll_bytes=roll_bytes)
+        for follower in [*case.partition.state.in_sync] * 2 * is_replicated:
+            case.cluster.fetch(case.partition, follower, roll_bytes=roll_bytes)
+        case.old.command("copy", "--roll", "--wait", "--timeout", "10s")
+        assert len(readers.read(case.bucket, ["t"], committed=False).records) == 2
+
+
 CASES = {
+    "watch_waits_for_the_followers": partial(watch_waits_for_a_stable_record, is_replicated=False),
+    "watch_waits_for_a_marker": partial(watch_waits_for_a_stable_record, is_replicated=True),
     "watch_pins_a_discarded_later_value": partial(watch_misses_a_discarded_later_value, stopped=()),
     "watch_misses_a_discarded_later_value": partial(watch_misses_a_discarded_later_value, stopped=("old", "new")),
     "watch_leader_misses_a_discarded_later_value": partial(watch_misses_a_discarded_later_value, stopped=("old",)),

@@ -20,6 +20,7 @@ from simulation.source_audit import SourceAudit, has_cause
 from simulation.watch_displaced import DisplacedChecker
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 from simulation.watch_progress import require_watch_progress
+from simulation.watch_uploads import require_stable_uploads
 
 _ERASE_ATTEMPTS = 3
 _EXIT_USAGE = 2
@@ -77,6 +78,7 @@ class Scenario(ClusterHosts):
         super().__init__(rng, root, brokers)
         self.ledger = WatchLedger(self.cluster, self.bucket)
         PromiseMonitor(self.ledger, self.bucket)
+        require_stable_uploads(self.cluster)
         self.checker = Checker(self.ledger, self.bucket, qualify)
         self.displaced = DisplacedChecker(self.ledger, self.bucket)
         settings = self.choose_settings()

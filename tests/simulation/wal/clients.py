@@ -35,13 +35,13 @@ class Clients:
         topic = self._rng.choice([name for name in self._ledger.topics if name not in self._ledger.deleted_topics])
         return topic, self._rng.randrange(self._ledger.topics[topic])
 
-    def produce(self, node, place=None):
+    def produce(self, node, place=None, count=None):
         daemon = node.daemon
-        self._record_success(daemon, entries := self._send(node, place or self.choose_place()))
+        self._record_success(daemon, entries := self._send(node, place or self.choose_place(), count=count))
         return entries
 
-    def _send(self, node, place, transaction=None):
-        values = [f"{node.name}{next(self._serial)}".encode() for _ in range(self._rng.randint(1, 3))]
+    def _send(self, node, place, transaction=None, count=None):
+        values = [f"{node.name}{next(self._serial)}".encode() for _ in range(count or self._rng.randint(1, 3))]
         entries = [self._ledger.add(Entry(*place, b"k", value, kernel.now_ms)) for value in values]
         fields = self._add_to_transaction(transaction, place, entries) if transaction else {}
         records = tuple(Record(at, kernel.now_ms, b"k", value) for at, value in enumerate(values))

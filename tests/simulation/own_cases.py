@@ -495,7 +495,8 @@ def _delete_records_during_a_takeover(case):
 
     case.ledger.deletions["t", 0].append((end, case.a.started_ms))
     case.before(case.a, "put", "partitions/", take_over)
-    kafka_client.delete_records(case.a, "t", 0, end)
+    with suppress(ConnectionResetError):  # a fenced broker closes its connections
+        kafka_client.delete_records(case.a, "t", 0, end)
     while not sent:
         kernel.sleep(0.1)
     kernel.sleep(0.5)

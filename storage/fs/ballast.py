@@ -60,7 +60,7 @@ def update_ballast(folder: Path) -> None:
     path = folder / BALLAST
     if free_bytes < size_bytes:
         release(folder)
-    elif not is_low_on_space(folder) and not path_exists(path):
+    elif size_bytes and not is_low_on_space(folder) and not path_exists(path):
         _create(path, size_bytes)
 
 

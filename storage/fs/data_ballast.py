@@ -30,7 +30,7 @@ class DataBallast:
 
     def should_allocate(self, space: DiskSpace) -> bool:
         ample_bytes = self._reserve_bytes + _AMPLE_FACTOR * _size_bytes(space)
-        return not self._fds and space.has_free(ample_bytes, _AMPLE_FACTOR * _FILES)
+        return not self._fds and _size_bytes(space) > 0 and space.has_free(ample_bytes, _AMPLE_FACTOR * _FILES)
 
     def should_release(self, space: DiskSpace) -> bool:
         return bool(self._fds) and not space.has_free(_size_bytes(space), _FILES)

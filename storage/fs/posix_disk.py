@@ -11,6 +11,7 @@ from tierd import native
 from tierd.base.disk import Disk, FsyncErrors, fsync_each
 from tierd.base.errors import DiskFull
 from tierd.base.files import path_exists
+from tierd.storage.fs.disk_space import measure_disk_space
 from tierd.storage.fs.file_modes import choose_directory_mode, choose_file_mode
 
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -152,8 +153,7 @@ class PosixDisk:
         os.utime(path, ns=(mtime_ms * 1_000_000, mtime_ms * 1_000_000))
 
     def free_bytes(self, path: Path) -> int:
-        stat = os.statvfs(path)
-        return stat.f_bavail * stat.f_frsize
+        return measure_disk_space(path).free_bytes
 
 
 def make_directory(disk: Disk, path: Path) -> None:

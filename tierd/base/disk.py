@@ -63,7 +63,7 @@ class Disk(Protocol):
     def set_mtime(self, path: Path, mtime_ms: int) -> None: ...
 
     def free_bytes(self, path: Path) -> int:
-        """Return the space available to this process on the file system of *path*."""
+        """Return the space available to this process on the file system of *path*; unlimited if it is unknown."""
 
 
 def fsync_each(disk: Disk, paths: Sequence[Path]) -> FsyncErrors:

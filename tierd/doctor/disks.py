@@ -25,6 +25,7 @@ _PIN_SPACE_DIVISOR = 10
 class Space:
     free_bytes: int
     total_bytes: int
+    """0 if the size is unknown."""
     has_inodes: bool = True
     cached_bytes: int = 0
     """What the read cache already uses on this file system."""
@@ -57,7 +58,13 @@ def measure_space(directories: Sequence[Directory]) -> Space:
 def judge_space(directories: Sequence[Directory], space: Space, settings: Settings) -> Result:
     """Judge the file system that holds *directories*."""
     roles = {directory.role for directory in directories}
-    found = f"{_size(space.free_bytes)} free for {', '.join(str(directory.path) for directory in directories)}"
+    paths = ", ".join(str(directory.path) for directory in directories)
+    if not space.total_bytes:
+        return warned(
+            f"the file system of {paths} does not report its size, so tierd cannot free space before it is full",
+            "use a file system that reports its size",
+        )
+    found = f"{_size(space.free_bytes)} free for {paths}"
     if not space.has_inodes:
         return failed(f"{found}, but no inodes", "delete files on this file system")
     if space.free_bytes < max(settings.disk_reserve_bytes, MIB):
@@ -68,6 +75,15 @@ def judge_space(directories: Sequence[Directory], space: Space, settings: Settin
         for name, limit_bytes in (thresholds | {"evict": settings.disk_evict_bytes}).items():
             if limit_bytes is not None and space.free_bytes < limit_bytes:
                 return warned(f"{found}, below tierd.disk.{name}.bytes", "free or add disk space")
+    needs, remedy = _list_needs(roles, space, settings)
+    if space.free_bytes < sum(needs.values()):
+        listed = " + ".join(f"{_size(size_bytes)} for {name}" for name, size_bytes in needs.items())
+        return warned(f"{found}, less than {listed}", remedy)
+    return passed(found)
+
+
+def _list_needs(roles: set[Role], space: Space, settings: Settings) -> tuple[dict[str, int], str]:
+    """Return the bytes that tierd needs for each purpose, and the remedy if they are not free."""
     needs = {"the reserve": settings.disk_reserve_bytes}
     remedy = "free or add disk space"
     if Role.DATA in roles:
@@ -77,10 +93,7 @@ def judge_space(directories: Sequence[Directory], space: Space, settings: Settin
     if Role.STATE in roles and settings.remote.url is not None:
         needs["the read cache"] = max(settings.remote.cache_bytes - space.cached_bytes, 0)
         remedy += ", or lower remote.cache.bytes"
-    if space.free_bytes < sum(needs.values()):
-        listed = " + ".join(f"{_size(size_bytes)} for {name}" for name, size_bytes in needs.items())
-        return warned(f"{found}, less than {listed}", remedy)
-    return passed(found)
+    return needs, remedy
 
 
 def measure_fsync_ms(path: Path) -> list[float]:

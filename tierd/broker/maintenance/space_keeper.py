@@ -78,12 +78,12 @@ class SpaceKeeper:
         return rolled
 
     async def predict_free_bytes(self, data_dir: DataDir) -> int | None:
-        """Return the free space after all uploads and evictions. None if the rule is off or the disk is offline."""
+        """Return the free space after all uploads and evictions. None if the rule is off or the space is unknown."""
         if not self.evict_bytes or data_dir.directory is None or not data_dir.online:
             return None
         usage = await self._scan(data_dir.directory)
-        space = data_dir.measure()
-        return None if space is None else space.free_bytes + usage.closed_bytes + sum(usage.active_sizes.values())
+        _, free_bytes = data_dir.space() or (None, None)
+        return None if free_bytes is None else free_bytes + usage.closed_bytes + sum(usage.active_sizes.values())
 
     async def _check(self, data_dir: DataDir) -> list[Partition]:
         evict_bytes = self.evict_bytes

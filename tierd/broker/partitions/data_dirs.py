@@ -44,9 +44,9 @@ class DataDir:
         return self.directory is not None and self.reason is None and self.directory.health.reason is None
 
     def space(self) -> tuple[int, int] | None:
-        """Return the total and available bytes of the file system; None if it is offline or statvfs fails."""
+        """Return the total and available bytes of the file system; None if it is offline or they are unknown."""
         space = self.measure()
-        return None if space is None else (space.total_bytes, space.free_bytes)
+        return None if space is None else space.reported_bytes
 
     def measure(self) -> DiskSpace | None:
         """Return None if the directory is offline or statvfs fails."""

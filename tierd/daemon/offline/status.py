@@ -1,6 +1,5 @@
 """The `tierd status` document of a stopped or starting daemon. Values that only a running daemon knows are None."""
 
-import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
@@ -42,6 +41,7 @@ from tierd.status.mirror_progress import FetchState
 from tierd.status.problems import Problem, ProblemKind
 from tierd.status.stored_problems import StoredOffsets, find_stored_problems
 from tierd.storage.format.file_names import partition_directory
+from tierd.storage.fs.disk_space import measure_disk_space
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
@@ -148,10 +148,9 @@ def _list_conditions(settings: Settings) -> list[str] | None:
 
 def _directory_row(path: Path, partitions: int, error: OSError | None) -> DirectoryRow:
     try:
-        meta, stat = read_identity(path), os.statvfs(path)
+        meta, reported = read_identity(path), measure_disk_space(path).reported_bytes
         directory_id = None if meta is None or meta.directory_id is None else str(meta.directory_id)
-        free_bytes = None if meta is None else stat.f_bavail * stat.f_frsize
-        total_bytes = None if meta is None else stat.f_blocks * stat.f_frsize
+        total_bytes, free_bytes = (None, None) if meta is None or reported is None else reported
     except OSError, CorruptFile:
         directory_id, free_bytes, total_bytes = None, None, None
     return {

@@ -157,6 +157,34 @@ def test_transaction_in_progress_at_the_end_time_is_noted(tmp_path, bases, until
         assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
 
 
+@pytest.mark.parametrize(
+    ("bases", "to_offset", "filters", "is_noted"),
+    [
+        ([0, 5], 2, {}, True),
+        ([0, 2, 5], 2, {}, True),
+        ([0, 3, 5], 2, {}, True),
+        ([0, 1, 5], 1, {}, False),
+        ([0, 3, 5], 3, {"from_offset": 2}, True),
+        ([0, 3, 5], 1, {}, False),
+        ([0, 5], 4, {}, False),
+        ([0, 5], 9, {}, False),
+        ([0, 5], 2, {"read_committed": False}, False),
+    ],
+)
+def test_transaction_in_progress_at_the_end_offset_is_noted(tmp_path, bases, to_offset, filters, is_noted):
+    log = PartitionBuilder("t")
+    log.data(PAST_MS)
+    log.data(PAST_MS + 10, producer=(7, 0))
+    log.data(PAST_MS + 20, producer=(7, 0), sequence=1)
+    log.marker(PAST_MS + 30, (7, 0))
+    log.data(PAST_MS + 40)
+    with open_reader(upload_at_bases(tmp_path, log, bases), tmp_path) as archive:
+        notes = archive.read("t", Selection(to_offset=to_offset, **filters)).not_covered()
+        assert ["end offset" in note.message for note in notes if note.kind == "partial_transaction"] == [
+            True
+        ] * is_noted
+
+
 @pytest.mark.parametrize("bases", [[0, 1, 2, 3, 4, 5], [0, 1, 5]])
 @pytest.mark.parametrize("until_ms", [PAST_MS + 50, T0_MS + 1000], ids=["past", "future"])
 @pytest.mark.parametrize(("late_offsets", "is_noted"), [({0, 2}, True), ({1}, True), ({0}, False)])

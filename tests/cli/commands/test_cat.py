@@ -66,8 +66,9 @@ def test_options_select_records_in_every_output_form(capsys, tmp_path):
             command = ("cat", "t", f"--remote=file:{tmp_path}", "--encoding", encoding, *words.split())
             text, lines = tierd(capsys, *command), tierd(capsys, *command, "--json")
             assert (text.code, lines.code, lines.other_err) == (0, 0, text.other_err)
-            notes = ["in progress at the end time" in line for line in text.other_err.splitlines()]
-            assert notes == ([True] if "--until" in words else [])
+            end = "time" if "--until" in words else "offset" if "--to-offset" in words else None
+            notes = [f"in progress at the end {end}" in line for line in text.other_err.splitlines()]
+            assert notes == ([True] if end else [])
             assert parse_text_lines("t", text.out, encoding) == parse_json_lines(lines.out, encoding) == expected
 
 

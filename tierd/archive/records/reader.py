@@ -24,7 +24,11 @@ from tierd.archive.records.events import (
 )
 from tierd.archive.records.newest import NewestRecords
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
-from tierd.archive.records.partial_transactions import describe_partial_transactions, may_split_transaction
+from tierd.archive.records.partial_transactions import (
+    describe_partial_transactions,
+    may_split_at_offset,
+    may_split_transaction,
+)
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.pieces import PieceReader, report_gap
 from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, may_match, plan_partition
@@ -263,19 +267,24 @@ class RecordReader:
             found += self._where.not_covered()
         if compacted := self._list_compacted():
             found.append(describe_compacted_state(self.plans[0].log.topic, compacted))
-        if split := self._list_split():
-            found.append(describe_partial_transactions(self.plans[0].log.topic, split))
+        found += self.describe_split_transactions()
         return [
             note for note in found if note.kind not in _AT_THE_END or not self._unfinished.issuperset(note.partitions)
         ]
 
-    def _list_split(self) -> Sequence[int]:
-        """Return the partitions in which the end time may be inside a transaction."""
-        if self.selection.until_ms is None:
-            return ()
+    def describe_split_transactions(self) -> list[NotCovered]:
+        """Return a note for each end of the selection that may be inside a transaction. It reads index objects."""
+        to_offset, found = self.selection.to_offset, []
+        if self.selection.until_ms is not None and (split := self._list_split(may_split_transaction)):
+            found.append(describe_partial_transactions(self.plans[0].log.topic, split, is_at_offset=False))
+        if to_offset is not None and (split := self._list_split(partial(may_split_at_offset, to_offset=to_offset))):
+            found.append(describe_partial_transactions(self.plans[0].log.topic, split, is_at_offset=True))
+        return found
+
+    def _list_split(self, may_split: Callable[[Bucket, ReadPlan], bool]) -> Sequence[int]:
         finished = [plan for plan in self.plans if plan.log.partition not in self._unfinished]
         with self.task_group() as group:
-            results = group.imap(partial(may_split_transaction, self.bucket), finished, _PLANS_IN_FLIGHT)
+            results = group.imap(partial(may_split, self.bucket), finished, _PLANS_IN_FLIGHT)
             return [plan.log.partition for plan, is_split in zip(finished, results, strict=True) if is_split]
 
     def _list_compacted(self) -> Sequence[int]:

@@ -41,6 +41,7 @@ def rehearse_read(
         for item in items:
             if isinstance(item, MissingRecords) and item.cause is not MissingCause.GLACIER and not item.is_accepted:
                 needed.problems.append(str(item))
+    reader.describe_split_transactions()  # the bucket records the frozen indexes
 
 
 def list_download_keys(read: SegmentRead) -> Iterator[str]:

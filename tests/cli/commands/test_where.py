@@ -271,3 +271,22 @@ def test_expression_that_doubles_its_result_stops_the_command(cat, bucket):
     result = cat("--where", "[value]" + " | [@,@][]" * 32)
     assert (result.code, result.out) == (2, "")
     assert "exceed the limit of 1,000,000 values and characters" in result.err
+
+
+@pytest.mark.parametrize(("expression", "is_doubtful"), [("value.a == `1`", True), ("value.a == 'x'", False)])
+def test_repeated_export_repeats_its_doubt(export, bucket, expression, is_doubtful):
+    upload_topic(bucket, "t", [(None, b'{"a":"x"}')] * 3)
+    for _ in range(3):
+        notes = json.loads(export("--format", "jsonl", "--where", expression).out)["not_covered"]
+        assert [note["kind"] for note in notes].count("doubtful_expression") == is_doubtful
+
+
+@pytest.mark.parametrize(
+    "expression", ["to_number(value.a) > `1`", "value.n == '2022-01-08'", "value.n > '2022-01-08'"]
+)
+def test_connect_types_is_advised_only_if_it_is_absent(cat, bucket, expression):
+    upload_topic(bucket, "t", [(None, b'{"a":"BOI=","n":19000}')])
+    assert "--connect-types converts" in cat("--where", expression).err
+    given = cat("--connect-types", "--where", expression).err
+    assert "--connect-types converts" not in given
+    assert "only in records that have a schema" in given

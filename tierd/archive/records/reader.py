@@ -107,6 +107,11 @@ class RecordReader:
         """The number of records so far that are left out because `where` could not be evaluated."""
         return 0 if self._where is None else self._where.unevaluated
 
+    @property
+    def has_doubts(self) -> bool:
+        """Whether the records so far suggest a mistake in `where`."""
+        return self._where is not None and self._where.has_doubts
+
     def stop_counting(self) -> None:
         """Neither count nor report further records that cannot be evaluated, because another read does."""
         if self._where is not None:

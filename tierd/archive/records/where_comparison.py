@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Any
 
-from tierd.archive.records.where_doubts import Doubt, Doubts, Kind, choose_remedy, find_kind
+from tierd.archive.records.where_doubts import Doubt, Doubts, Kind, find_kind
 from tierd.archive.records.where_times import Time, TimestampOrder, is_zone_unclear, parse_time
 
 NUMBER = re.compile(r"[-+]?[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]{1,9})?")
@@ -118,7 +118,9 @@ class Comparison:
     def _compare_others(self, left: object, right: object) -> bool | None:
         is_scalar_pair = all(type(item) is str or type(item) in _NUMBER_TYPES for item in (left, right))
         if is_scalar_pair and not self._is_equality:
-            raise ValueError(f"text is neither less nor greater than a number; {choose_remedy(left, right)}")
+            raise ValueError(
+                f"text is neither less nor greater than a number; {self.doubts.choose_remedy(left, right)}"
+            )
         is_missing = "" in (left, right)
         is_same_kind = not is_missing and self._check_kinds(left, right)
         if not is_same_kind and not is_missing:

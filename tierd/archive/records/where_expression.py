@@ -62,8 +62,9 @@ class _ExactParser(Parser):  # type: ignore[misc]
 class WhereExpression:
     """Use it from one thread."""
 
-    def __init__(self, text: str, *, is_decoded: bool) -> None:
+    def __init__(self, text: str, *, is_decoded: bool, has_connect_types: bool = False) -> None:
         """Raises UsageError."""
+        self._has_connect_types = has_connect_types
         self._known = _STORED_FIELDS + _DECODED_FIELDS * is_decoded
         self._interpreter = RecordInterpreter()
         self._doubts: list[Doubts] = []
@@ -166,6 +167,7 @@ class WhereExpression:
         return comparison
 
     def _add_doubts(self, doubts: Doubts) -> Doubts:
+        doubts.has_connect_types = self._has_connect_types
         self._doubts.append(doubts)
         return doubts
 

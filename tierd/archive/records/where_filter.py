@@ -57,7 +57,8 @@ class WhereFilter:
     """The filter of one read. Use it from one thread."""
 
     def __init__(self, text: str, topic: str, decoder: FieldDecoder | None) -> None:
-        self._expression = WhereExpression(text, is_decoded=decoder is not None)
+        has_connect_types = decoder is not None and decoder.has_connect_types
+        self._expression = WhereExpression(text, is_decoded=decoder is not None, has_connect_types=has_connect_types)
         self._topic = topic
         self._decoder = decoder
         self._failures: dict[_Cause, _Failures] = {}
@@ -76,6 +77,11 @@ class WhereFilter:
     def unevaluated(self) -> int:
         """The number of records so far that are left out because the expression could not be evaluated."""
         return sum(failures.counts.total() for failures in self._failures.values())
+
+    @property
+    def has_doubts(self) -> bool:
+        """Whether the records so far suggest a mistake in the expression."""
+        return bool(self._list_doubts())
 
     def apply(self, partition: int, records: RecordColumns) -> RecordColumns:
         """Return the records for which the expression is true. Raises UsageError, and the decoder's errors."""

@@ -56,11 +56,12 @@ class Exporter:
         skip_missing: bool,
         by_date: bool = False,
         count_omissions: Callable[[], Counter[str]] = Counter,
+        has_doubts: Callable[[], bool] = bool,
     ) -> None:
         """A file ends with the block that takes it to *file_bytes* before compression.
 
         With *by_date*, that is the size of a partition's files of all dates together. *count_omissions* returns
-        the totals of this run so far.
+        the totals of this run so far, and *has_doubts* its value of `Commit.has_doubts`.
         """
         self._target, self._clock, self._by_date = target, clock, by_date
         self._new_file = partial(DataFile, target, file_format, new_encoder)
@@ -71,6 +72,7 @@ class Exporter:
         self._committed_ms = clock.monotonic_ms()
         self._count_omissions = count_omissions
         self._committed_counts = Counter[str]()
+        self._has_doubts, self._had_doubts = has_doubts, target.committed.has_doubts
         self.blocking: list[MissingRecords] = []
         """The missing ranges that this run has not passed. A position stores only one of each partition."""
 
@@ -144,6 +146,7 @@ class Exporter:
         self._finish_file()
         if self._pending:
             self._pending.counts = self._count_omissions() - self._committed_counts
+            self._pending.has_doubts = self._had_doubts or self._has_doubts()
             self._target.commit(self._pending)
             self._committed_counts += self._pending.counts
         self._pending, self._pending_bytes, self._committed_ms = Commit(), 0, self._clock.monotonic_ms()

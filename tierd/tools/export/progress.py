@@ -125,6 +125,11 @@ class Commit:
     """A random id of the run that made the commit, if its target has no lock."""
     counts: Counter[str] = field(default_factory=Counter)
     """By `Omission`."""
+    has_doubts: bool | None = None
+    """Whether the records up to here suggest a mistake in `--where`. None keeps the previous value.
+
+    The note itself is not stored, because it quotes a record that the export may not include.
+    """
 
     def __bool__(self) -> bool:
         return bool(self.files or self.positions or self.skipped)
@@ -134,6 +139,7 @@ class Commit:
         self.positions |= later.positions
         self.run = later.run
         self.counts += later.counts
+        self.has_doubts = self.has_doubts if later.has_doubts is None else later.has_doubts
         for missing in later.skipped:
             last = self.skipped[-1] if self.skipped else None
             is_adjacent = last is not None and (last.partition, last.stop) == (missing.partition, missing.start)

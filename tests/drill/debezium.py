@@ -8,6 +8,7 @@ import os
 import shutil
 import socket
 import subprocess
+import urllib.error
 import urllib.request
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -156,8 +157,13 @@ def _describe_connector(endpoint, mysql_port):
 def _put_connector(url, settings):
     body = json.dumps(settings).encode()
     request = urllib.request.Request(url, body, {"Content-Type": "application/json"}, method="PUT")
-    with suppress(OSError), urllib.request.urlopen(request, timeout=WAIT_S):
-        return True
+    with suppress(OSError):
+        try:
+            urllib.request.urlopen(request, timeout=WAIT_S).close()
+        except urllib.error.HTTPError as error:
+            error.close()
+        else:
+            return True
     return False
 
 

@@ -3,9 +3,9 @@
 import shutil
 from pathlib import Path
 
-import confluent_kafka
 import pytest
 
+from e2e.disks import connect
 from kit.clients import traffic
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import bucket, daemon_ops
@@ -43,8 +43,9 @@ def test_clone_started_during_an_outage_is_fenced(
             assert copy.partition("t")["waiting"]["reason"] == "claim"
             s3_link.restore()
             daemon_ops.until("the clone is fenced", lambda: copy.status()["claim"] == "lost")
-            assert "fenced: another instance has claimed the bucket; rejecting Produce" in copy.log.read_text()
-            assert traffic.produce_one(copy.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
+            assert "fenced: another instance has claimed the bucket; closing listeners" in copy.log.read_text()
+            with pytest.raises(ConnectionRefusedError):
+                connect(copy)
             result = copy.run_command("copy", "--wait", "--roll", expect=5)
             assert "claimed by" in result.stderr
             copy.run_command("evict", expect=5)

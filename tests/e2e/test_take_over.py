@@ -4,14 +4,16 @@ import json
 import shutil
 from pathlib import Path
 
-import confluent_kafka
 import pytest
 
+from broker.client import batch
+from e2e.disks import connect
 from kit.clients import traffic
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import bucket, daemon_ops
 from kit.servers.daemon import Daemon, StartupFailed, running
 from kit.servers.seaweedfs import SeaweedServer
+from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
 
@@ -44,7 +46,7 @@ def test_clone_takes_over_and_the_previous_owner_is_fenced(tmp_path: Path) -> No
             assert "epoch 1" in output, "the log names the previous claim"
             assert tierd.run_command("evict", expect=5).returncode == 5
             assert tierd.status()["claim"] == "lost"
-            assert "fenced: another instance has claimed the bucket; rejecting Produce" in tierd.log.read_text()
+            assert "fenced: another instance has claimed the bucket; closing listeners" in tierd.log.read_text()
             assert tierd.stop() == 0
             daemon_ops.read_back(taker, "t", sent)
             sent += daemon_ops.fill(taker, "t", 1, start=len(sent))
@@ -107,10 +109,11 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
         s3_link.cut()
         tierd.start()
         assert tierd.status()["claim"] == "pending"
-        assert traffic.produce_one(tierd.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
+        with connect(tierd) as client:
+            codes = {client.produce("t", batch()).error_code, client.fetch("t", 0).error_code}
+        assert codes == {ErrorCode.NOT_LEADER_OR_FOLLOWER}
         health = json.loads(daemon_ops.http(tierd, "/health"))
-        assert "t-0: rejects writes until the bucket is reachable" in health["reasons"]
-        daemon_ops.read_back(tierd, "t", sent[: tierd.partition("t")["log_end"]])
+        assert "t-0: is not served until the bucket is reachable" in str(health["reasons"])
         assert traffic.produce_one(tierd.address, "new") is None, "a new topic cannot be behind the bucket"
         s3_link.restore()
         daemon_ops.until("the claim is held", lambda: tierd.status()["claim"] == "held")

@@ -26,7 +26,7 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.fault_injection import crashing_tierer
 from kit.pidfd import pidfd_open
 from kit.servers import fork_server
-from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.exit_codes import Exit
 from tierd.broker.broker import Broker
 from tierd.config.listeners import Listener
@@ -200,7 +200,7 @@ class MachineRun:
         self._opened.open()
         try:
             return self.run(self._start())
-        except StartRefused, ProcessLookupError, RemoteUnavailable:
+        except TierdError, ProcessLookupError:
             if self._tierer_dies:
                 self.cut()
             if self.is_off:

@@ -161,7 +161,8 @@ class ErraticConsumer:
             with _connect(self._address, self._tls, is_narrow=self._is_slow) as sock:
                 try:
                     self._consume(sock)
-                except ConnectionError:
+                except ConnectionError as error:
+                    print(f"closed by the broker: {error!r}, TLS: {self._tls is not None}, slow: {self._is_slow}")
                     self._counts["connections closed by the broker"] += 1
         return self._counts
 

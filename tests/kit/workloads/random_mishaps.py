@@ -39,6 +39,7 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import BucketFixture
 from kit.ports import free_ports
 from kit.servers.host import Host, frozen, replace_with_empty
+from tierd.cli.common.control_client import DaemonExited
 from tierd.wire.api_versions import ApiKey
 
 _OPTIONS = (*transactions.SMALL, "--set", "remote.wal.interval.ms=1000", "--set", "remote.wal.acks.interval.ms=100")
@@ -267,7 +268,7 @@ class MishapRun:
 
     def _is_serving(self) -> bool:
         """The daemon repeats its startup if the bucket has later state, and has no status meanwhile."""
-        with suppress(AssertionError):
+        with suppress(AssertionError, DaemonExited):
             status = self._host.status()
             return status["claim"] == "held" and all(row["kind"] != "waiting" for row in status["problems"])
         return False

@@ -9,7 +9,7 @@ def test_missing_module_is_a_warning_unless_it_is_turned_off(monkeypatch):
     monkeypatch.setattr(native, "unavailable_reason", "no such module")
     monkeypatch.delenv(native.DISABLING_VARIABLE, raising=False)
     result = check_decoder()
-    assert (result.status, result.detail.endswith("no such module"), "gcc" in result.remedy) == ("warn", True, True)
+    assert (result.status, result.detail.endswith("no such module"), "GCC" in result.remedy) == ("warn", True, True)
     monkeypatch.setenv(native.DISABLING_VARIABLE, "1")
     result = check_decoder()
     assert (result.status, "TIERD_NO_EXTENSIONS is set" in result.detail) == ("pass", True)

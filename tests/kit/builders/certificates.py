@@ -26,13 +26,13 @@ class IssuedCertificate:
 class CertificateAuthority:
     """Writes its certificates and keys to *folder*."""
 
-    def __init__(self, folder: Path, name: str = "test authority", *, has_key_usage: bool = False) -> None:
+    def __init__(self, folder: Path, name: str = "test authority", *, has_key_usage: bool = True) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = self._builder(self._name, self._key, x509.BasicConstraints(True, 0))
-        if has_key_usage:  # urllib3 requires it
+        if has_key_usage:  # Python's default contexts require it.
             builder = builder.add_extension(_SIGNS_CERTIFICATES, critical=True)
         made = builder.sign(self._key, hashes.SHA256())
         self.file = folder / "ca.pem"
@@ -60,7 +60,6 @@ class CertificateAuthority:
     def client(self, client_certificate: IssuedCertificate | None = None) -> ssl.SSLContext:
         """Return a client context that trusts this authority and presents *client_certificate*, if given."""
         context = ssl.create_default_context(cafile=str(self.file))
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Like many private authorities, this one has no key usage.
         if client_certificate is not None:
             context.load_cert_chain(str(client_certificate.certificate), str(client_certificate.key))
         return context

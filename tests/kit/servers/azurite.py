@@ -68,7 +68,7 @@ def running(*, oauth: bool = False) -> Iterator[Azurite]:
     with tempfile.TemporaryDirectory(prefix="tierd-azurite-") as folder:
         words = [PROGRAM, "--blobHost", "127.0.0.1", "--blobPort", "0", "--inMemoryPersistence", "--silent"]
         words += ["--disableTelemetry", "--skipApiVersionCheck"]
-        authority = CertificateAuthority(Path(folder), has_key_usage=True) if oauth else None
+        authority = CertificateAuthority(Path(folder)) if oauth else None
         if authority is not None:
             issued = authority.sign("azurite")
             words += ["--oauth", "basic", "--cert", issued.certificate, "--key", issued.key]

@@ -294,6 +294,7 @@ def test_uploaded_transaction_index_has_every_abort(
         assert files.transaction == good
         found += good is not None
     assert found > 2
+    harness.close()
 
 
 def flip(path: Path, at: int) -> None:

@@ -189,7 +189,7 @@ def test_options_imply_decoding_and_are_validated(monkeypatch):
 
 
 def test_https_requires_a_trusted_certificate(decode, tmp_path_factory, monkeypatch):
-    authority = CertificateAuthority(tmp_path_factory.mktemp("tls"))
+    authority = CertificateAuthority(tmp_path_factory.mktemp("tls"), has_key_usage=False)
     signed, context = authority.sign("registry"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(signed.certificate, signed.key)
     with running_registry(context) as registry:

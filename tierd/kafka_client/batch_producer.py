@@ -11,8 +11,8 @@ It uses the transaction protocol of KIP-98, which every Kafka since 0.11 accepts
 - Only the requests of one connection stay in order, so a partition changes its lane only with nothing in flight.
 - A commit names only the producer's epoch, so one without a response could arrive late and commit half of the next
   transaction. The producer then continues with a new epoch (KIP-360).
-- A leader checks a batch without the transactional flag only by its own state, so it accepts an epoch that the
-  coordinator has fenced.
+- Batches without the transactional flag use a second producer id, because some brokers refuse them from a transactional
+  one. A leader checks them only by its own state, so no fence reaches them.
 """
 
 import asyncio
@@ -150,6 +150,11 @@ class BatchProducer(Producer[Buffer]):
     async def fence(self, topic: str) -> None:
         if self._transactional_id is not None:
             await self._start_epoch()
+            # Before Kafka 2.8, a second id needs an ACL on the cluster. Kafka also accepts the transactional one.
+            denied = (ErrorCode.CLUSTER_AUTHORIZATION_FAILED,)
+            result = await self._call_coordinator(lambda coordinator: coordinator.allocate_producer_id(), denied)
+            own = ProducerEpoch(self._producer_id, self._epoch)
+            self.identity = own if result.errors else ProducerEpoch(result.producer_id, result.epoch)
 
     def continue_sequences(self, identity: ProducerEpoch, topic: str, sequences: Mapping[int, int]) -> None:
         self._producer_id, self._epoch = self.identity = identity
@@ -380,7 +385,7 @@ class BatchProducer(Producer[Buffer]):
         result = await self._call_coordinator(
             lambda coordinator: coordinator.init_producer_id(self._producer_id, self._epoch, self._timeout_ms)
         )
-        self._producer_id, self._epoch = self.identity = ProducerEpoch(result.producer_id, result.epoch)
+        self._producer_id, self._epoch = result.producer_id, result.epoch
         for part in self._partitions.values():
             part.next_sequence = 0
 

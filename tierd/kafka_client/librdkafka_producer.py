@@ -81,6 +81,7 @@ class LibrdkafkaProducer(Producer[RecordColumns]):
 
     def _start_partition(self, topic: str, partition: int, payload: RecordColumns, on_ack: OnAck | None) -> None:
         """Send one record alone. A leader without the producer's state would accept a batch after a refused one."""
+        payload = RecordColumns(*payload.columns)  # A slice of packed records would lack the replaced values.
 
         def send_rest(start: int, stop: int) -> None:
             if len(payload) > 1:
@@ -117,6 +118,9 @@ class LibrdkafkaProducer(Producer[RecordColumns]):
         try:
             deque(map(self._client.produce, *arguments), maxlen=0)  # a loop without bytecode
         except KafkaException as error:
+            with suppress(KafkaException):  # After a fatal error, only a delivery report names the cause.
+                self._client.poll(0)
+            self._raise_failure()
             raise self._explain(error) from None
 
     async def commit(self) -> None:

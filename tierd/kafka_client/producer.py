@@ -40,7 +40,7 @@ class Producer[Payload](ABC):
         self.round_trip_s = 0.0
         """To the broker that has responded last, or 0 if it is unknown."""
         self.identity: ProducerEpoch | None = None
-        """What its batches are stamped with. None if another producer could not continue its sequence numbers."""
+        """What batches outside of transactions are stamped with. None if no other producer could continue them."""
         self._failure: BaseException | None = None
         self._unacknowledged = 0
         self._changed = asyncio.Event()

@@ -40,6 +40,13 @@ class TransactionCoordinator:
         )
         return CoordinatorResult(_to_errors(response.error_code), response.producer_id, response.producer_epoch)
 
+    async def allocate_producer_id(self) -> CoordinatorResult:
+        """Send InitProducerId for an idempotent producer, which any broker accepts."""
+        response = await self._connection.call(
+            _INIT_PRODUCER_ID, transactional_id=None, transaction_timeout=timedelta(), producer_id=-1, producer_epoch=-1
+        )
+        return CoordinatorResult(_to_errors(response.error_code), response.producer_id, response.producer_epoch)
+
     async def add_partitions(
         self, producer_id: int, epoch: int, partitions: Mapping[str, Sequence[int]]
     ) -> CoordinatorResult:

@@ -6,6 +6,7 @@ import subprocess
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import urlopen
 
@@ -50,7 +51,10 @@ def running(home, targets):
 
     def has_scraped_all():
         with suppress(OSError):
-            return len(server.query("up == 1")) == len(targets)
+            try:
+                return len(server.query("up == 1")) == len(targets)
+            except HTTPError as error:  # It is starting.
+                error.close()
 
     with (home / "prometheus.log").open("x") as log:
         process = subprocess.Popen([*command, f"--web.listen-address={server.address}"], cwd=home, stderr=log)

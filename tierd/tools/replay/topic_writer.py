@@ -216,7 +216,7 @@ class TopicWriter:
             self.advance(partition, start, ())
 
     def _begin_plain(self, ends: Mapping[int, int]) -> None:
-        """Continue the sequence numbers of an interrupted run, or else use the epoch that the fence has given."""
+        """Continue the sequence numbers of an interrupted run, or else use the producer id that came with the fence."""
         earlier, identity = self._progress.plain, self._producer.identity
         plain = earlier or PlainWrites(ends)
         if plain.producer is None or identity is None:

@@ -245,6 +245,9 @@ class _Coordinator:
     async def init_producer_id(self, producer_id, epoch, timeout_ms):
         return _to_result(*await self._travel(partial(self._cluster.init_producer, self._id, timeout_ms, epoch)))
 
+    async def allocate_producer_id(self):
+        return _to_result(*await self._travel(self._cluster.allocate_producer_id))
+
     async def add_partitions(self, producer_id, epoch, partitions):
         places = [(topic, number) for topic, numbers in partitions.items() for number in numbers]
         add = partial(self._cluster.add_to_transaction, self._id, producer_id, epoch, places)

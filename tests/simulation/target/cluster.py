@@ -100,6 +100,9 @@ class TargetCluster:
         """Return what a consumer gets once the markers of the committed transactions are written."""
         return self.topics[name].partitions[partition].read_committed() if name in self.topics else []
 
+    def allocate_producer_id(self):
+        return Error.NONE, next(self._numbers), 0
+
     def init_producer(self, transactional_id, timeout_ms, epoch):
         """Return an error, the producer id and the epoch. *epoch* is the caller's current one, or -1."""
         producer = self._producers.setdefault(transactional_id, Producer(next(self._numbers), timeout_ms))

@@ -108,6 +108,9 @@ class Cluster:
 
         return await self.coordinate(bump)
 
+    async def allocate_producer_id(self):
+        return CoordinatorResult({}, 6, 0)
+
     def forget_producer(self):
         for log in self.logs.values():
             log.recent.clear()

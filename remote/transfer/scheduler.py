@@ -5,11 +5,11 @@ a budget for buffers (`memory.py`). It needs no shutdown, because its threads ex
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from itertools import islice
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.config.topic_settings import MIB
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
+from tierd.remote.transfer.concurrent_tasks import run_concurrently
 from tierd.remote.transfer.memory import MemoryBudget
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.task_group import TaskGroup
@@ -53,26 +53,6 @@ class TransferScheduler:
     ) -> None:
         """Await `work(item)` for all *items*, `width` at a time, so that other work never queues behind all of them.
 
-        After an error, start no further item, wait for those in progress, and raise the first error.
+        `run_concurrently` describes what follows an error.
         """
-        import asyncio
-
-        remaining = iter(items)
-        running: set[asyncio.Future[object]] = set()
-        finished: asyncio.Queue[asyncio.Future[object]] = asyncio.Queue()
-        try:
-            while True:
-                for item in islice(remaining, max(0, min(self.width, max_running or self.width) - len(running))):
-                    task: asyncio.Future[object] = asyncio.ensure_future(work(item))
-                    running.add(task)
-                    task.add_done_callback(finished.put_nowait)
-                if not running:
-                    return
-                running.remove(task := await finished.get())
-                task.result()
-        except asyncio.CancelledError:
-            for task in running:
-                task.cancel()
-            raise
-        finally:
-            await asyncio.gather(*running, return_exceptions=True)
+        await run_concurrently(items, work, lambda: min(self.width, max_running or self.width))

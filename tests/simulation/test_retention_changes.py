@@ -7,7 +7,7 @@ from simulation.test_simulation import assert_passed, simulate
 
 @pytest.mark.slow
 def test_fixed_seeds_pass():
-    results = simulate("own_retention:2", "mirror_retention:1", "watch_retention:2")
+    results = simulate("own_retention:2-3", "mirror_retention:1", "watch_retention:2")
     assert_passed(results)
     assert any("retention: kept records" in result["counts"] for result in results)
 

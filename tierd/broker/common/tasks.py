@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from itertools import islice, takewhile
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from itertools import islice
 from typing import Any
 
 from tierd.base.errors import TierdError
@@ -85,24 +85,3 @@ async def iter_slices[T](items: Iterable[T], slice_size: int) -> AsyncIterator[l
             await asyncio.sleep(0)
             resumed_s = time.thread_time()
             turn_end_s = resumed_s + _WORK_PER_WAIT * (resumed_s - yielded_s)
-
-
-async def run_concurrently[Item](work: Callable[[Item], Awaitable[None]], items: Iterable[Item], limit: int) -> None:
-    """Await *work* for each item, for at most *limit* at a time.
-
-    After an error, no further item begins. It is raised once the others have finished, so that none is left half done.
-    """
-    remaining, errors = iter(items), list[Exception]()
-
-    async def take_turns() -> None:
-        try:
-            for item in takewhile(lambda _: not errors, remaining):
-                await work(item)
-        except Exception as error:  # noqa: BLE001 - raised below
-            errors.append(error)
-
-    async with asyncio.TaskGroup() as group:
-        for _ in range(limit):
-            group.create_task(take_turns())
-    if errors:
-        raise errors[0]

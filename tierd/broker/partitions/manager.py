@@ -10,7 +10,6 @@ from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdEr
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.broker.common.error_codes import error_code_for
 from tierd.broker.common.ports import RemoteTier, is_fenced
-from tierd.broker.common.tasks import run_concurrently
 from tierd.broker.partitions.adoption import (
     check_duplicate_topic_ids,
     check_unregistered_partitions,
@@ -40,6 +39,7 @@ from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import ClaimState, RemotePartition
+from tierd.remote.transfer.concurrent_tasks import run_concurrently
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
 from tierd.storage.log.log import Log
@@ -348,7 +348,7 @@ class PartitionManager:
             self.epoch, self._tier = epoch, tier
             self.waiting = set(waiting)
             self._corrections = corrections or {}
-            await run_concurrently(begin_one, self, _CONCURRENT_STARTS)
+            await run_concurrently(self, begin_one, lambda: _CONCURRENT_STARTS)
             for directory in self.directories:  # A log may continue below its old recovery point.
                 await asyncio.to_thread(directory.recovery_points_job())
 
@@ -382,7 +382,7 @@ class PartitionManager:
             self.waiting.discard(part)
 
         async with self._begin_lock:
-            await run_concurrently(begin_one, sorted(self.waiting), _CONCURRENT_STARTS)
+            await run_concurrently(sorted(self.waiting), begin_one, lambda: _CONCURRENT_STARTS)
         if failed:
             raise failed[0]
 

@@ -131,6 +131,17 @@ def upload_at_bases(root, log, bases):
     return upload_with_tierer(root, TOPIC_ID, segments)
 
 
+def build_one_transaction():
+    """Offsets 1 and 2 are a transaction, and 3 is its marker."""
+    log = PartitionBuilder("t")
+    log.data(PAST_MS)
+    log.data(PAST_MS + 10, producer=(7, 0))
+    log.data(PAST_MS + 20, producer=(7, 0), sequence=1)
+    log.marker(PAST_MS + 30, (7, 0))
+    log.data(PAST_MS + 40)
+    return log
+
+
 @pytest.mark.parametrize(
     ("bases", "until_ms", "filters", "is_noted"),
     [
@@ -146,13 +157,7 @@ def upload_at_bases(root, log, bases):
     ],
 )
 def test_transaction_in_progress_at_the_end_time_is_noted(tmp_path, bases, until_ms, filters, is_noted):
-    log = PartitionBuilder("t")
-    log.data(PAST_MS)
-    log.data(PAST_MS + 10, producer=(7, 0))
-    log.data(PAST_MS + 20, producer=(7, 0), sequence=1)
-    log.marker(PAST_MS + 30, (7, 0))
-    log.data(PAST_MS + 40)
-    with open_reader(upload_at_bases(tmp_path, log, bases), tmp_path) as archive:
+    with open_reader(upload_at_bases(tmp_path, build_one_transaction(), bases), tmp_path) as archive:
         reader = archive.read("t", Selection(until_ms=until_ms and PAST_MS + until_ms, **filters))
         assert [note.kind for note in reader.not_covered()].count("partial_transaction") == is_noted
 
@@ -172,13 +177,7 @@ def test_transaction_in_progress_at_the_end_time_is_noted(tmp_path, bases, until
     ],
 )
 def test_transaction_in_progress_at_the_end_offset_is_noted(tmp_path, bases, to_offset, filters, is_noted):
-    log = PartitionBuilder("t")
-    log.data(PAST_MS)
-    log.data(PAST_MS + 10, producer=(7, 0))
-    log.data(PAST_MS + 20, producer=(7, 0), sequence=1)
-    log.marker(PAST_MS + 30, (7, 0))
-    log.data(PAST_MS + 40)
-    with open_reader(upload_at_bases(tmp_path, log, bases), tmp_path) as archive:
+    with open_reader(upload_at_bases(tmp_path, build_one_transaction(), bases), tmp_path) as archive:
         notes = archive.read("t", Selection(to_offset=to_offset, **filters)).not_covered()
         assert ["end offset" in note.message for note in notes if note.kind == "partial_transaction"] == [
             True

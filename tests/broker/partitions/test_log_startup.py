@@ -42,7 +42,7 @@ class Tier:
         self.seeds: list[int] = []
         """The partition number of each `seed` call."""
         self.claim = Claim(state=ClaimState.HELD, epoch=3)
-        self.gate: asyncio.Event | None = None
+        self.gate: asyncio.Event | asyncio.Barrier | None = None
 
     def remote_partition(self, part: PartitionId) -> RemotePartition:
         return RemotePartition(id=part, start=0, copied_to=100, log_start=0, size_bytes=5, leader_epoch=None)
@@ -170,18 +170,11 @@ def test_partitions_begin_concurrently(two_partitions: PartitionManager, is_late
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two_partitions}
 
     async def begin() -> None:
+        tier.gate = asyncio.Barrier(2)  # Neither request returns before both have been sent.
         await two_partitions.begin(3, remotes, tier, waiting=remotes if is_late else ())
         await two_partitions.begin_waiting(tier)
 
-    async def run() -> None:
-        tier.gate = asyncio.Event()
-        async with asyncio.timeout(10), asyncio.TaskGroup() as group:
-            group.create_task(begin())
-            while len(tier.seeds) < 2:
-                await asyncio.sleep(0.001)
-            tier.gate.set()
-
-    asyncio.run(run())
+    asyncio.run(asyncio.wait_for(begin(), 10))
     assert _ends(two_partitions) == [100, 100]
 
 

@@ -8,11 +8,11 @@ from tierd.config.location_types import Secret
 from tierd.config.model import Settings, daemon_settings
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import Source, TopicDefaults
+from tierd.config.topic_settings import HOUR_MS
 from tierd.config.value_types import INT_MAX, Boolean, ChoiceSet, Number, Ratio, TextList
 
 BOOLEAN, STRING, INT, SHORT, LONG, DOUBLE, LIST, PASSWORD = 1, 2, 3, 4, 5, 6, 7, 9
 """Config types on the wire."""
-_HOUR_MS = 3_600_000
 _SAME_NAME = (
     "compression.gzip.level",
     "compression.lz4.level",
@@ -59,11 +59,7 @@ def find_config_type(kind: object) -> int:
 def list_broker_configs(settings: Settings, defaults: TopicDefaults, advertised: str) -> dict[str, BrokerConfig]:
     """*advertised* is the value of `advertised.listeners`."""
     own = dict(_iter_daemon_settings(settings))
-    of_topics = {
-        item.name: BrokerConfig(item.text, find_config_type(rule.kind), item.source is Source.BUILT_IN, rule.doc)
-        for item in defaults.in_force("")
-        if (rule := BY_NAME[item.name])
-    }
+    of_topics = dict(_iter_topic_defaults(defaults))
     known = own | of_topics
     renamed = {name: known[equivalent] for name, equivalent in EQUIVALENTS.items()}
     for name, config in renamed.items():
@@ -97,9 +93,15 @@ def _iter_daemon_settings(settings: Settings) -> Iterator[tuple[str, BrokerConfi
         yield entry.setting.path, BrokerConfig(text, find_config_type(kind), is_default, entry.setting.doc)
 
 
+def _iter_topic_defaults(defaults: TopicDefaults) -> Iterator[tuple[str, BrokerConfig]]:
+    for item in defaults.in_force(""):
+        rule = BY_NAME[item.name]
+        yield item.name, BrokerConfig(item.text, find_config_type(rule.kind), item.source is Source.BUILT_IN, rule.doc)
+
+
 def _to_hours(duration_ms: int) -> str:
     """Round up, so that a short limit does not look like 0."""
-    return str(-1 if duration_ms < 0 else min(-(-duration_ms // _HOUR_MS), INT_MAX))
+    return str(-1 if duration_ms < 0 else min(-(-duration_ms // HOUR_MS), INT_MAX))
 
 
 def _list_of(text: str, doc: str | None) -> BrokerConfig:

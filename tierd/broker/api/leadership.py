@@ -49,12 +49,12 @@ class ElectLeaders:
         return ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE if preferred else ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE
 
 
-_OFFLINE: Final = "The only copy of the partition is in an offline data directory, or waits for the bucket."
+_NOT_SERVED: Final = "The only copy of the partition is in an offline data directory, or waits for the bucket."
 _MESSAGES: Final = {
     ErrorCode.ELECTION_NOT_NEEDED: "Leader election not needed for topic partition.",
     ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: "No such topic or partition.",
-    ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE: _OFFLINE,
-    ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE: _OFFLINE,
+    ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE: _NOT_SERVED,
+    ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE: _NOT_SERVED,
 }
 
 

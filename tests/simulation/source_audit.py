@@ -11,6 +11,7 @@ reused that offset. A report alone is not enough, so a range that is too wide hi
 """
 
 import json
+import math
 
 from simulation import readers
 from simulation.kafka.cluster import Removal
@@ -37,9 +38,13 @@ class SourceAudit:
         self._elsewhere.update(stranded)
         for row in (row for row in status["problems"] if row["kind"] == "displaced"):
             self._elsewhere.add(row["topic"], row["partition"], *row["offsets"], "displaced")
-        self._known = _list_recorded_partitions(contents.snapshot)
-        # No read can show the reports about a partition that the archive does not have.
-        self._reported.update(item for item in self._in_status if (item.topic, item.partition) not in self._known)
+        self._log_starts = _read_log_starts(contents.snapshot)
+        # No read can show the reports about a partition that the archive does not have, or about expired offsets.
+        self._reported.update(
+            item
+            for item in self._in_status
+            if item.stop <= self._log_starts.get((item.topic, item.partition), math.inf)
+        )
 
     def check(self):
         kernel.count("audit of the source")
@@ -60,7 +65,7 @@ class SourceAudit:
                 raise Violation(f"11: false alarm: nothing in Kafka explains {report}")
 
     def _has_trace(self, partition, histories):
-        is_known = any((history, partition.number) in self._known for history in histories)
+        is_known = any((history, partition.number) in self._log_starts for history in histories)
         return is_known or partition in self._ledger.followed
 
     def _is_reported(self, partition, histories, offset):
@@ -150,14 +155,15 @@ class SourceAudit:
                 )
 
 
-def _list_recorded_partitions(bucket):
-    """Return the partitions that a head or a topic file names."""
-    known = set()
+def _read_log_starts(bucket):
+    """Return the log start offset of each partition that a head or a topic file names."""
+    starts = {}
     for key in (key for key in bucket.keys(".json") if key.startswith(("tierd/topics/", "tierd/partitions/"))):
         file = json.loads(bucket.store.get(key))
         numbers = [file["partition"]] if "partition" in file else range(file["partitions"])
-        known.update((qualify(file["topic"], file["topic_id"]), number) for number in numbers)
-    return known
+        for place in ((qualify(file["topic"], file["topic_id"]), number) for number in numbers):
+            starts[place] = max(starts.get(place, 0), file.get("log_start", 0))
+    return starts
 
 
 def _list_current(partition):

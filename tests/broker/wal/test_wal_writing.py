@@ -21,7 +21,7 @@ from tierd.broker.wal.cursor import Cursor
 from tierd.broker.wal.cutter import WalPaused
 from tierd.remote.status.failures import Operation
 from tierd.remote.wal.chunks import CHUNK_HEADER_BYTES
-from tierd.remote.wal.cut import LoggedEnd, WalSection
+from tierd.remote.wal.cut import CutResult, LoggedEnd, WalSection
 from tierd.remote.wal.preamble import parse_preamble
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
@@ -220,6 +220,25 @@ def test_backlog_goes_into_segments_unless_they_must_wait_or_a_producer_does(hos
     assert host.check_logged(awaited) == [(0, 40)]
     assert len(host.check_logged(lagging)) == 3
     assert not host.wal.status().behind
+
+
+def test_cut_has_all_batches_of_a_failed_one_but_not_the_later_backlog(host, monkeypatch):
+    """The failed object may exist, and a recovery takes only the offsets that the newest state names."""
+    (partition,) = host.create()
+    host.cut()
+
+    async def lose_response(cut, updates):
+        return CutResult(error="timeout", awaits_bucket=True)
+
+    host.append(partition, 20)
+    with monkeypatch.context() as patch:
+        patch.setattr(host.wal._wal_tier, "write", lose_response)
+        for _ in range(3):
+            assert host.boot.run(host.wal.sync()) is not None
+            host.append(partition, 20)
+    assert host.boot.run(host.wal.sync()) is None
+    assert (host.find_row(partition).logged_end, host.find_row(partition).log_end) == (40, 160)
+    host.cut()
 
 
 def test_mirror_that_catches_up_is_left_out_until_it_stops(host, listener):

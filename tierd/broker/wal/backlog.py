@@ -8,11 +8,14 @@ as usual. If that would not help, they are logged in *pieces*, one partition per
 Batches that were appended since the previous cut are not overdue, so a steady load never becomes a backlog. The
 exceptions are a cut that is late, and a mirror that is catching up.
 
+The batches of a failed cut count against the limit, but are never deferred. Its object may have arrived, so readers may
+have seen them, and a recovery takes only the offsets that the newest state names.
+
 Deferring breaks no promise. Until the batches are in the bucket, the partition's `logged_end` stays below its
 `log_end`, so they are not acknowledged as being there, and a recovery reports the difference.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Set
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -42,6 +45,8 @@ class Overdue:
     size_bytes: int
     recent_bytes: int = 0
     """The size of the batches after them."""
+    offered_bytes: int = 0
+    """The part of `size_bytes` that a failed cut has taken."""
     is_repeated: bool = False
     is_catching_up: bool = False
 
@@ -66,13 +71,13 @@ class Backlog:
         self._left_out: Set[PartitionId] = frozenset()
         self._next_roll_ms: int | None = None
 
-    def choose_limits(self, found: Iterable[Overdue]) -> ByteLimits:
+    def choose_limits(self, found: Collection[Overdue]) -> ByteLimits:
         limits = ByteLimits()
-        total_bytes = 0
+        total_bytes = sum(overdue.offered_bytes for overdue in found)
         has_piece = False
         self._deferred = []
         for overdue in sorted(found, key=lambda overdue: overdue.size_bytes):
-            total_bytes += overdue.size_bytes
+            total_bytes += overdue.size_bytes - overdue.offered_bytes
             if total_bytes <= OVERDUE_BYTES:
                 continue
             part = overdue.cursor.partition.id
@@ -136,7 +141,9 @@ def find_overdue(cursor: Cursor, demands: CutDemands, *, is_late: bool) -> Itera
     is_required = start < demands.required_ends.get(part, 0)
     if start < overdue_end and not is_required:
         size_bytes = _measure(cursor, start, min(overdue_end, stop))
-        yield Overdue(cursor, size_bytes, _measure(cursor, overdue_end, stop), is_catching_up=is_catching_up)
+        recent_bytes = _measure(cursor, overdue_end, stop)
+        offered_bytes = _measure(cursor, *cursor.find_offered_span())
+        yield Overdue(cursor, size_bytes, recent_bytes, offered_bytes, is_catching_up=is_catching_up)
 
 
 def _measure(cursor: Cursor, start: int, stop: int) -> int:

@@ -53,6 +53,8 @@ class Cursor:
     """The `cut_end` before that. Offsets below it that are not logged are overdue."""
     logged_end: int = 0
     """As of the last confirmed cut."""
+    offered_end: int = 0
+    """The `logged_end` of the last failed cut. Its object may exist, so no later cut may take less."""
     repetition: Repetition | None = None
     rewinds: int = 0
     """The number of times that a mirror had shortened the log at the last cut."""
@@ -92,13 +94,18 @@ class Cursor:
         self.cut_end = end
         if self.rewinds != self.partition.rewinds:
             self.rewinds = self.partition.rewinds
-            self.logged_end = 0
+            self.logged_end = self.offered_end = 0
             self.repeat(sequence)
 
     def find_new_span(self) -> Span:
         """Return the offsets that are not logged yet, and can be now."""
         stop = 0 if self.partition.log.settings.remote_log_copy_disable else self.cut_end
         return self._narrow(self.logged_end, stop, passed=list_logged_gaps(self.partition))
+
+    def find_offered_span(self) -> Span:
+        """Return the start of the new span that a failed cut has taken."""
+        start, stop = self.find_new_span()
+        return start, max(start, min(self.offered_end, stop))
 
     def find_repeated_span(self) -> Span:
         """Return the offsets that can be logged again now."""
@@ -111,6 +118,8 @@ class Cursor:
         appended = self._locate_appended(new_span) if new_bytes == UNLIMITED_BYTES else None
         if appended is None:
             ranges, logged_end = self._locate(new_span, new_bytes)
+            if logged_end < self.offered_end:
+                ranges, logged_end = self._locate(self.find_offered_span(), UNLIMITED_BYTES)
             self._mark = _mark_range_end(ranges[-1]) if ranges else mark_end(log)
         else:
             ranges = [appended]

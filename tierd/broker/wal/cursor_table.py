@@ -150,6 +150,12 @@ class CursorTable:
             self._partitions.check_disk_error(cursor.partition, error)
             return cursor.plan_failure(str(error))
 
+    async def note_failure(self, plan: CutPlan) -> None:
+        """Record that the object of *plan* may exist."""
+        async for cursors in iter_slices(plan.steps, _CURSORS_PER_SLICE):
+            for cursor in cursors:
+                cursor.offered_end = max(cursor.offered_end, plan.steps[cursor].update.logged_end)
+
     async def confirm(self, plan: CutPlan, left_out: Set[PartitionId]) -> None:
         """Advance the cursors, except for the partitions that the tierer has *left_out*.
 

@@ -260,6 +260,8 @@ class WalCutter:
             self._cursors = None
         elif result.error is None:
             await self._confirm(cursors, plan, cut, result)
+        elif not result.is_paused:
+            await cursors.note_failure(plan)
         return result
 
     async def _open_cursors(self) -> CursorTable:

@@ -145,6 +145,17 @@ def test_where_sees_decoded_records_and_the_original_bytes_are_sent(replay, sour
     assert "--decode`" in replay.refusal(*words[:2])
 
 
+@pytest.mark.parametrize(("expression", "is_doubtful"), [("value.a == `1`", True), ("value.b == 'x'", False)])
+def test_later_runs_repeat_a_doubt_that_the_records_have_not_removed(replay, source, expression, is_doubtful):
+    add_pairs(source, (None, b'{"a":"x"}'))
+    add_pairs(source, (None, b'{"b":"x"}'))
+    for has_new_record in (False, False, True, False):
+        if has_new_record:
+            add_pairs(source, (None, b'{"a":1,"b":"x"}'))
+        notes = replay("--where", expression)["not_covered"]
+        assert any(note["kind"] == "doubtful_expression" for note in notes) == is_doubtful
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [

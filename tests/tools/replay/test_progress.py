@@ -122,10 +122,13 @@ def test_summary_replaces_earlier_checkpoints_only_once_it_is_complete():
 
 def test_search_options_and_the_bounds_of_a_state_survive_a_summary():
     key = selecting(where="value.a", latest_per_key=True, decoding=("--decode",))
-    first = replace(STEP, unevaluated=2, bounds=StateBounds({0: 50}, [0], [1], [0, 2], [0, 1, 2]))
+    first = replace(STEP, unevaluated=2, has_doubts=True, bounds=StateBounds({0: 50}, [0], [1], [0, 2], [0, 1, 2]))
     old = [encode_checkpoint(key, "id", 0, first), encode_checkpoint(key, "id", 1, replace(STEP, unevaluated=3))]
     assert b'"where":"value.a","latest_per_key":true,"decoding":["--decode"]}' in old[0][1]
-    assert b'"unevaluated":2,"bounds":{"end_offsets":{"0":50},"compacted":[0],"undecodable":[1],' in old[0][1]
+    assert (
+        b'"unevaluated":2,"has_doubts":true,"bounds":{"end_offsets":{"0":50},"compacted":[0],"undecodable":[1],'
+        in old[0][1]
+    )
     released = [(old[0][0], old[0][1].replace(b',"sharing_keys":[0,2]', b""))]
     assert parse_history(released, "copy", "id", is_unwritten=False).replays[key].bounds.sharing_keys == []
     before = parse_history(old, "copy", "id", is_unwritten=False).replays[key]
@@ -134,7 +137,7 @@ def test_search_options_and_the_bounds_of_a_state_survive_a_summary():
     new = [encode_checkpoint(key, "id", number, part, numbers) for number, part in zip(numbers, parts, strict=True)]
     before.replace_with(parts)
     for progress in (before, parse_history(new, "copy", "id", is_unwritten=False).replays[key]):
-        assert (progress.unevaluated, progress.bounds) == (5, first.bounds)
+        assert (progress.unevaluated, progress.has_doubts, progress.bounds) == (5, True, first.bounds)
     assert rerun_checks.format_selection(key.selection).endswith("--where value.a --latest-per-key --decode`")
 
 

@@ -142,6 +142,15 @@ def describe_early_cut(topic: str, partition: int, offset: int, timestamp_ms: in
     return NotCovered(kind=kind, topic=topic, partitions=(partition,), time_ms=timestamp_ms, message=message)
 
 
+def describe_earlier_doubts(topic: str) -> NotCovered:
+    """An export or a replay stores that it had doubts about `--where`, but not their details."""
+    message = (
+        f"{topic}: the records of an earlier run suggest a mistake in --where; "
+        "`tierd cat` with the same expression shows why"
+    )
+    return NotCovered(kind=NotCoveredKind.DOUBTFUL_EXPRESSION, topic=topic, partitions=(), message=message)
+
+
 def summarize_not_covered(notes: Sequence[NotCovered]) -> Iterator[str]:
     """Yield a bounded number of lines for *notes*."""
     for kind in NotCoveredKind:

@@ -215,6 +215,8 @@ class Progress:
     """The size of the checkpoints that were added, in entries."""
     unevaluated: int = 0
     """The number of records that were passed because `--where` could not be evaluated."""
+    has_doubts: bool | None = None
+    """Whether the records so far suggest a mistake in `--where`. None in a step that does not change that."""
     bounds: StateBounds | None = None
     """With `--latest-per-key`, the offsets at which the first run took the state, so that later runs take the same.
     The first checkpoint and the first one of each summary have it."""
@@ -256,6 +258,7 @@ class Progress:
         self.left_out |= later.left_out
         self.stored_entries += later.count_entries()
         self.unevaluated += later.unevaluated
+        self.has_doubts = self.has_doubts if later.has_doubts is None else later.has_doubts
         self.bounds = self.bounds or later.bounds
         self.after_unknown |= later.after_unknown
         self.plain = None if later.ends_plain else later.plain or self.plain
@@ -365,6 +368,8 @@ def encode_checkpoint(
         document["accepted"] = accepted
     if step.unevaluated:
         document["unevaluated"] = step.unevaluated
+    if step.has_doubts is not None:
+        document["has_doubts"] = step.has_doubts
     if step.bounds is not None:
         document["bounds"] = asdict(step.bounds)
     if step.after_unknown:
@@ -564,6 +569,7 @@ def _parse_step(document: dict[str, Any]) -> Progress:
         altered=Counter({str(kind): int(count) for kind, count in document["altered"].items()}),
         left_out={(int(partition), int(first), int(producer_id)) for partition, first, producer_id in left_out},
         unevaluated=int(document.get("unevaluated", 0)),
+        has_doubts=bool(document["has_doubts"]) if "has_doubts" in document else None,
         bounds=_parse_bounds(document["bounds"]) if "bounds" in document else None,
         after_unknown=bool(document.get("after_unknown")),
         plain=_parse_plain(document),

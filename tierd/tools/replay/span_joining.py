@@ -70,6 +70,7 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
         altered=progress.altered.copy(),
         left_out=progress.left_out.copy(),
         unevaluated=progress.unevaluated,
+        has_doubts=progress.has_doubts,
         bounds=progress.bounds,
         after_unknown=progress.after_unknown,
         plain=progress.plain,

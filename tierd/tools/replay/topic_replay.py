@@ -24,7 +24,7 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.batch_builder import BatchRules, PreparedBatch
 from tierd.archive.records.earlier_skips import reassess_skipped
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
-from tierd.archive.records.not_covered import has_failure
+from tierd.archive.records.not_covered import describe_earlier_doubts, has_failure
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.reader import RecordReader
@@ -123,6 +123,8 @@ class TopicReplay:
         self._progress = Progress()
         """That of this replay. It is an element of `history`, and the writer adds each commit to it."""
         self._earlier_bytes = 0
+        self._had_doubts = False
+        """Whether the records of earlier runs suggest a mistake in `--where`."""
         self._starts: Mapping[int, int] = {}
         """Where this run begins in each partition that it does not read from the start."""
         self._left_out: Collection[LeftOut] = ()
@@ -248,6 +250,7 @@ class TopicReplay:
         result.earlier_records = progress.records
         result.altered = progress.altered.copy()
         result.earlier_unevaluated = progress.unevaluated
+        self._had_doubts = bool(progress.has_doubts)
         self._earlier_bytes = sum(span.size_bytes for span in progress.spans)
         result.missing = list(reassess_skipped(self.reader, self._all_plans, progress.skipped))
         result.skipped_earlier = tuple(result.missing)
@@ -348,6 +351,8 @@ class TopicReplay:
             self._add_missing(event)
             return
         partition = event.partition
+        if self.writer is not None:
+            self.writer.has_doubts = self._had_doubts or self.reader.has_doubts
         self._count_unevaluated(partition)
         self._record_skips(event)
         self._send_batches(event)
@@ -446,7 +451,9 @@ class TopicReplay:
         }  # its records have no spans
         if self.writer is not None and not self._stops:  # a fenced run may have read further
             self.writer.confirm_tails()
-        self.result.not_covered = self.reader.not_covered()
+        self.result.not_covered = notes = self.reader.not_covered()
+        if self._had_doubts and not self.reader.has_doubts:
+            notes.append(describe_earlier_doubts(self.result.topic))
         self.result.has_failed_read = has_failure(self.result.not_covered, self.reader.selection)
         self.result.unverified = self.reader.unverified()
         self.result.undecodable = self._decoder.finish() if self._decoder else 0

@@ -141,6 +141,8 @@ class TopicWriter:
         self._create_plain_producer = create_plain_producer
         self.after_unknown = False
         """Whether the next records follow committed ones that no checkpoint describes."""
+        self.has_doubts = False
+        """What the next checkpoint says about `--where`. Set it before the change that passes the records."""
         self._may_end_plain = False
         self._allows_other_writes = False
 
@@ -197,6 +199,7 @@ class TopicWriter:
         """
         self._target = target
         self._progress = progress
+        self.has_doubts = bool(progress.has_doubts)
         self._queued_positions = dict(progress.positions)
         self._stale_keys = stale_keys
         self._cuts = cuts
@@ -437,6 +440,8 @@ class TopicWriter:
         step = self._step
         if (plain := self._progress.plain) and plain.producer and not (step.plain or self._record_producer.identity):
             step.plain = replace(plain, producer=None)
+        if self.has_doubts != bool(self._progress.has_doubts):
+            step.has_doubts = self.has_doubts
         step.left_out = {
             (partition, first_offset, producer_id)
             for partition, first_offset, producer_id in self._left_out

@@ -17,7 +17,7 @@ from tierd.api import Archive
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.records.earlier_skips import reassess_skipped
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
-from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, has_failure
+from tierd.archive.records.not_covered import describe_earlier_doubts, has_failure
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.topic_patterns import match_topics
@@ -211,7 +211,7 @@ def _export_topic(
     missing.sort(key=lambda pair: (pair[0].partition, pair[0].start))
     not_covered = reader.not_covered()
     if total.has_doubts and not reader.has_doubts:
-        not_covered.append(_describe_earlier_doubts(topic))
+        not_covered.append(describe_earlier_doubts(topic))
     unverified = reader.unverified()
     summary = {
         "url": archive.reader.inventory.bucket.url,
@@ -269,14 +269,6 @@ def _write_records(
     formatter = contents.format_json_lines if formats_ahead else None
     _run(exporter, reader, reader.events(skip_missing=options.skip_missing, formatter=formatter), bars, label)
     return exporter.blocking
-
-
-def _describe_earlier_doubts(topic: str) -> NotCovered:
-    message = (
-        f"{topic}: the records of an earlier run of this export suggest a mistake in --where; "
-        "`tierd cat` with the same expression shows why"
-    )
-    return NotCovered(kind=NotCoveredKind.DOUBTFUL_EXPRESSION, topic=topic, partitions=(), message=message)
 
 
 def _count_omissions(reader: RecordReader, decoder: RecordDecoder | None) -> Counter[str]:

@@ -248,8 +248,8 @@ def test_topic_that_became_compacted_keeps_its_history(broker, tmp_path, capsys)
     assert result["records"] == 6
     words = "users", "table", "--topic-prefix", "dr-", "--apply-settings", "all"
     users = run_replay(capsys, mirror.remote, broker.address, *words)["topics"][1]
-    limits = dict.fromkeys(("message.timestamp.before.max.ms", "message.timestamp.after.max.ms"))
-    assert users["applied"] == {"cleanup.policy": "compact", **limits}
+    defaults = {f"message.timestamp.{name}": None for name in ("type", "before.max.ms", "after.max.ms")}
+    assert users["applied"] == {"cleanup.policy": "compact", **defaults}
     until("the copy has the policy", lambda: cluster.settings("dr-users")["cleanup.policy"] == "compact")
     words = ("--remote", mirror.remote, "--to", tmp_path / "restored", "--dry-run", "--json")
     rows = json.loads(tierd(capsys, "restore", *words).out)["topics"]

@@ -161,6 +161,15 @@ def test_existing_target_is_compared_by_value_and_gets_the_rest_later():
     }
 
 
+@pytest.mark.parametrize("overrides", [{}, {"message.timestamp.type": "CreateTime"}])
+def test_timestamp_settings_that_only_the_replay_needed_return_to_the_default(overrides):
+    archived = archive(overrides)
+    target = TargetTopic("copy", "id", 1, archived.requested, overridden=frozenset(archived.requested))
+    added = {name for name in archived.requested if name.startswith("message.timestamp.")} - overrides.keys()
+    for scope in SettingsScope:
+        assert plan_changes(archived, target, scope) == dict.fromkeys(added)
+
+
 def test_every_topic_is_named_and_equal_settings_share_a_line():
     names = [f"topic-{number}" for number in range(300)]
     lacking = {name: [SkippedSetting("retention.ms", "5", "why")] for name in names}

@@ -146,7 +146,7 @@ def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]]) -> Ite
 
 def plan_changes(archived: ArchivedSettings, target: TargetTopic, scope: SettingsScope) -> SettingChanges:
     """Return what *target* gets once the replay is over. Settings that could harm another cluster are never applied."""
-    changes: dict[str, str | None] = dict.fromkeys(_find_lifted_limits(archived, target))
+    changes: dict[str, str | None] = dict.fromkeys(_find_temporary_overrides(archived, target))
     for item in find_not_applied(archived, target):
         is_applicable = item.kind is not SkipKind.REFUSED and not explain_unsupported(item.name, item.value)
         is_in_scope = scope is SettingsScope.ALL or not may_delete_records(item.name, item.value)
@@ -162,7 +162,10 @@ def find_postponed(archived: ArchivedSettings, target: TargetTopic) -> list[Sett
     return [scope for scope, is_due in ((SettingsScope.SAFE, safe), (SettingsScope.ALL, has_retention)) if is_due]
 
 
-def _find_lifted_limits(archived: ArchivedSettings, target: TargetTopic) -> list[str]:
-    """Return the timestamp limits that *target* turns off for the replay, and that no archived value replaces."""
-    turned_off = (name for name in _TIMESTAMP_LIMITS if target.settings.get(name) == _KEEP_TIMESTAMPS[name])
-    return [name for name in turned_off if name in target.overridden and name not in archived.values]
+def _find_temporary_overrides(archived: ArchivedSettings, target: TargetTopic) -> list[str]:
+    """Return the timestamp settings that *target* has for the replay, and that no archived value replaces.
+
+    Unlimited retention and the cleanup policy stay, because the cluster's defaults could delete what the source kept.
+    """
+    as_created = (name for name, value in _KEEP_TIMESTAMPS.items() if target.settings.get(name) == value)
+    return [name for name in as_created if name in target.overridden and name not in archived.values]

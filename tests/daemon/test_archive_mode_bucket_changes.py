@@ -26,6 +26,7 @@ from tierd.daemon.startup.assembly import LocalStorage
 from tierd.remote import crc
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.heads import Gap, Head, update_head
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
@@ -191,6 +192,27 @@ def write_head(bucket: Bucket, topic_id: Uuid, **fields: object) -> None:
     """Give the partition a head of own mode. It has no entries yet, so the listing decides."""
     head = Head(topic="orders", topic_id=topic_id, partition=0, epoch=0, incarnation=topic_id, updated_ms=0, **fields)
     update_head(bucket.store, bucket.keys, lambda _: head, topic="orders", topic_id=topic_id, partition=0)
+
+
+def test_offline_status_has_the_partitions_and_topics_without_objects(tmp_path: Path) -> None:
+    partition = with_an_abort_at_2(tmp_path, (0, 4))
+    bucket = in_folder(tmp_path / "bucket").bucket
+    topics = [
+        ("orders", partition.topic_id, 3, 0),
+        ("orders", Uuid(b"n" * 16), 1, 2**42),
+        ("idle", Uuid(b"i" * 16), 2, 0),
+    ]
+    for name, topic_id, count, created_ms in topics:
+        file = TopicFile(topic=name, topic_id=topic_id, partitions=count, config={}, created_ms=created_ms, epoch=0)
+        put_topic(bucket.store, bucket.keys, file)
+    with serving(tmp_path / "bucket", tmp_path / "state") as archive:
+        shown = archive.status()
+    stopped = offline_status(load(CommandLineOptions(state=tmp_path / "state")))
+    expected, found = (
+        sorted((row["topic"], row["topic_id"], row["partition"]) for row in document["partitions"])
+        for document in (shown, stopped)
+    )
+    assert (len(expected), found, stopped["problems"]) == (6, expected, [])
 
 
 def test_consumers_wait_at_a_gap_in_a_bucket_of_the_plugin(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_depth import FOR_REFRESH, ScanDepth
+from tierd.archive.inventory.served_topics import store_served_topics
 from tierd.base.errors import ArchiveNotFound, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
@@ -218,7 +219,9 @@ class BucketPoller:
 
     def _refresh(self, incremental: bool, depth: ScanDepth | None) -> dict[Uuid, ArchivedTopic]:
         with nullcontext() if self._wal is None else self._wal.refreshing():
-            return self._inventory.scan(incremental=incremental, depth=depth)
+            topics = self._inventory.scan(incremental=incremental, depth=depth)
+        store_served_topics(self._inventory.catalog, topics.values())
+        return topics
 
     def _find_error(self) -> str | None:
         return self._inventory.error or (None if self._wal is None else self._wal.error)

@@ -9,13 +9,13 @@ from tierd import __version__
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.refused_deletes import RefusedDeletes
 from tierd.archive.catalog.status_queries import list_accepted_gaps, list_deleted_topics
-from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
 from tierd.archive.inventory.open_notices import OpenNotices, load_open_notices, load_pending_notices
+from tierd.archive.inventory.served_topics import load_served_topics
 from tierd.archive.verify.last_failure import read_failure
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
 from tierd.base.files import is_directory
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.broker.monitoring.source import describe_fetch_state
 from tierd.broker.monitoring.status import build_waiting_row, list_remote_gaps, untiered
@@ -165,17 +165,10 @@ def _directory_row(path: Path, partitions: int, error: OSError | None) -> Direct
 
 
 def _archive_topics(catalog: Catalog) -> list[TopicRow]:
-    """Return the topics of archive mode, which are only in the catalog, under the names that clients see."""
-    counts: dict[tuple[str, Uuid], int] = {}
-    newest_ms: dict[Uuid, int] = {}
-    for row in catalog.partitions():
-        topic_id, last = row.part.topic_id, catalog.last(row.part)
-        counts[row.topic, topic_id] = max(row.part.partition + 1, counts.get((row.topic, topic_id), 0))
-        newest_ms[topic_id] = max(newest_ms.get(topic_id, 0), last.remote.append_ms if last else 0)
-    served_names = assign_names(NameCandidate(topic, topic_id, newest_ms[topic_id]) for topic, topic_id in counts)
+    """Return the topics of watch or archive mode, which are only in the catalog."""
     return [
-        TopicRow(id=topic_id, name=served_names[topic_id], partitions=count, created_ms=0, adopted=True)
-        for (_, topic_id), count in counts.items()
+        TopicRow(id=topic.topic_id, name=topic.name, partitions=topic.partitions, created_ms=0, adopted=True)
+        for topic in load_served_topics(catalog)
     ]
 
 

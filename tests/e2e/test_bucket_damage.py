@@ -11,9 +11,11 @@ from broker.client import Client
 from kit.clients import traffic
 from kit.clients.topic_writer import read_to_end
 from kit.harnesses import cli, daemon_ops
-from kit.harnesses.bucket import BucketFixture
+from kit.harnesses.bucket import BucketFixture, in_folder
+from kit.servers.archive_daemon import fetched, serving
 from kit.servers.daemon import WITHOUT_WAL, Daemon, running
 from tierd.status.problems import ProblemKind
+from tierd.storage.format.batch import iter_batches
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
@@ -108,3 +110,21 @@ def test_evicted_offsets_that_an_older_copy_of_the_bucket_lacks_are_reported(tmp
         end = sent[-1].offset + 1
         offsets = [offset for _, offset, *_ in read_to_end(tierd.address, "t")]
         assert offsets == [offset for offset in range(end) if remedy != "accept" or not start <= offset < stop]
+
+
+def test_archive_mode_skips_a_corrupt_segment_as_soon_as_its_loss_is_accepted(tmp_path: Path) -> None:
+    remote_bucket = in_folder(tmp_path / "bucket")
+    rare_heads = ("--set", "remote.head.interval.ms=1h")
+    with running(tmp_path / "data", remote_bucket.url, *SMALL[:4], *rare_heads, WITHOUT_WAL) as tierd:
+        daemon_ops.fill(tierd, "t", 3)
+        daemon_ops.copy(tierd, roll=True)
+        daemon_ops.evict(tierd)
+        key = remote_bucket.glob("t-*.log")[1]
+        remote_bucket.damage(key, bytes(len(remote_bucket.bucket.store.get(key))))
+        tierd.run_command("verify", "--deep", "--heal", expect=1)
+        daemon_ops.until("the loss", lambda: tierd.status()["problems"])
+        (gap,) = json.loads(tierd.run_command("gaps", "accept", "t-0", "--why", "corrupt", "--json").stdout)
+        with serving(remote_bucket.url, tmp_path / "state") as archive, Client(archive.address) as client:
+            assert archive.row("t")["gaps"] == [[gap["start"], gap["stop"]]]
+            _, first = next(iter_batches(bytes(fetched(client, "t", gap["start"]).records)))
+            assert first.base_offset == gap["stop"]

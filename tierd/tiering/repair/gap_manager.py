@@ -131,6 +131,8 @@ class GapManager:
         gaps = tuple(Gap(start=lost.start, stop=lost.stop, reason=why, who=who, accepted_ms=now_ms) for lost in new)
         if not dry:
             await self.write_gaps(row.part, gaps)
+            # That head still lists the lost segments, and readers would wait at a corrupt one. The next tick retries.
+            await self._publisher.ensure_head_current(row.part)
         return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in gaps)
 
     def _all_accepted(self, part: PartitionId, in_head: Sequence[Gap] = ()) -> tuple[Gap, ...]:

@@ -186,6 +186,7 @@ def test_loss_in_both_tiers_is_reported(tmp_path: Path) -> None:
         for _ in range(2):
             (problem,) = tierd.status()["problems"]
             assert (problem["kind"], problem["where"]) == ("lost in bucket", "t-0")
+            assert "will be uploaded again" not in problem["detail"]  # after these words, the manual says to wait
             assert "the disk does not have them either" in daemon_ops.http(tierd, "/health")
             assert 'tierd_problems{kind="lost in bucket"} 1.0' in daemon_ops.http(tierd, "/metrics")
             assert tierd.partition("t")["waiting"]["reason"] == "lost"

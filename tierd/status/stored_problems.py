@@ -130,8 +130,8 @@ def _describe_remote_loss(start: int, stop: int, stored: StoredOffsets) -> str:
     on_disk = start >= stored.local_start
     refetch = "run `tierd refetch` if the source has them, " if stored.is_mirrored else ""
     remedy = (
-        "the disk does not have them either; if the write-ahead log does, they will be uploaded again from there; "
-        f"otherwise restore the objects from a backup, {refetch}or run `tierd gaps accept`"
+        f"the disk does not have them either; restore the objects from a backup, {refetch}or run `tierd gaps accept`, "
+        "which is refused if tierd can rebuild them from the write-ahead log"
     )
     outcome = "they will be uploaded again from the disk" if on_disk else remedy
     return f"offsets {start} to {stop - 1} were uploaded but are now missing or damaged in the bucket: {outcome}"

@@ -1,6 +1,7 @@
 """The bucket's commit history equals the source's log wherever a point says so."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 import zstandard
@@ -15,6 +16,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.tiering.commit_history import commit_archiver, history_writer
 from tierd.tiering.commit_history.entries import compact, iter_newest_first
 from tierd.tiering.commit_history.source import OffsetsTopicDenied
+from tierd.tools.restore.cut.consistent.offset_log_reader import OffsetLogReader
 
 HOUR_MS = 3_600_000
 
@@ -224,3 +226,19 @@ def test_stored_format():
     for stop in range(len(text) - 1):
         with pytest.raises(CorruptFile):
             parse_commit_file(zstandard.compress(text[:stop]), "f")
+
+
+def test_cut_is_read_from_the_changes_although_a_later_checkpoint_is_found_first(bucket, topic, follower):
+    topic.commit("g", "t", 1)
+    archive(bucket, follower)
+    cut_ms = topic.time_ms = topic.time_ms + 1000
+    successor = Follower(bucket, topic, node=2)
+    for offset in (2, 3):  # its first file has no point
+        topic.commit("g", "t", offset)
+        topic.is_isolated = offset == 2
+        archive(bucket, successor)
+    topic.commit("g", "t", 4)
+    topic.time_ms += 1000
+    report = SimpleNamespace(commit_history=Follower(bucket, topic).flush())
+    points = OffsetLogReader(bucket, [report]).read_points(SimpleNamespace(time_ms=cut_ms, end_ms=None))
+    assert [point.position.offset for point in points[0]] == [1, 3, 4]

@@ -6,7 +6,8 @@ the cut succeeds and names the groups as inexact.
 """
 
 import logging
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 
 from tierd.archive.listing.commit_history import StoredHistory
@@ -50,10 +51,19 @@ class OffsetLogReader:
                 self._partition_count = 0
                 return {}
             points = {number: self._stored.list_points(number) for number in range(self._partition_count)}
-            reaches_cut = all(found and found[-1].time_ms >= cut.time_ms for found in points.values())
-            if reaches_cut:
+            if all(self._spans(found, cut.time_ms) for found in points.values()):
                 break
         return points
+
+    def _spans(self, points: Sequence[CommitPoint], time_ms: int) -> bool:
+        """Return whether the loaded history has every entry between the *points* on either side of *time_ms*.
+
+        A later checkpoint also makes a point reachable, but lacks the entries that were superseded by then.
+        """
+        index = bisect_left(points, time_ms, key=lambda point: point.time_ms)
+        if index == len(points):
+            return False
+        return index == 0 or self._stored.assemble(points[index]).compacted_to <= points[index - 1].position.offset
 
     def lacks_newest_files(self, cut: ConsistentTime) -> bool:
         """Return whether the files of a partition's history end before *cut*, although a report says they reach it."""

@@ -77,6 +77,34 @@ def wal_object_with_a_transaction_arrives_after_a_takeover(case):
     case.check_restore()
 
 
+def wal_recovery_is_interrupted_before_a_longer_segment_arrives(case):
+    """No claim names the topic, so only a head shows that the overlapping segments are not those of other software."""
+
+    def crash_successor(operation, key):
+        if operation == "put" and key.endswith(".rsm-manifest") and key.startswith("t-new"):
+            case.bucket.observers.remove(crash_successor)
+            kernel.call_later(0, case.b.crash)
+
+    def delay_old_owner(process, operation, key, _):
+        if process in case.a.processes and operation == "put" and objects.FOLDER in key:
+            kernel.sleep(100)
+        elif process in case.a.processes and operation == "put" and key.endswith(".rsm-manifest"):
+            case.bucket.observers.append(crash_successor)
+            case.lose_host(case.b)
+            case.b.daemon.wait()
+
+    case.add_topic("t-new", 1, {"tierd.archive.max.age.ms": 5_000})
+    case.clients.produce(case.a, ("t-new", 0))
+    kernel.sleep(2.5)
+    case.bucket.before_send = delay_old_owner
+    case.clients.produce(case.a, ("t-new", 0))
+    kernel.sleep(30)
+    assert sum(key.startswith("t-new") for key in case.bucket.keys(".rsm-manifest")) == 2
+    case.a.crash()
+    case.replace(case.b)
+    case.check_restore()
+
+
 def wal_host_loses_power_after_a_cut(case):
     case.add_topic("t-cached", 1, {"tierd.acks.durability": "cache"})
     for place in [_PLAIN, ("t-cached", 0)] * 3:

@@ -10,6 +10,8 @@ not examine the offsets below. That end must therefore never pass something that
 
 - The segments of a partition are uploaded in parallel, but *committed*, by writing their manifests, in offset order.
 - Before a segment that follows lost offsets is committed, the partition's head records them as lost.
+- Before the first segment of a topic that no claim names is committed, the partition gets a head. Without either, a
+  late upload of the previous owner would be taken for a conflicting one of other software (`overlap_resolution.py`).
 - Before a segment with a hidden transaction (`log_history.py`) is committed, a notice in the bucket reports it.
 
 Lost offsets that no segment follows are left to the startup comparison, which knows that the WAL had assigned them.
@@ -28,6 +30,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from tierd.archive.catalog.overlap_resolution import list_run_starts
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.archive.wal.conversion import convert_wal
@@ -106,6 +109,8 @@ class WalRecovery:
         """The uploads that have not been waited for, oldest first."""
         self._last_uploads: dict[PartitionId, Future[None]] = {}
         """For each partition, the upload after which its next segment may be committed."""
+        self._with_head: set[PartitionId] = set()
+        """The partitions whose head this attempt has written."""
         self._logged_ms = context.clock.monotonic_ms()
 
     def run(self) -> None:
@@ -202,7 +207,8 @@ class WalRecovery:
         replaced = catalog.ids_in(plan.part, entry.base, entry.next_base) & self._faulty
         self._superseded.update(replaced)
         skips_offsets = entry.base > max(plan.stored.log_start, catalog.copied_to(plan.part))
-        if skips_offsets:  # They are lost or deleted, and the head must say which.
+        may_lack_owner = plan.part not in self._with_head and not list_run_starts(self._found.claims, plan.part)
+        if skips_offsets or may_lack_owner:  # Skipped offsets are lost or deleted, and the head must say which.
             self._write_head(plan, continues_at=entry.base)
 
     def _create_uploader(self, converted: ConvertedSegment) -> SegmentUploader:
@@ -233,6 +239,7 @@ class WalRecovery:
             partition=plan.part.partition,
             on_rotten=partial(self._on_corrupt_head, TopicPartition(plan.topic, plan.part.partition)),
         )
+        self._with_head.add(plan.part)
 
     def _build_head(self, plan: PartitionPlan, continues_at: int, old: Head | None) -> Head:
         committed = self._context.catalog.segments(plan.part, CopyState.COPY_FINISHED)

@@ -4,7 +4,10 @@ import json
 import math
 import shutil
 import struct
+from contextlib import suppress
 from io import BytesIO
+
+import zstandard
 
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import Violation, kernel
@@ -165,7 +168,10 @@ class Restore:
         """A restore does not split a batch."""
         bucket = self._archive.bucket
         keys = (key for key in bucket.keys(".log") if f"-{topic.id}/{partition}/" in key)
-        logs = [*map(bucket.read_log, keys), *objects.read_ranges(bucket, topic.id, partition)]
+        logs = objects.read_ranges(bucket, topic.id, partition)
+        for key in keys:
+            with suppress(zstandard.ZstdError):  # the scenario has damaged it, so no restore has read it
+                logs.append(bucket.read_log(key))
         batches = (offsets for raw in logs for offsets in _list_batch_offsets(raw))
         return max((offsets.stop for offsets in batches if offset in offsets), default=offset + 1)
 

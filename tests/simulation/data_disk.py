@@ -116,7 +116,9 @@ class DataDisk:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             self.free_bytes -= len(data)
         if self._is_journal(fd) and (inode := os.fstat(fd).st_ino) in self._synced_bytes:
-            self._overwritten.setdefault(inode, []).append((position, os.pread(fd, len(data), position)))
+            with open(f"/proc/self/fd/{fd}", "rb") as file:  # the descriptor may be write-only
+                earlier = os.pread(file.fileno(), len(data), position)
+            self._overwritten.setdefault(inode, []).append((position, earlier))
         return self._pwrite(fd, data, position)
 
     def _measure(self, path):

@@ -134,6 +134,11 @@ class WatchPipeline:
                 await self.poll_cluster()
 
     async def update_pins(self, scope: Round = FULL_ROUND, due: Collection[PartitionId] = ()) -> None:
+        await self._run_pin_round(scope, due)
+        while await self.pin_manager.release_check.run():
+            await self._run_pin_round(scope, ())
+
+    async def _run_pin_round(self, scope: Round, due: Collection[PartitionId]) -> None:
         self.pin_manager.refresh_damage()
         run = partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition), scope, due)
         changed = await self.poller.run_in_thread(run)
@@ -143,8 +148,6 @@ class WatchPipeline:
             await self.leadership.context.unverified.record_all([first := truncated[0]])
             if truncated and truncated[0] is first:
                 truncated.popleft()
-        if await self.pin_manager.release_check.run():
-            await self.update_pins(scope)
 
     async def poll_cluster(self, depth: Depth = Depth.ALL, *, trust_checkpoints: bool = False) -> None:
         poller, pins, ends = self.poller, self.pin_manager.pins, self.poller.end_offsets

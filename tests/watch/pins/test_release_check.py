@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -164,3 +165,29 @@ def test_upload_whose_response_was_lost_is_not_taken_for_damage(tmp_path):
         assert (former.failures, former.pinned_logs) == ([], [])
 
     asyncio.run(main())
+
+
+@with_watched_replica()
+async def test_pins_that_block_each_other_are_each_checked_once(watched, monkeypatch):
+    """Overlapping pins are released together. Here the second needs a check only after the first is confirmed."""
+    watched.replica.append(3)
+    watched.replica.roll()
+    await watched.commit()
+    await watched.cycle(60_000)
+    (segment,) = watched.segments
+    manager, checked = watched.tierer.pipeline.pin_manager, []
+    spans = [(0, 3)]
+
+    def find_fault(self, part, span, head):
+        checked.append(span)
+        assert len(checked) < 10
+        spans[1:] = [(1, 2)]
+
+    def list_copies(self, part=None):
+        return [SimpleNamespace(view=SimpleNamespace(base=base, next_base=stop)) for base, stop in spans]
+
+    monkeypatch.setattr(type(manager.release_check), "_find_fault", find_fault)
+    monkeypatch.setattr(type(manager.pins), "sole_copies", list_copies)
+    monkeypatch.setattr(type(manager.pins), "parts", [segment.part])
+    await watched.tierer.pipeline.update_pins()
+    assert checked == [(0, 3), (1, 2)]

@@ -264,7 +264,7 @@ class PinManager:
 
     def _release_pins(self, failures: _Failures) -> None:
         """Unpin the segments that the bucket has, and mark those that the operator vouches for as stable."""
-        unconfirmed: dict[tuple[PartitionId, Span], HeadSummary] = {}
+        sole_copies: dict[tuple[PartitionId, Span], HeadSummary] = {}
         for part in () if self.context.claim_status.is_emptied else self.pins.parts:  # the last scan is out of date
             with self._recording_errors("cannot unpin uploaded segments", failures):
                 copies = self._find_archived_copies(part) or {part: (0, ALL_OFFSETS)}
@@ -273,13 +273,13 @@ class PinManager:
                 self._strand_contradicted(part, self.broker.replicas.get(part))
                 reused = (kept_as for kept_as, _ in self.erased.find_reused(part, self.broker.replicas.get(part)))
                 releasable = self.unconnected.list_releasable(part, self.broker.replicas.get(part))
-                waiting: dict[tuple[PartitionId, Span], HeadSummary] = {}
+                found: dict[tuple[PartitionId, Span], HeadSummary] = {}
                 for archived_as in (*copies, *reused, *(discarded_id(part, item.last) for item in releasable)):
-                    waiting |= self._find_unconfirmed(part, archived_as, unneeded)
-                unconfirmed |= waiting
-                kept = [span for _, span in waiting]
+                    found |= self._find_sole_copies(part, archived_as, unneeded)
+                sole_copies |= found
+                kept = [span for archived_as, span in found if not self.release_check.is_confirmed(archived_as, span)]
                 self.pins.unpin(part, [rest for span in unneeded for rest in uncovered(kept, *span)])
-        self.release_check.request(unconfirmed)
+        self.release_check.request(sole_copies)
         with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
             self._vouch(self.is_vouched_for)
 
@@ -348,17 +348,16 @@ class PinManager:
                 return {}
         return copies
 
-    def _find_unconfirmed(
+    def _find_sole_copies(
         self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span]
     ) -> dict[tuple[PartitionId, Span], HeadSummary]:
-        """Return the *unneeded* pins that Kafka has deleted and whose objects are not confirmed yet, with the head."""
+        """Return the *unneeded* pins that Kafka has deleted, so that their objects need a check, with the head."""
         head, _ = self.durable_ranges(archived_as)
         if head is None or not unneeded:
             return {}
         deleted_to = max(head.released_to, self.context.catalog.erased.of(archived_as))
         spans = ((copy.view.base, copy.view.next_base) for copy in self.pins.sole_copies(part))
-        needed = (span for span in spans if span[1] > deleted_to and covers(unneeded, *span))
-        return {(archived_as, span): head for span in needed if not self.release_check.is_confirmed(archived_as, span)}
+        return {(archived_as, span): head for span in spans if span[1] > deleted_to and covers(unneeded, *span)}
 
     def _transfer_pins(self, failures: _Failures) -> None:
         """Move pins from a provisional id, or from Kafka's id, to the id under which the replica is archived."""

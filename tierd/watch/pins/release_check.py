@@ -52,7 +52,7 @@ class PinReleaseCheck:
     _task: asyncio.Task[None] | None = None
 
     def request(self, wanted: dict[_Key, HeadSummary]) -> None:
-        """Replace the set of pins that wait for a check. Each is given with its partition's head."""
+        """Replace the set of pins that need a check, or still need its result. Each has its partition's head."""
         self._wanted = wanted
 
     def is_confirmed(self, part: PartitionId, span: Span) -> bool:

@@ -108,6 +108,8 @@ class HeadFields:
     """In watch mode, the offset and leader epoch of the last record that a non-leader has begun to append."""
     ended_at: int | None = None
     """In watch mode, the end offset of a partition that Kafka has deleted, once it is known or reported as unknown."""
+    ended_ms: int | None = None
+    """When a node first recorded `ended_at`. Without it, `updated_ms` is the bound."""
     may_end_later: bool = False
     """Whether only followers have recorded `ended_at`, and the later offsets are not reported as unverified yet."""
     pages: tuple[Page, ...] = field(default=(), compare=False)

@@ -11,6 +11,7 @@ from kit.harnesses.truncation import archive, list_open_notices, restart_with_em
 from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
+from tierd.archive.inventory.topic_history import find_recorded_end_ms
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.heads import update_head
@@ -225,6 +226,8 @@ async def test_last_records_that_no_node_uploads_are_a_gap(watched):
     watched.replica.delete()
     await watched.start()
     assert await report(watched) == ([("orders", 0, 2, 5)], [])
+    head = watched.harness.inventory.heads[watched.part]
+    assert find_recorded_end_ms(None, [head]) < head.updated_ms  # the gap was written later
 
 
 @pytest.mark.parametrize("is_by_links", [True, False], ids=["links", "descriptors"])

@@ -59,7 +59,7 @@ class RecoveredTopic:
 
 def find_recorded_end_ms(file: TopicFile | None, heads: Iterable[HeadFields] = ()) -> int | None:
     """Return a time by which a topic had ended, if its own objects record that."""
-    times_ms = [head.updated_ms for head in heads if head.ended_at is not None]
+    times_ms = [head.ended_ms or head.updated_ms for head in heads if head.ended_at is not None]
     if file is not None:
         times_ms += (time_ms for time_ms in (file.deleted_ms, file.retired_ms) if time_ms is not None)
     return min(times_ms, default=None)

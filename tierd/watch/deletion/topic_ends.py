@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tierd.archive.inventory.head_summary import HeadSummary
+from tierd.archive.inventory.topic_history import find_recorded_end_ms
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
@@ -374,7 +375,9 @@ class TopicEnds:
                 raise ClaimLost(f"{name}: the partition's head was deleted, or was not written in watch mode")
             if (new := change(head)) == current:
                 return new
-            return replace(new, incarnation=Uuid(os.urandom(16)), updated_ms=context.clock.now_ms())
+            now_ms = context.clock.now_ms()
+            ended_ms = find_recorded_end_ms(None, [head]) or now_ms
+            return replace(new, incarnation=Uuid(os.urandom(16)), updated_ms=now_ms, ended_ms=ended_ms)
 
         store, keys = context.bucket.store, context.bucket.keys
         return update_head(

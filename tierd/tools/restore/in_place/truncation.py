@@ -103,6 +103,7 @@ def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
         purged_to=min(head.purged_to, end),
         filling=None,
         ended_at=None,
+        ended_ms=None,
     )
 
 

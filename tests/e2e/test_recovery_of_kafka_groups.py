@@ -1,4 +1,4 @@
-"""`serve --recover` without a cut lets no group skip input whose output is missing or aborted, and keeps the ACLs."""
+"""`serve --recover` on watch mode's archive: no group skips input or returns after its deletion, and the ACLs stay."""
 
 import time
 
@@ -48,3 +48,19 @@ def test_group_repeats_the_input_of_an_aborted_transaction(tmp_path, capsys):
         }
         status = tierd(capsys, "status", "--data", tmp_path / "data", "--json").out
     assert all(text in status for text in ("aborted in sums-0", "results are not exact", "imported 3 ACLs"))
+
+
+def test_group_that_was_deleted_after_a_promotion_stays_deleted(tmp_path):
+    archive, now_ms = WatchArchive(tmp_path / "bucket"), int(time.time() * 1000)
+    archive.add_topic("payments").data(now_ms - 60_000)
+    archive.upload()
+    archive.put_settings(archive.settings_of("payments", {}))
+    archive.commit(now_ms - 30_000, ends={"payments": 1}, payments=1)
+    archive.report(1, payments=now_ms - 10_000)
+    for host, groups in (("first", [GROUP]), ("second", [])):
+        with running(tmp_path / host, archive.url, "--recover", "--take-over") as daemon:
+            admin = AdminClient({"bootstrap.servers": daemon.address})
+            assert [group.group_id for group in admin.list_consumer_groups().result(60).valid] == groups
+            for group in groups:
+                admin.delete_consumer_groups([group])[group].result(60)
+            daemon.stop()

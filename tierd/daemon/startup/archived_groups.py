@@ -5,14 +5,18 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from tierd.base.clock import format_utc
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.offset_ranges import subtract
 from tierd.base.text import list_some, printable
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_groups
 from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.security.acl_quota_backup import AccessBackup
+from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.mirror.saved_state import SavedState
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, parse_groups
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, encode_groups, parse_groups
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.metadata.kafka_restore_policy import merge_group_files
@@ -27,10 +31,11 @@ _NOT_EXACT = (
 )
 
 
-async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: GroupFile | None) -> None:
+async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: GroupFile | None) -> bool:
     """Commit the group offsets in *own* and those archived from Kafka. Raise TierdError or OSError.
 
     Call this before anything is appended to the logs, because even an ABORT marker would hide missing records.
+    Return whether the logs continue those of Kafka.
     """
     partitions = broker.partitions
     point = await tierer.call(m.ChooseResumePoint(tuple(_describe_logs(partitions))))
@@ -46,8 +51,13 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
         report_notes(partitions.repair_log, notes, partitions.clock.now_ms())
     if file is None:
         log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
-        return
-    restored = await restore_groups(file, broker.components.coordinator, partitions)
+    else:
+        await _commit_offsets(broker, file)
+    return point.is_cut or archived is not None
+
+
+async def _commit_offsets(broker: Broker, file: GroupFile) -> None:
+    restored = await restore_groups(file, broker.components.coordinator, broker.partitions)
     fields = {"groups": restored.groups, "offsets": restored.offsets, "as_of": format_utc(file.taken_ms)}
     log.info("restored consumer group offsets from the bucket", extra=fields)
     if restored.clamped or restored.dropped:
@@ -55,6 +65,18 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
         log.warning(
             "some group offsets were past the end of the bucket's logs or belonged to deleted topics", extra=fields
         )
+
+
+async def publish_promotion(broker: Broker, tierer: TiererClient) -> None:
+    """Write the topic files and ACLs, then the groups, whose backup marks Kafka's snapshots as outdated."""
+    await tierer.call(m.FlushMetadata())
+    for export in broker.components.exports:
+        if isinstance(export, AccessBackup) and isinstance(error := await export.step(), RemoteUnavailable):
+            raise error
+    if broker.partitions.topic(OFFSETS_TOPIC) is None:
+        await MetadataBackupClient(tierer).save_groups(encode_groups(broker.partitions.clock.now_ms(), ()))
+    for export in broker.components.exports:
+        await export.step()  # a failure is retried while tierd serves
 
 
 def _name_groups(file: GroupFile | None) -> set[str]:

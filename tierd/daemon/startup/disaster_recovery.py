@@ -19,7 +19,7 @@ from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.config.authorization import AccessSettings
 from tierd.daemon import registry_state
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup.archived_groups import restore_archived_groups
+from tierd.daemon.startup.archived_groups import publish_promotion, restore_archived_groups
 from tierd.daemon.startup.kafka_access import import_access, read_kafka_access
 from tierd.daemon.startup.kafka_settings import apply_kafka_settings
 from tierd.daemon.startup.repair_reports import report_notes
@@ -77,10 +77,9 @@ class DisasterRecovery:
             return
         backups = MetadataBackupClient(tierer)
         own = await backups.newest_groups()
-        await restore_archived_groups(broker, tierer, own)
-        if own is None:  # without a backup, another recovery would mistake tierd's records for Kafka's missing ones
-            for export in broker.components.exports:
-                await export.step()  # a failure is retried while tierd serves
+        continues_kafka = await restore_archived_groups(broker, tierer, own)
+        if continues_kafka and own is None:  # another recovery would mistake tierd's records for Kafka's missing ones
+            await publish_promotion(broker, tierer)
 
     def complete(self, partitions: PartitionManager) -> None:
         """Call this before any marker is appended, after which the groups must not be restored again."""

@@ -20,16 +20,14 @@ from tierd.broker.disaster_recovery import restore_partitions
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.broker.security.acl_quota_backup import AccessBackup
 from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.config.authorization import AccessSettings
 from tierd.config.source_policy import SourcePolicy
-from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.daemon import registry_state
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup.archived_groups import restore_archived_groups
+from tierd.daemon.startup.archived_groups import publish_promotion, restore_archived_groups
 from tierd.daemon.startup.data_directories import advise_lost
 from tierd.daemon.startup.kafka_access import import_access, read_kafka_access
 from tierd.daemon.startup.kafka_settings import apply_topic_settings, keep_limits
@@ -37,10 +35,8 @@ from tierd.daemon.startup.mirror_marker import remove_markers
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.mirror.saved_state import SavedState
 from tierd.remote.metadata.displaced_topics import is_displaced
-from tierd.remote.metadata.group_offset_files import encode_groups
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.views import ClaimState
-from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 
 log = logging.getLogger(__name__)
@@ -117,7 +113,7 @@ class Promotion:
         if not registry_state.has_promoted_groups(registry):
             await restore_archived_groups(broker, tierer, None)
             registry_state.record_promoted_groups(registry)
-        await _publish(broker, tierer)
+        await publish_promotion(broker, tierer)
 
     async def complete(self, broker: Broker) -> None:
         """Record own mode. Call this once the open transactions are aborted."""
@@ -126,18 +122,6 @@ class Promotion:
         await asyncio.to_thread(remove_markers, self.disk, [*directories, broker.settings.state_dir])
         registry_state.complete_promotion(registry)
         log.warning("promoted to own mode; from the next start, omit --mode mirror and the mirror settings")
-
-
-async def _publish(broker: Broker, tierer: TiererClient) -> None:
-    """Write the topic files and ACLs, then the groups, whose backup marks Kafka's snapshots as outdated."""
-    await tierer.call(m.FlushMetadata())
-    for export in broker.components.exports:
-        if isinstance(export, AccessBackup) and isinstance(error := await export.step(), RemoteUnavailable):
-            raise error
-    if broker.partitions.topic(OFFSETS_TOPIC) is None:
-        await MetadataBackupClient(tierer).save_groups(encode_groups(broker.partitions.clock.now_ms(), ()))
-    for export in broker.components.exports:
-        await export.step()  # a failure is retried while tierd serves
 
 
 def warn_of_outdated_topics(registry: Registry) -> None:

@@ -117,9 +117,11 @@ def list_files(bucket: Bucket, series: Series) -> list[BackupFile]:
 
 
 def has_promotion_backup(bucket: Bucket) -> bool:
-    """Return whether a mirror's promotion has replaced Kafka's snapshots. Its last write is a group offset backup."""
+    """Return whether a promotion has replaced Kafka's snapshots. Its last write is a group offset backup."""
     if not list_files(bucket, Series.GROUPS):
         return False
+    if any(bucket.store.list(bucket.keys.cut_record)):
+        return True
     first = (read_claim(bucket.store, bucket.keys, n) for n in list_claimed_epochs(bucket.store, bucket.keys)[:1])
     with suppress(CorruptFile):
         return any(claim is not None and claim.mirror for claim in first)

@@ -80,6 +80,22 @@ def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
         raise _translate(path, error, opening=True) or error from error
 
 
+def require_unlocked(path: Path) -> None:
+    """Raise StartRefused if another process keeps a write lock on the database. Its user reports any other fault.
+
+    Opening does not show such a lock, so a startup would fail only at its first write, after other changes.
+    """
+    if not path_exists(path.with_name(f"{path.name}-wal")) or ballast.is_full(path.parent):
+        return  # no process has it open, or see `_require_mappable`
+    try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", timeout=BUSY_TIMEOUT_S, uri=True)) as db:
+            db.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
+            db.execute("BEGIN IMMEDIATE")
+    except sqlite3.Error as error:
+        if isinstance(refusal := _translate(path, error, opening=True), StartRefused) and refusal.may_pass:
+            raise refusal from error
+
+
 def _require_mappable(path: Path) -> None:
     """Raise DiskFull where SQLite would die of SIGBUS: it allocates only one block per page of its mapped file."""
     if os.statvfs(path.parent).f_frsize < mmap.PAGESIZE and ballast.is_full(path.parent):
@@ -158,7 +174,7 @@ def _translate(path: Path, error: sqlite3.Error, opening: bool) -> TierdError | 
     if code in _CORRUPT_CODES or (opening and code == sqlite3.SQLITE_ERROR):  # the tables belong to another program
         return DatabaseDamaged(f"{path} cannot be read ({error})")
     if code in _LOCKED_CODES:
-        return StartRefused(f"{path} is locked by another process ({error}); stop that process first")
+        return StartRefused(f"{path} is locked by another process ({error}); stop that process first", may_pass=True)
     if code in _ACCESS_CODES:
         remedy = "check that this user can read and write it and its directory"
         if stat_nearest(path)[1].st_uid != os.geteuid():

@@ -28,7 +28,9 @@ class DirectoryLock:
             if error.errno not in (errno.EACCES, errno.EAGAIN):
                 raise
             raise StartRefused(
-                f"{directory} is in use: another tierd or a Kafka broker holds {LOCK}; stop it or use another directory"
+                f"{directory} is in use: another tierd or a Kafka broker holds {LOCK}; "
+                "stop it or use another directory",
+                may_pass=True,
             ) from error
         self._opened = os.fstat(self._fd)
 

@@ -94,5 +94,5 @@ def test_s3_metrics_outlast_the_tierer_and_the_log_is_json(tmp_path: Path, minio
     text = tierd.log.read_text()
     lines = [json.loads(line) for line in text.splitlines()]
     assert {"broker", "tierer"} <= {line["process"] for line in lines}
-    assert [line["fields"] for line in lines if "is in use" in line["message"]] == [{"exit": 4}]
+    assert [line["fields"] for line in lines if "is in use" in line["message"]] == [{"exit": 1}]
     assert bucket.env["AWS_SECRET_ACCESS_KEY"] not in text

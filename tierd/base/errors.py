@@ -25,8 +25,13 @@ class CorruptFile(TierdError):
 class StartRefused(TierdError):
     """The daemon must not start (directory locked, bucket claimed by another instance, wrong bucket). Exit code 4.
 
-    systemd does not retry after it, so a cause that can end without an operator needs another error.
+    systemd does not retry after that code. Set *may_pass* if the cause can end without an operator and the refused
+    start has changed nothing. A daemon then exits with 1, and other commands still with 4.
     """
+
+    def __init__(self, message: str, *, may_pass: bool = False) -> None:
+        super().__init__(message)
+        self.may_pass = may_pass
 
 
 class WrongStartOptions(StartRefused):

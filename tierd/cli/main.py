@@ -87,7 +87,7 @@ COMMANDS = {name: summary for commands in COMMAND_GROUPS.values() for name, summ
 
 EXIT_CODES = {
     Exit.DONE: "Success.",
-    Exit.FAILED: "Failure.",
+    Exit.FAILED: "Failure. For a daemon also a cause that can pass: a port or directory in use, a disk not mounted.",
     Exit.USAGE: "Invalid arguments or settings.",
     Exit.PINNED: "Work is left for a later run: segments that cannot be uploaded yet, or the rest of a verification.",
     Exit.REFUSED: "Refused to run: directory in use, wrong bucket, or bucket owned by another instance.",

@@ -14,7 +14,6 @@ from tierd.base.full_collections import FullCollectionPolicy
 from tierd.base.loading import loading_modules
 from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
-from tierd.broker.network.acceptor import resolve_local_address
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.summary import explain_adopted
@@ -34,6 +33,7 @@ from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assem
 from tierd.daemon.startup.data_directories import with_adopted_node_id
 from tierd.daemon.startup.early_start import EarlyStart
 from tierd.daemon.startup.flags import StartFlags
+from tierd.daemon.startup.listen_addresses import require_free_addresses
 from tierd.daemon.startup.progress import StartupProgress
 from tierd.daemon.startup.recovery import Recovery
 from tierd.daemon.status.excluded_topics import find_excluded_topics
@@ -77,9 +77,6 @@ def run(settings: Settings, load_settings: SettingsLoader, early_start: EarlySta
     def reload() -> Settings:
         return with_adopted_node_id(load_settings())
 
-    # systemd repeats a start that lacks an address. Each attempt must not load the logs and claim the bucket first.
-    for endpoint in settings.endpoints.values():
-        resolve_local_address(endpoint.host, endpoint.port)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     FullCollectionPolicy(SystemClock()).install()
     daemon = _Daemon(with_adopted_node_id(settings), reload, flags)
@@ -126,6 +123,7 @@ class _Daemon:
         loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
         clean = False
         try:
+            require_free_addresses(self._settings)
             await self._open()
             clean = True
             await self._serve()

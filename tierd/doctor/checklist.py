@@ -25,7 +25,8 @@ from tierd.config.model import Settings, daemon_settings, get_value
 from tierd.config.modes import describe_mode, log_dirs_of, mode_of, source_of, writes_wal
 from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS, is_secret
-from tierd.daemon.startup.settings_check import check_settings, list_addresses
+from tierd.daemon.startup.listen_addresses import list_addresses
+from tierd.daemon.startup.settings_check import check_settings
 from tierd.doctor import bucket as bucket_checks
 from tierd.doctor import daemon, decoder, directories, disks, limits
 from tierd.doctor.azure_checklist import AzureChecklist

@@ -92,6 +92,7 @@ class ErrorReply:
     position: int = 0
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
+    may_pass: bool = False
 
     @classmethod
     def from_error(cls, error: BaseException) -> ErrorReply:
@@ -101,13 +102,16 @@ class ErrorReply:
         if isinstance(error, WrongStartOptions):
             return cls(WrongStartOptions.__name__, error.reason, add=error.add, remove=error.remove)
         names = (name for name, base in _PRESERVED_ERRORS.items() if isinstance(error, base))
-        return cls(next(names, type(error).__name__), str(error))
+        may_pass = isinstance(error, StartRefused) and error.may_pass
+        return cls(next(names, type(error).__name__), str(error), may_pass=may_pass)
 
     def to_error(self) -> TierdError:
         if self.kind == CorruptFile.__name__:
             return CorruptFile(self.where, self.position, self.detail)
         if self.kind == WrongStartOptions.__name__:
             return WrongStartOptions(self.detail, self.add, self.remove)
+        if self.may_pass:
+            return StartRefused(self.detail, may_pass=True)
         if self.kind == TierdError.__name__:  # its message is complete
             return CallFailed(self.detail)
         known = _PRESERVED_ERRORS.get(self.kind)

@@ -83,7 +83,7 @@ def expect_startup_refused(daemon: Daemon) -> str:
     """Assert that startup is refused, and return the log output."""
     with pytest.raises(StartupFailed) as caught:
         daemon.start()
-    assert caught.value.exit_code == 4, caught.value.output
+    assert caught.value.is_refusal, caught.value
     return caught.value.output
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -38,6 +39,12 @@ class StartupFailed(AssertionError):
         super().__init__(f"exit {exit_code}\n{output}")
         self.exit_code = exit_code
         self.output = output
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether it has the exit code of a refused start. That is 1 if the data disks may still be mounted."""
+        error = self.output.rstrip().rpartition("\n")[2]
+        return self.exit_code == (1 if re.search("no data directory can be used: .*mount", error) else 4)
 
 
 def _environment(added: Mapping[str, str]) -> dict[str, str]:

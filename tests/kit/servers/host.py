@@ -21,7 +21,6 @@ from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.storage.recovery.directory_inspection import list_log_directory
 from tierd.storage.recovery.journal_replay import read_journal
 
-_REFUSED = 4
 _MAX_REFUSALS = 3
 
 
@@ -48,7 +47,7 @@ class Host(Daemon):
             except StartupFailed as failure:
                 output = failure.output.removeprefix(earlier)
                 advised = re.findall(r"`(tierd serve [^`]*)`", output)
-                if failure.exit_code != _REFUSED or not advised:
+                if not failure.is_refusal or not advised:
                     raise StartupFailed(failure.exit_code, output) from None
                 self._command = [sys.executable, "-m", *shlex.split(advised[-1])]
             else:

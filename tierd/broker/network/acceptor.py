@@ -20,8 +20,8 @@ _KEEPALIVE = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 15, socket.TCP_KEEP
 _BACKLOG = 1024
 _ACCEPTS_PER_YIELD = 64
 _OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-_LASTING_ERRNOS = (errno.EADDRINUSE, errno.EACCES, errno.EAFNOSUPPORT)
-"""Any other failure to listen may pass: at boot, an address or its name can appear after the service has started."""
+_LASTING_ERRNOS = (errno.EACCES, errno.EAFNOSUPPORT)
+"""Any other failure to listen may pass: an address or its name can appear late at boot, and a port can become free."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,10 @@ def _explain_failure(host: str, port: int) -> Iterator[None]:
         problem = f"cannot listen on {HostPort(host, port)}: {error}"
         if isinstance(error, UnicodeError) or error.errno in _LASTING_ERRNOS:
             raise StartRefused(f"{problem}; choose another with --listen") from error
-        raise TierdError(f"{problem}; if this persists, use an address of this machine") from error
+        remedy = "use an address of this machine"
+        if error.errno == errno.EADDRINUSE:
+            remedy = "stop the process that listens there, which may be another tierd, or choose another port"
+        raise TierdError(f"{problem}; if this persists, {remedy}") from error
 
 
 def _set_client_options(listener: socket.socket) -> None:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import click
 
-from tierd.cli.commands.serve import load_and_configure_logging, run_until_stopped
+from tierd.cli.commands.serve import allowing_retry, load_and_configure_logging, run_until_stopped
 from tierd.cli.common.as_of_option import as_of_option
 from tierd.cli.common.options import (
     READABLE_PATH,
@@ -37,4 +37,5 @@ def archive(options: CommandLineOptions) -> int:
     to stdout when clients can connect. Each time of --as-of needs its own state directory.
     """
     options = replace(options, mode=ARCHIVE)
-    return run_until_stopped(load_and_configure_logging(options), options)
+    with allowing_retry():
+        return run_until_stopped(load_and_configure_logging(options), options)

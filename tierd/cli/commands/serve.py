@@ -1,14 +1,15 @@
 """`tierd serve`: loads the settings, sets up logging and runs the daemon."""
 
 import logging
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import click
 
 from tierd.base import log_output
-from tierd.base.errors import TierdError
+from tierd.base.errors import StartRefused, TierdError
 from tierd.base.loading import loading_modules
 from tierd.cli.common.damage_advice import advising_on_damage
 from tierd.cli.common.file_ownership import act_as_daemon_user
@@ -113,8 +114,19 @@ def serve(
         lost=tuple(path.absolute() for path in lost),
         other_options=list_lasting_options(click.get_current_context()),
     )
-    with completing_serve_command(click.get_current_context()):
+    with allowing_retry(), completing_serve_command(click.get_current_context()):
         return run_until_stopped(report, options, flags)
+
+
+@contextmanager
+def allowing_retry() -> Iterator[None]:
+    """Give a refusal that may pass an exit code after which systemd starts the daemon again."""
+    try:
+        yield
+    except StartRefused as refusal:
+        if refusal.may_pass:
+            raise TierdError(str(refusal)) from refusal
+        raise
 
 
 def load_and_configure_logging(options: CommandLineOptions) -> SettingsReport:

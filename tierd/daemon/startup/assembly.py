@@ -1,5 +1,6 @@
 """Assembles the daemon in the only safe order: locks, topic database, logs, bucket ownership, partitions, broker."""
 
+import errno
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
@@ -24,7 +25,7 @@ from tierd.broker.topics.watch_mode import WatchedTopics
 from tierd.config.file_access import stat_nearest
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
-from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
+from tierd.config.state_files import CATALOG, COPIES, REGISTRY, SET_ASIDE
 from tierd.config.topic_names import OFFSETS_TOPIC, TRANSACTIONS_TOPIC
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
@@ -57,6 +58,7 @@ from tierd.remote.open_bucket import open_bucket
 from tierd.remote.status.views import ClaimState
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN
 from tierd.storage.fs import ballast
+from tierd.storage.fs.database import require_unlocked
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.storage.logdir.log_directory import DEFAULT_RESERVE_BYTES, LogDirectory
 from tierd.storage.segment.load_progress import LoadCancelled, OnProgress, no_progress
@@ -141,12 +143,15 @@ class LocalStorage:
             make_directory(self.disk, self.settings.state_dir)
         except OSError as error:
             raise StartRefused(
-                f"cannot create the state directory {self.settings.state_dir}: {error.strerror}; pass --state DIR"
+                f"cannot create the state directory {self.settings.state_dir}: {error.strerror}; pass --state DIR",
+                may_pass=error.errno in (errno.EACCES, errno.EROFS),  # as under the mount point of a late disk
             ) from error
         self.startup_marker.enter_context(mark_starting(self.settings.state_dir))
         ballast.update_ballast(self.settings.state_dir)
         self._registry = open_registry(self.settings.state_dir / REGISTRY)
         self._directories.lock(self._lock, self._registry)
+        for name in (REGISTRY, CATALOG, COPIES):
+            require_unlocked(self.settings.state_dir / name)
         self._check_mode()
         self._directories.check(self.registry)
         remote_binding.check_remote(self.registry, self.settings)

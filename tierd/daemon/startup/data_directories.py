@@ -136,9 +136,10 @@ class DataDirectories:
         self._replaced = self.lost.intersection(path for path, probe in probes.items() if probe.meta is None)
         if self._replaced and not present_ids and self._select_undeclared(self._known):
             # A new cluster id would keep the other disks from joining once they are mounted.
-            raise self._explain_missing("no data directory can be used: mount the other disks", self._known)
+            raise self._explain_unmounted("no data directory can be used: mount the other disks")
         for path, probe in probes.items():
             previous_id = self._id_at(path, present_ids)
+            known_id = None if probe.meta is None or probe.meta.directory_id is None else str(probe.meta.directory_id)
             reason = probe.problem
             if reason is None and probe.meta is None and previous_id is not None and path not in self.lost:
                 reason = f"data directory {previous_id} was here, but has no {META_PROPERTIES} (is its disk mounted?)"
@@ -146,6 +147,10 @@ class DataDirectories:
             if reason is None:
                 try:
                     opened = lock(path, cluster)
+                except StartRefused as refusal:
+                    # An unknown directory may be a Kafka broker's, which a retry would take when that broker restarts.
+                    refusal.may_pass &= known_id in self._known
+                    raise
                 except (OSError, DiskFull) as error:
                     reason = str(error)
                     self._disk_full |= isinstance(error, DiskFull)
@@ -153,7 +158,6 @@ class DataDirectories:
                     self.usable.append(opened)
                     cluster = opened.cluster_id
                     continue
-            known_id = None if probe.meta is None or probe.meta.directory_id is None else str(probe.meta.directory_id)
             self._mark_unusable(path, known_id or previous_id, reason)
         self._require_usable()
 
@@ -175,7 +179,7 @@ class DataDirectories:
         if self._disk_full:
             raise DiskFull(message)
         if self._has_empty_path:
-            raise self._explain_missing(message, self._known)
+            raise self._explain_unmounted(message)
         raise StartRefused(f"{message}; repair or replace the disk" if reasons and self._known else message)
 
     def _select_undeclared(self, ids: Iterable[str]) -> dict[str, Path | None]:
@@ -187,6 +191,11 @@ class DataDirectories:
         if _is_any_omitted(undeclared, self.paths):
             return _advise_data(problem, self.state_dir, [*self.paths, *undeclared.values()])
         return advise_lost(problem, undeclared.values())
+
+    def _explain_unmounted(self, problem: str) -> StartRefused:
+        refusal = self._explain_missing(problem, self._known)
+        refusal.may_pass = True
+        return refusal
 
     def check(self, registry: Registry) -> None:
         """Raise StartRefused unless every data directory of this state directory is accounted for."""

@@ -36,6 +36,7 @@ def complete_advice(refusal: WrongStartOptions, storage: LocalStorage) -> WrongS
                 check()
             except WrongStartOptions as further:
                 advice.extend(further)
+    advice.refusal.may_pass = refusal.may_pass
     return advice.refusal
 
 

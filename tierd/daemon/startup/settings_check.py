@@ -14,7 +14,6 @@ from pathlib import Path
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.files import is_directory
-from tierd.broker.network.acceptor import resolve_local_address
 from tierd.broker.network.sasl.listener_config import load_token_validator
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.broker.partitions.registry import Registry
@@ -32,6 +31,7 @@ from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.protection import list_listener_problems, require_intended_plain_text
 from tierd.daemon.startup.data_directories import require_known_directory, with_adopted_node_id
 from tierd.daemon.startup.durability_check import check_stored_topics
+from tierd.daemon.startup.listen_addresses import check_address, list_addresses
 from tierd.daemon.startup.mirror_marker import check_markers
 from tierd.kafka_client.client_properties import load_source_properties
 from tierd.remote.segment.keyring import load_key_ring
@@ -98,16 +98,6 @@ def _list_checks(settings: Settings, registry: Registry | None) -> Iterator[_Che
         yield "topics", partial(check_stored_topics, registry, settings)
 
 
-def list_addresses(settings: Settings) -> dict[str, HostPort]:
-    """Return the addresses on which the daemon listens, by the path of their setting."""
-    addresses = {
-        f"{settings.find_listener_table(name)}.address": item.address for name, item in settings.endpoints.items()
-    }
-    if settings.http.address is not None:
-        addresses["http.address"] = settings.http.address
-    return addresses
-
-
 def _listener_checks(settings: Settings) -> Iterator[_Check]:
     for name, endpoint in settings.endpoints.items():
         table = settings.find_listener_table(name)
@@ -115,25 +105,18 @@ def _listener_checks(settings: Settings) -> Iterator[_Check]:
             yield table, partial(TlsListenerConfig, endpoint.tls)
         if endpoint.asks_sasl:
             yield table, partial(load_token_validator, endpoint.sasl)
-    bound: dict[str, HostPort] = {}
+    checked: dict[str, HostPort] = {}
     for path, address in list_addresses(settings).items():
-        yield path, partial(_check_address, path, address, bound)
+        yield path, partial(_check_address, path, address, checked)
 
 
-def _check_address(path: str, address: HostPort, bound: dict[str, HostPort]) -> None:
-    """Check that the host is local, and that no address in *bound* overlaps. The real port is not bound."""
+def _check_address(path: str, address: HostPort, checked: dict[str, HostPort]) -> None:
     try:
-        own = HostPort(resolve_local_address(address.host, address.port), address.port)
+        check_address(path, address, checked)
+    except StartRefused:
+        raise
     except TierdError as error:
         raise TierdError(f"{error}; {_OTHER_HOST}") from error
-    for other_path, other in bound.items():
-        if own.port and own.port == other.port and (_covers(own, other) or _covers(other, own)):
-            raise StartRefused(f"{address} overlaps {other_path}; choose another port")
-    bound[path] = own
-
-
-def _covers(outer: HostPort, inner: HostPort) -> bool:
-    return outer.host == inner.host or (outer.is_wildcard and (":" in outer.host or ":" not in inner.host))
 
 
 def _bucket_checks(settings: Settings) -> Iterator[_Check]:

@@ -46,7 +46,7 @@ WatchdogSec=60
 KillMode=mixed
 Restart=on-failure
 RestartSec=2
-# Invalid settings (2) and a refused start (4: directory in use, wrong bucket, another owner) need an operator.
+# Invalid settings (2) and a refused start (4: wrong directory, wrong bucket, another owner) need an operator.
 RestartPreventExitStatus=2 4
 # If the tierer is killed, the broker keeps serving and restarts it.
 OOMPolicy=continue

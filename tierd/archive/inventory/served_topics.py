@@ -5,10 +5,12 @@ The catalog's other rows do not show them: a partition has none until something 
 
 import json
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import NamedTuple
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
+from tierd.base.errors import DiskFull
 from tierd.base.ids import Uuid
 from tierd.remote.status.views import ArchivedTopic
 
@@ -23,10 +25,11 @@ class ServedTopic(NamedTuple):
 
 
 def store_served_topics(catalog: Catalog, topics: Iterable[ArchivedTopic]) -> None:
-    """Blocking. Raises DiskFull."""
+    """Blocking. A full disk leaves this to the next scan, which must not fail, because it releases pins."""
     text = json.dumps(sorted((str(topic.topic_id), topic.name, len(topic.partitions)) for topic in topics))
     if catalog.get(_KEY) != text:
-        catalog.put(_KEY, text)
+        with suppress(DiskFull):
+            catalog.put(_KEY, text)
 
 
 def load_served_topics(catalog: Catalog) -> list[ServedTopic]:

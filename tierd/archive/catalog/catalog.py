@@ -54,6 +54,8 @@ MAX_OFFSET = 2**63 - 1
 ARCHIVE_ID = "archive_id"
 HELD_EPOCH = "held_epoch"
 """The epoch of the last claim that was held with this catalog."""
+OTHER_OWNER = "other_owner"
+"""Describes the other owner that the bucket has been found to have since then, if any."""
 HEADS_MS = "heads_ms"
 """The `updated_ms` of the latest heads, stored before they are written. It always increases, so even a recent backup of
 the catalog has a smaller value than any head written since."""

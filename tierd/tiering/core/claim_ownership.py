@@ -13,9 +13,11 @@ The two checks around a manifest run in an upload's thread. They only raise, and
 """
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.archive.catalog.catalog import OTHER_OWNER
+from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import printable
 from tierd.remote.errors import ClaimLost, ClaimMissing
@@ -127,7 +129,11 @@ class BucketClaimOwnership(Ownership):
         return self.context.held and view.leader_epoch == self.context.claim.epoch
 
     def _mark_claim_lost(self, detail: str) -> None:
-        self.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=self.context.claim.epoch, detail=detail))
+        context = self.context
+        context.claim_status.update(Claim(state=ClaimState.LOST, epoch=context.claim.epoch, detail=detail))
+        if not context.catalog.get(OTHER_OWNER):
+            with suppress(DiskFull):
+                context.catalog.put(OTHER_OWNER, detail)
 
     def _require_newest_claim(self) -> None:
         bucket = self.context.bucket

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 from types import MappingProxyType
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, Catalog
+from tierd.archive.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, OTHER_OWNER, Catalog
 from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
 from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.archive.catalog.overlap_resolution import list_run_starts
@@ -230,6 +230,8 @@ class BucketReconciler:
             self._restored_objects.append(Repair(RepairKind.REWRITE_OBJECT, restored_key))
             archive, claims = self._read_identity(request)
         newest = claims[-1] if claims else None
+        if newest is not None and self.catalog.has_held_claim and is_foreign(newest, request.identity.holder):
+            self.catalog.put(OTHER_OWNER, f"the bucket is claimed by {newest.describe()}")
         check_mode(self.bucket, archive, claims, request)
         check_owner(self.bucket, newest, request)
         if self.catalog.get(ARCHIVE_ID) is None:

@@ -15,10 +15,10 @@ claim hides that segment because the listing missed it. Each attempt therefore h
 A start after a clean shutdown passes these steps once, and any other twice. If the process dies between a fence and its
 claim, the fence has hidden nothing, and the next startup writes another if it needs one.
 
-If the bucket stays unavailable (`claim_retries.py`), a takeover, recovery or promotion fails. Any other run starts with
-a *pending* claim and serves clients. Its epoch and first appends are then fixed, because its logs have records with
-them. The exception is the *waiting* partitions, which are not served until the bucket shows where they end. The
-attempts continue in the background until one of these applies:
+If the bucket stays unavailable (`claim_retries.py`), a takeover, recovery or promotion fails, and so does the start of
+a host that has seen another owner. Any other run starts with a *pending* claim and serves clients. Its epoch and first
+appends are then fixed, because its logs have records with them. The exception is the *waiting* partitions, which are
+not served until the bucket shows where they end. The attempts continue in the background until one of these applies:
 
     The bucket turns out to have                         The claim is        The daemon
     another holder, or anything that a startup refuses   lost                closes its listeners
@@ -38,6 +38,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from tierd.archive.catalog.catalog import OTHER_OWNER
 from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
 from tierd.base.futures import consume_exception
@@ -253,12 +254,15 @@ class ClaimAcquirer:
     async def _start_without_bucket(self, reconciling: asyncio.Future[Reconciliation]) -> ClaimResult:
         """Begin a run from the local state alone. Raise RemoteUnavailable if it could not serve clients."""
         is_promotion = self._request.role is Role.PROMOTION
-        if self._request.continues_from_bucket or is_promotion:
+        other_owner = self._catalog.get(OTHER_OWNER)
+        if self._request.continues_from_bucket or is_promotion or other_owner:
             reconciling.cancel()
             await asyncio.gather(reconciling, return_exceptions=True)
             error = self._retries.last_error
             cause = "" if error is None else f": {printable(str(error))}"
             action = "promote the mirror of" if is_promotion else "take over"
+            if not (self._request.continues_from_bucket or is_promotion):
+                action, cause = "serve without", f"{cause}; it had another owner when last reached: {other_owner}"
             raise RemoteUnavailable(f"cannot {action} {self._bucket.url}: the bucket is unreachable{cause}")
 
         self._local_repairs = self._reconciler.compare_locally(self._request)

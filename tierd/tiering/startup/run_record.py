@@ -18,7 +18,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.archive.catalog.catalog import HELD_EPOCH, OTHER_OWNER, Catalog
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim, TopicStart, next_epoch
@@ -238,6 +238,8 @@ def save_run(catalog: Catalog, run: Run) -> None:
     catalog.put(_LAST_EPOCH_KEY, str(run.epoch))
     if run.held:
         catalog.put(HELD_EPOCH, str(run.epoch))
+        if catalog.get(OTHER_OWNER):
+            catalog.put(OTHER_OWNER, "")
         forget_unclaimed(catalog)  # the logs were compared with the bucket before the claim
 
 

@@ -22,7 +22,7 @@ from kit.checkers.compressed_objects import expand
 from kit.clients import traffic
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import bucket, daemon_ops
-from kit.servers.daemon import WITHOUT_WAL, Daemon, running
+from kit.servers.daemon import WITHOUT_WAL, Daemon, StartupFailed, running
 from kit.servers.seaweedfs import SeaweedServer
 
 pytestmark = pytest.mark.e2e
@@ -412,3 +412,66 @@ def test_clients_of_a_known_rollback_wait_for_the_bucket(tmp_path: Path, s3_tier
         s3_link.restore()
         assert (consumer.poll(120).offset(), producer.flush(120), delivered) == (15, 0, [20])
     assert list_losses(tierd) == []
+
+
+@pytest.mark.s3
+@pytest.mark.parametrize("first", ["consumer", "producer"])
+def test_running_clients_reveal_a_rollback_that_the_host_cannot_know(tmp_path, s3_tierd, s3_link, first):
+    tierd, delivered = s3_tierd, []
+    config = {"bootstrap.servers": tierd.address, "reconnect.backoff.max.ms": 200, "log_level": 0}
+    producer = Producer(config | {"enable.idempotence": True})
+
+    def send(count):
+        for _ in range(count):
+            producer.produce("t", b"x", on_delivery=lambda error, message: delivered.append(error or message.offset()))
+
+    send(10)
+    assert producer.flush(60) == 0
+    daemon_ops.copy(tierd, roll=True)
+    take_snapshot(tmp_path)
+    send(10)
+    assert producer.flush(60) == 0
+    daemon_ops.copy(tierd, roll=True)
+    with closing(Consumer(config | {"group.id": "g", "enable.auto.commit": False})) as consumer:
+        consumer.assign([TopicPartition("t", 0, 0)])
+        assert len(consumer.consume(20, 60)) == 20
+        if first == "producer":
+            consumer.pause(consumer.assignment())
+        tierd.kill()
+        roll_back(tmp_path, DATA, STATE)
+        tierd.forget_runtime_files()
+        s3_link.cut()
+        tierd.start()
+        send(1 if first == "producer" else 0)
+        daemon_ops.until("the partition waits", lambda: "a client is ahead" in tierd.log.read_text())
+        send(0 if first == "producer" else 1)
+        consumer.resume(consumer.assignment())
+        assert (consumer.poll(2), producer.flush(0)) == (None, 1)
+        s3_link.restore()
+        assert (consumer.poll(120).offset(), producer.flush(120), delivered) == (20, 0, list(range(21)))
+
+
+@pytest.mark.s3
+@pytest.mark.parametrize("is_running", [True, False])
+def test_host_that_has_seen_another_owner_does_not_start_without_the_bucket(tmp_path, s3_tierd, s3_link, is_running):
+    tierd = s3_tierd
+    write(tierd, "t", 0, 10)
+    daemon_ops.copy(tierd, roll=True)
+    if not is_running:
+        assert tierd.stop() == 0
+    with running(tmp_path / "other", tierd.remote, *tierd.extra, "--recover", "--take-over", env=tierd.env):
+        if is_running:
+            daemon_ops.until("the fence is noticed", lambda: "fenced: " in tierd.log.read_text())
+            tierd.stop()
+        else:
+            with pytest.raises(StartupFailed, match="claimed by another data directory"):
+                tierd.start()
+    s3_link.cut()
+    with pytest.raises(StartupFailed, match=r"(?s)exit 5.*had another owner"):
+        tierd.start()
+    s3_link.restore()
+    extra, tierd.extra = tierd.extra, (*tierd.extra, "--take-over")
+    assert tierd.start().stop() == 0
+    s3_link.cut()
+    tierd.extra = extra
+    write(tierd.start(), "t", 10, 11)

@@ -13,6 +13,7 @@ Fields = dict[str, object]
 
 _PREFERRED, _UNCLEAN = 0, 1
 _UNDEFINED: Final = -1
+_OPEN_END: Final = 2**63 - 1
 _PARTITIONS_PER_YIELD: Final = 200
 
 
@@ -81,7 +82,13 @@ class OffsetForLeaderEpoch:
             return _epoch_row(requested.partition, code)
         if requested.leader_epoch > latest and partition.log.may_lag:
             return _epoch_row(requested.partition, ErrorCode.UNKNOWN_LEADER_EPOCH)
-        return _epoch_row(requested.partition, ErrorCode.NONE, *_epoch_end(partition, requested.leader_epoch))
+        epoch, end = _epoch_end(partition, requested.leader_epoch)
+        is_last_epoch = end == partition.log.log_end or requested.leader_epoch > latest
+        lost_nothing = partition.log.settings.visible_when_durable  # unless the host was rolled back
+        if is_last_epoch and lost_nothing and self._partitions.has_unconfirmed_end(partition):
+            # This request lacks the client's position. It keeps that, and its next Fetch shows whether it is ahead.
+            epoch, end = requested.leader_epoch, _OPEN_END
+        return _epoch_row(requested.partition, ErrorCode.NONE, epoch, end)
 
 
 def _epoch_end(partition: Partition, epoch: int) -> tuple[int, int]:

@@ -209,6 +209,9 @@ class PartitionReader:
     ) -> PartitionFetched:
         error_code = _check_partition(partition, want)
         if error_code:
+            is_ahead = error_code is ErrorCode.OFFSET_OUT_OF_RANGE and want.offset > partition.log.log_end
+            if is_ahead and self._partitions.note_client_ahead(partition):
+                error_code = ErrorCode.NOT_LEADER_OR_FOLLOWER
             state.failed = True
             return PartitionFetched(want.partition, error_code)
         local_log = partition.log

@@ -131,6 +131,9 @@ class TiererCallbacks:
         if claim.is_outdated:
             log.warning("this host is older than the bucket; restarting to repair it", extra={"why": claim.detail})
             self.on_outdated()
+        elif claim.state is ClaimState.HELD and self._partitions.behind_clients:
+            log.warning("the bucket lacks records that clients have seen; restarting, so that they check their offsets")
+            self.on_outdated()
         elif claim.state is ClaimState.LOST:
             log.error("fenced: another instance has claimed the bucket; closing listeners", extra={"why": claim.detail})
             self.on_fenced()

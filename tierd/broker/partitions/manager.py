@@ -119,6 +119,10 @@ class PartitionManager:
         self._checkpointed_starts: set[TopicPartition] = set()
         self.waiting: set[PartitionId] = set()
         """Partitions that have not begun, because the bucket may have later records and is unreachable."""
+        self.may_be_rolled_back = False
+        """Whether this run began without the bucket, and without other proof that its logs are the latest."""
+        self.behind_clients: set[PartitionId] = set()
+        """Partitions that a client has shown to be outdated. They are not served again until the next startup."""
         self._tier: RemoteTier | None = None
         self._corrections: Mapping[PartitionId, LogCorrection] = {}
         self.changes = TopicChangeQueue()
@@ -136,13 +140,33 @@ class PartitionManager:
     def serving(self, topic: str, partition: int) -> Partition | None:
         """Return the partition if its log may be read and written. Otherwise, `missing_error` has the error code.
 
-        The log may be outdated while the partition waits for the bucket, and once another instance owns the bucket.
-        Any answer from it could then send a consumer back, or fail an idempotent producer.
+        The log may be outdated while the partition waits for the bucket or is behind a client, and once another
+        instance owns the bucket. Any answer from it could then send a consumer back, or fail an idempotent producer.
         """
         found = self._by_name.get((topic, partition))
         if found is None or is_fenced(self._tier) or (self.waiting and found.id in self.waiting):
             return None
-        return found
+        return None if self.behind_clients and found.id in self.behind_clients else found
+
+    def has_unconfirmed_end(self, partition: Partition) -> bool:
+        """Return whether the bucket may still show later records of an earlier run, and this one has appended none.
+
+        A snapshot that was put back looks like a reboot. To wait after each reboot would turn a bucket's outage into
+        the broker's, so the log is served until a client turns out to be ahead of it.
+        """
+        local_log = partition.log
+        return self._awaits_comparison(partition) and local_log.epoch_at(local_log.log_end - 1) != self.epoch
+
+    def note_client_ahead(self, partition: Partition) -> bool:
+        """Record that a client's offset or sequence number is beyond the log. Return whether that client must wait."""
+        if self.has_unconfirmed_end(partition) and partition.id not in self.behind_clients:
+            log.warning("a client is ahead of the log; waiting for the bucket", extra={"partition": str(partition)})
+            self.behind_clients.add(partition.id)
+        return self._awaits_comparison(partition)
+
+    def _awaits_comparison(self, partition: Partition) -> bool:
+        is_pending = self._tier is not None and self._tier.claim.state is ClaimState.PENDING
+        return self.may_be_rolled_back and is_pending and partition.tiered
 
     def by_id(self, part: PartitionId) -> Partition | None:
         return self._by_id.get(part)

@@ -24,7 +24,7 @@ from tierd.broker.produce.transaction_check import PartitionErrors, TransactionC
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.security.produce_checks import denied_partitions, may_write, without_denied
 from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
-from tierd.storage.errors import AppendRefused, TransactionRefused
+from tierd.storage.errors import AppendRefused, OutOfOrderSequence, TransactionRefused
 from tierd.storage.log.record_validation import (
     RecordChecks,
     RecordValidator,
@@ -346,6 +346,8 @@ class ProduceHandler:
             code = ErrorCode.INVALID_RECORD if transactional else ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             return PartitionProduced(index, code, message=str(error))
         except AppendRefused as error:
+            if type(error) is OutOfOrderSequence and self._partitions.note_client_ahead(partition):
+                return PartitionProduced(index, ErrorCode.NOT_LEADER_OR_FOLLOWER)
             return produce_error_row(index, error, local_log.log_start)
         except (TierdError, OSError) as error:
             code = self._partitions.handle_error(partition, error, "append failed")

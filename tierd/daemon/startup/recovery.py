@@ -288,6 +288,7 @@ class Recovery:
     # --- logs ---------------------------------------------------------------------------------------------------------
     async def begin_logs(self, repairs: Sequence[Repair]) -> None:
         report = self._report
+        self.partitions.may_be_rolled_back = not (self._is_compared or self._is_mirror or self._exact_ends)
         await self.partitions.begin(
             report.claim.epoch,
             report.remotes,

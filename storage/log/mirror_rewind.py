@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 
 def rewind_log(target: Log, offset: int, seed: SeedFiles | None) -> None:
-    """Quarantine the segments from *offset* on, where a gap starts, and continue there. *seed* is the bucket's state if
+    """Quarantine the segments from *offset* on, which is in a gap, and continue there. *seed* is the bucket's state if
     that ends at *offset*. Event loop thread only.
 
     After CorruptFile or OSError nothing has changed. After StorageFailed, a restart finishes the work.

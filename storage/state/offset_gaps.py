@@ -278,7 +278,8 @@ class GapTracker:
 
     def forget_found_from(self, offset: int) -> None:
         """Durably drop the unresolved gaps from *offset* on, where the log now ends."""
-        self._replace(replace(self._current, found=tuple(gap for gap in self._current.found if gap[0] < offset)))
+        found = tuple((start, min(stop, offset)) for start, stop in self._current.found if start < offset)
+        self._replace(replace(self._current, found=found))
 
     @property
     def accepted(self) -> tuple[AcceptedGap, ...]:

@@ -5,6 +5,7 @@ from simulation.kafka.cluster import Transaction
 from simulation.kafka.groups import GroupCoordinator
 from simulation.kernel import kernel
 from simulation.mirror_cases import Case
+from simulation.snapshots import remove
 from simulation.wal import checks, recoveries
 from simulation.wal.setup import INTERVAL
 
@@ -100,6 +101,23 @@ def mirror_wal_is_cleaned_up_while_offsets_of_deleted_topics_expire(rng, root):
     case.produce("a")
     kernel.sleep(5)
     checks.require_cleanup(case.mirror)
+
+
+def mirror_wal_has_only_the_start_of_a_lost_segment(rng, root):
+    """The startup uploads that start, so the gap in the local log begins below the uploaded end."""
+    case = Case(rng, root, settings=_WITHOUT_UPLOADS | {"defaults.internal.segment.bytes": 250})
+    case.produce("abcd")
+    case.wait_for_mirror()
+    case.bucket.unreachable.add(case.mirror.name)
+    case.produce("efgh")
+    case.wait_for_mirror()
+    case.mirror.stop()
+    case.bucket.unreachable.clear()
+    remove(case.mirror.data / "t-0" / f"{3:020}.log")
+    case.mirror.settings["defaults.tierd.copy.lag.ms"] = 0
+    case.start()
+    case.converge()
+    assert not case.mirror.observe()["problems"]
 
 
 CASES = {name: function for name, function in list(globals().items()) if name.startswith("mirror_wal_")}

@@ -44,13 +44,13 @@ def list_deferred_gaps(partition: Partition) -> tuple[Gap, ...]:
 
 
 def list_refetchable_gaps(partition: Partition) -> tuple[Gap, ...]:
-    """Return the unresolved gaps of a mirrored log after the uploaded offsets, except for the logged ones."""
+    """Return the unresolved gaps of a mirrored log that end after the uploaded offsets, except for the logged ones."""
     local_log = partition.log
     if not local_log.found_gaps or not is_mirrored(local_log.directory):
         return ()
-    floor = max(partition.copied_to or 0, local_log.local_start)
     logged = list_logged_gaps(partition)
-    return tuple(gap for gap in local_log.found_gaps if gap[0] >= floor and gap not in logged)
+    gaps = (gap for gap in local_log.found_gaps if gap[0] >= local_log.local_start and gap not in logged)
+    return tuple(gap for gap in gaps if gap[1] > (partition.copied_to or 0))
 
 
 def awaits_remote_snapshot(partition: Partition) -> bool:

@@ -98,7 +98,9 @@ class MirroredLogs:
             self._give_up_gaps(partition)
             return False
         seed = None
-        if self._tier is not None and offset == partition.copied_to == partition.log.local_start:
+        splits_gap = any(start < offset < stop for start, stop in partition.log.found_gaps)
+        has_no_predecessor = splits_gap or offset == partition.log.local_start
+        if self._tier is not None and offset == partition.copied_to and has_no_predecessor:
             seed = await self._tier.seed(partition.id)  # its snapshot may have been lost with the segment
         has_changed = self._find_refetch_start(partition, source_start) != offset
         if has_changed or not self._is_writable(partition) or partition.log.repairing:
@@ -114,12 +116,15 @@ class MirroredLogs:
         assert directory is not None
         directory.write_checkpoints()  # the old flushed offset must not apply to the new batches
         partition.notify_tierer(self._tier)
+        if splits_gap and partition.log.on_loss is not None:
+            partition.log.on_loss()  # the bucket has the rest of that gap
         if not awaits_remote_snapshot(partition):  # otherwise the next call does
             self._give_up_gaps(partition)
         return True
 
     def _find_refetch_start(self, partition: Partition, source_start: int) -> int | None:
-        starts = [start for start, stop in list_refetchable_gaps(partition) if source_start < stop]
+        gaps = list_refetchable_gaps(partition)
+        starts = [max(start, partition.copied_to or 0) for start, stop in gaps if source_start < stop]
         if (corrupt_base := self._find_corrupt_base(partition, source_start)) is not None:
             starts.append(corrupt_base)
         return min(starts, default=None)

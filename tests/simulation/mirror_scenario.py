@@ -20,6 +20,7 @@ from simulation.promotion import Promotion
 from simulation.reports import Reports, copy_everything
 from simulation.source_audit import SourceAudit, has_cause
 from simulation.source_client import Network, connect_source, list_history_ids
+from simulation.wal import checks
 from simulation.watch_ledger import qualify, read_values
 
 _MIRROR = "--mode", "mirror", "--bootstrap", "127.0.0.1:9092"
@@ -59,6 +60,13 @@ class Mirror(Node):
                 copied = [entry for entry in entries if entry.offset < (row["copied_to"] or 0)]
                 self.ledger.report_archived(copied if status["claim"] == "held" else (), "`tierd status`")
         return status
+
+    def list_quarantined(self):
+        """Return what a rolled-back host has fetched into a history that had ended. Its `set-aside` keeps that."""
+        copies = (self.state / "set-aside").glob("*/*.log*")
+        kept = {found for path in copies for found in checks.read_intact(path.read_bytes())}
+        ended = (entry for entry in self.held if entry.topic in self.ledger.abandoned)
+        return {entry for entry in ended if (entry.offset, entry.value.partition(b"@")[0]) in kept}
 
     def _read_partition(self, row, history):
         directory, values = self.data / f"{row['topic']}-{row['partition']}", []
@@ -406,7 +414,7 @@ class Scenario(ClusterHosts):
             has_last_batch = leader.log_start == leader.end or any(leader.read(leader.end - 1))
             if has_last_batch and points[history, partition.number] < settled_ms:
                 raise Violation(f"3: after `tierd copy`, {history}-{partition.number} has no recent recovery point")
-        ledger.report_held(self.mirror.held, "the mirror's disk")
+        ledger.report_held(self.mirror.held - self.mirror.list_quarantined(), "the mirror's disk")
 
     def audit(self):
         """Account for every offset of the source. The mirror must have caught up."""

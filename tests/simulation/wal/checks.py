@@ -27,17 +27,17 @@ def read_disk(node):
     for metadata in sorted(node.data.glob("[a-z]*-[0-9]/partition.metadata")):
         place = metadata.read_text().strip()[-22:], int(metadata.parent.name[-1])
         for path in sorted(metadata.parent.glob("*.log")):
-            found |= {objects.Logged(*place, *record): path for record in _read_intact(path.read_bytes())}
+            found |= {objects.Logged(*place, *record): path for record in read_intact(path.read_bytes())}
     return found
 
 
 def _read_journal(node):
     for topic_id, partition, raw in power_cuts.read_journal(node.data):
         name = urlsafe_b64encode(topic_id).decode().rstrip("=")
-        yield from (objects.Logged(name, partition, *record) for record in _read_intact(raw))
+        yield from (objects.Logged(name, partition, *record) for record in read_intact(raw))
 
 
-def _read_intact(raw):
+def read_intact(raw):
     """Yield the offsets and values up to the first batch that a power failure or a full disk has torn."""
     with suppress(AssertionError, struct.error):
         for batch in decode_batches(raw):

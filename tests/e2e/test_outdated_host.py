@@ -447,8 +447,10 @@ def test_running_clients_reveal_a_rollback_that_the_host_cannot_know(tmp_path, s
         send(0 if first == "producer" else 1)
         consumer.resume(consumer.assignment())
         assert (consumer.poll(2), producer.flush(0)) == (None, 1)
+        commit(tierd, "ahead", 25)
         s3_link.restore()
         assert (consumer.poll(120).offset(), producer.flush(120), delivered) == (20, 0, list(range(21)))
+    assert list_groups(tierd)["ahead"] == 20
 
 
 @pytest.mark.s3

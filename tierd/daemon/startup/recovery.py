@@ -312,7 +312,9 @@ class Recovery:
         if may_any_log_be_outdated:
             await group_recovery.remove_members(self.broker)
         if self._is_compared:
-            await group_recovery.lower_offsets_to_log_ends(self.broker, self.journal.lost)
+            may_all_be_lost = may_any_log_be_outdated and not self._is_mirror
+            lost = [one.id for one in self.partitions] if may_all_be_lost else self.journal.lost
+            await group_recovery.lower_offsets_to_log_ends(self.broker, lost)
 
     async def _restore_groups_from_bucket(self, repairs: Sequence[Repair], tierer: TiererClient) -> None:
         backups = MetadataBackupClient(tierer)

@@ -380,10 +380,23 @@ def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
     assert all(message.value in kept.read_bytes() for message in orphaned)
     (hidden,) = (problem["detail"] for problem in tierd.status()["problems"] if problem["topic"] == "hidden")
     assert len(tierd.run_command(*hidden.split("`")[1].split()[1:]).stdout.splitlines()) >= 6
-    for topic in ("t", "hidden", "gone"):
+
+    advice = {(row["topic"], *row["offsets"]): row["detail"].split("`")[-2] for row in tierd.status()["problems"]}
+    assert advice["gone", 4, 7] == advice["t", 20, 25] == "tierd gaps accept"
+    acknowledge = advice["t", 10, 20].split()[1:]
+    assert "would be acknowledged: offsets 10 to 19" in tierd.run_command(*acknowledge, "--dry-run").stdout
+    assert len(list_losses(tierd)) == 4
+    assert len(tierd.run_command(*acknowledge).stdout.splitlines()) == 1
+    assert "acknowledged: offsets 0 to 5" in tierd.run_command(*advice["hidden", 0, 6].split()[1:]).stdout
+    assert "nothing to acknowledge" in tierd.run_command(*acknowledge, expect=2).stderr
+    restart(tierd)
+    assert (sorted(list_losses(tierd)), tierd.status()["unverified"]) == ([("gone-0", [4, 7]), ("t-0", [20, 25])], [])
+    assert "accepted" not in tierd.run_command("gaps", "list").stdout
+    for topic in ("t", "gone"):
         tierd.run_command("gaps", "accept", f"{topic}-0", "--why", "rolled back")
     restart(tierd)
     assert list_losses(tierd) == []
+    daemon_ops.read_back(tierd, "t", sent)
 
 
 @pytest.mark.s3

@@ -6,7 +6,9 @@ from dataclasses import asdict, dataclass, replace
 
 from tierd.base.clock import format_utc
 from tierd.base.ids import TopicPartition
+from tierd.base.shell_command import format_topic_command
 from tierd.broker.partitions.registry import Registry
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_settings import DAY_MS
 from tierd.status.problems import Problem, ProblemKind
 
@@ -37,6 +39,11 @@ class ReportedLoss:
     who: str = ""
     accepted_ms: int | None = None
 
+    @property
+    def is_reuse(self) -> bool:
+        """Whether the offsets have other records now. There is then nothing to give up, only a report to end."""
+        return self.topic_id != DELETED_TOPIC and self.topic != OFFSETS_TOPIC
+
 
 class RepairLog:
     """Reads come from memory. A write blocks and raises DiskFull or OSError; only one may run at a time."""
@@ -60,6 +67,9 @@ class RepairLog:
         """Replace losses with their accepted versions."""
         by_identity = {_identify(loss): loss for loss in accepted}
         self._save(self._notes, [by_identity.get(_identify(loss), loss) for loss in self._losses])
+
+    def remove(self, losses: Container[ReportedLoss]) -> None:
+        self._save(self._notes, [loss for loss in self._losses if loss not in losses])
 
     def _save(self, notes: list[RepairNote], losses: list[ReportedLoss]) -> None:
         self._registry.put(_KEY, json.dumps({"notes": list(map(asdict, notes)), "losses": list(map(asdict, losses))}))
@@ -87,6 +97,7 @@ def _identify(loss: ReportedLoss) -> ReportedLoss:
 
 
 def _to_problem(loss: ReportedLoss) -> Problem:
-    detail = f"{loss.why}; to end this report, run `tierd gaps accept`"
+    acknowledge = format_topic_command("gaps acknowledge", loss.topic, {"--why": "TEXT"})
+    detail = f"{loss.why}; to end this report, run {acknowledge if loss.is_reuse else '`tierd gaps accept`'}"
     name = TopicPartition(loss.topic, loss.partition)
     return Problem.of_partition(ProblemKind.LOST, name, detail, (loss.start, loss.stop))

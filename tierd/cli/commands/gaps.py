@@ -96,8 +96,9 @@ def acknowledge(
 ) -> int:
     """End a report, without giving up any records.
 
-    `tierd status` stops reporting the unverified ranges and the displaced records of TOPIC. Unlike `tierd gaps accept`,
-    this gives up nothing: the records stay in the archive, and `verify` and reads keep showing unverified ranges.
+    `tierd status` stops reporting the unverified ranges, the displaced records and the reused offsets of TOPIC. Unlike
+    `tierd gaps accept`, this gives up nothing: the records stay in the archive, and `verify` and reads keep showing
+    unverified ranges.
 
     TOPIC may have been deleted. The name under which displaced records are kept selects only those. In watch mode, run
     it on any node; the others follow within remote.refresh.interval.ms.

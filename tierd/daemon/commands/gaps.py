@@ -11,7 +11,11 @@ from tierd.base.offset_ranges import uncovered
 from tierd.broker.partitions.gap_resolver import list_logged_gaps
 from tierd.broker.partitions.partition import Partition
 from tierd.daemon.commands.context import CommandContext
-from tierd.daemon.commands.reported_losses import accept_reported_losses, list_reported_losses
+from tierd.daemon.commands.reported_losses import (
+    accept_reported_losses,
+    acknowledge_reused_offsets,
+    list_reported_losses,
+)
 from tierd.status.stored_problems import LOGGED_GAP_REMEDY
 from tierd.storage.view import AcceptedGap
 from tierd.tierer import messages as m
@@ -133,8 +137,19 @@ async def acknowledge(context: CommandContext, request: Request, progress: Progr
     if not context.mode.writes_bucket:
         raise UsageError("this daemon only reads the bucket; run the command on one that writes it")
     message = m.Acknowledge(request["topic"], request["who"], request["why"], dry=bool(request.get("dry_run")))
-    found = await context.call_tierer(message)
-    return Response([*map(asdict, found.notices), *(item.row() for item in found.unverified)])
+    rows, refusal = list[dict[str, object]](), None
+    try:
+        found = await context.call_tierer(message)
+        rows = [*map(asdict, found.notices), *(item.row() for item in found.unverified)]
+    except UsageError as error:  # the bucket has no notice
+        refusal = error
+    for loss in await acknowledge_reused_offsets(context.broker.partitions, request):
+        place = {name: getattr(loss, name) for name in ("topic", "topic_id", "partition", "start", "stop")}
+        if not any(place.items() <= row.items() for row in rows):  # it may also be an unverified range
+            rows.append({**place, "detail": loss.why})
+    if refusal is not None and not rows:
+        raise refusal
+    return Response(rows)
 
 
 async def vouch(context: CommandContext, request: Request, progress: Progress) -> Response:

@@ -1,4 +1,4 @@
-"""Lists and accepts the losses that a startup has reported and that are no gap in a log, for `tierd gaps`."""
+"""Lists and resolves the losses that a startup has reported and that are no gap in a log, for `tierd gaps`."""
 
 import asyncio
 from dataclasses import replace
@@ -28,6 +28,19 @@ async def accept_reported_losses(partitions: PartitionManager, request: Request)
         if accepted and not request.get("dry_run"):
             await asyncio.to_thread(partitions.repair_log.accept, accepted)
     return [_to_row(loss) for loss in accepted]
+
+
+async def acknowledge_reused_offsets(partitions: PartitionManager, request: Request) -> list[ReportedLoss]:
+    """End the reports of reused offsets in the topic of *request*, and return them. Raise DiskFull or OSError."""
+    async with partitions.changes.lock:
+        ended = [
+            loss
+            for loss in partitions.repair_log.list_losses(partitions.list_topic_ids())
+            if loss.is_reuse and (loss.topic, loss.accepted_ms) == (request["topic"], None)
+        ]
+        if ended and not request.get("dry_run"):
+            await asyncio.to_thread(partitions.repair_log.remove, ended)
+    return ended
 
 
 def _to_row(loss: ReportedLoss) -> GapRow:

@@ -116,3 +116,12 @@ def test_reload_reports_no_change_to_credentials_that_have_been_revoked_since(ro
     rotation.in_kafka = OLD
     with pytest.raises(UsageError, match="invalid credentials"):
         rotation.reload()
+
+
+def test_reload_tests_the_login_although_no_property_has_changed(rotation):
+    """A certificate can expire, or be replaced under the same path."""
+    rotation.in_kafka = NEW
+    with pytest.raises(UsageError, match="new connections fail: invalid credentials"):
+        rotation.reload()
+    for rotation.in_kafka in (OLD, None):  # an unreachable cluster refuses nothing
+        assert rotation.reload() is None

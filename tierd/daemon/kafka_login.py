@@ -104,15 +104,17 @@ class KafkaLoginMonitor:
     async def reload(self) -> Change | None:
         """Read the file at once, and return the change since the last call, even if `check` has applied it already.
 
-        Raises UsageError if the file is invalid, or if it has changed and Kafka does not accept it.
+        Raises UsageError if the file is invalid, or if it has changed and Kafka does not accept it. The login in use is
+        tested as well, because a certificate can expire or be replaced without a change of the properties.
         """
         async with self._lock:
             if (rejection := await self._try_file()) is not None:
                 raise UsageError(self._describe_rejection(rejection))
-            if self._at_last_reload == self._in_use.properties:
-                return None
+            await self._prepare_probe()
             if isinstance(failure := await _attempt(self._in_use), AuthenticationFailed):
                 raise UsageError(f"new connections fail: {failure}; {self._advise()}")
+            if self._at_last_reload == self._in_use.properties:
+                return None
             self._at_last_reload = self._in_use.properties
         return Change(f"{self._settings.mode}.client.config", "earlier properties", "current properties", live=True)
 

@@ -110,8 +110,8 @@ def reload(options: CommandLineOptions, as_json: bool) -> int:
     """Make the running daemon reload its configuration file, as SIGHUP does, and print what changed.
 
     It also reads the file of Kafka client properties. Changes that need a restart are listed. Exits with 2 if a file is
-    invalid, or if Kafka refuses changed credentials; no setting is changed in that case. An unsafe or removed setting
-    also gives 2, but the other changes are applied.
+    invalid, or if Kafka refuses a test login; no setting is changed in that case. An unsafe or removed setting also
+    gives 2, but the other changes are applied.
     """
     try:
         socket = load(options).control_socket

@@ -50,4 +50,5 @@ def check_archive(found: Archive | None, known: Uuid | None, where: str) -> None
     actual = "no archive" if found is None else f"archive {found.archive_id}"
     may_be_unmounted = found is None and describe_backend(where).may_be_unmounted
     remedy = "check --remote, and that its file system is mounted" if may_be_unmounted else "check --remote"
-    raise WrongBucket(f"{where} holds {actual}, but the state directory belongs to archive {known}: {remedy}")
+    problem = f"{where} holds {actual}, but the state directory belongs to archive {known}"
+    raise WrongBucket(f"{problem}: {remedy}", may_pass=may_be_unmounted)

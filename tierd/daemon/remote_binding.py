@@ -24,6 +24,8 @@ from tierd.config.problems import without_credentials
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.config.times import describe_as_of
 from tierd.daemon import registry_state
+from tierd.remote.metadata.archive_id import check_archive
+from tierd.remote.object_keys import OWN_FOLDER
 from tierd.storage.fs.database import DatabaseDamaged, open_read_only, quarantine_database
 
 log = logging.getLogger(__name__)
@@ -117,6 +119,19 @@ def require_bound_remote(registry: Registry, settings: Settings) -> None:
             "continue that archive",
             ["--remote", known],
         )
+
+
+def require_mounted(registry: Registry, settings: Settings) -> None:
+    """Raise WrongBucket if a `file:` bucket that this state directory has claimed has no metadata at all.
+
+    systemd repeats the start until the bucket is mounted. Each attempt must not load the logs first.
+    """
+    url = settings.remote.url
+    if url is None or not url.startswith("file:"):
+        return
+    with suppress(OSError):  # a failing file system is an outage, which does not prevent the start
+        if not path_exists(Path(url.removeprefix("file:")) / OWN_FOLDER):
+            check_archive(None, registry_state.archive_id(registry), url)
 
 
 def bind_as_of(registry: Registry, settings: Settings) -> None:

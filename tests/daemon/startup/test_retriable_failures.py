@@ -114,6 +114,18 @@ def test_data_disk_that_is_not_mounted_yet_is_retried(stopped, tmp_path):
     assert stopped.start().partition("t")
 
 
+@pytest.mark.e2e
+def test_file_bucket_that_is_not_mounted_yet_is_retried(stopped, tmp_path):
+    bucket = tmp_path / "host/bucket"
+    disk = bucket.rename(tmp_path / "disk")
+    for _ in ("the directory is missing", "it is an empty mount point"):
+        code, error = fail_to_start(stopped)
+        assert (code, "its file system is mounted" in error) == (Exit.FAILED, True)
+        bucket.mkdir(exist_ok=True)
+    disk.replace(bucket)
+    assert stopped.start().status()["claim"] == "held"
+
+
 @pytest.mark.parametrize(("code", "may_pass"), [(errno.EACCES, True), (errno.EROFS, True), (errno.ENOTDIR, False)])
 def test_state_directory_under_a_bare_mount_point_is_retried(tmp_path, code, may_pass):
     class BareMountPoint(PosixDisk):

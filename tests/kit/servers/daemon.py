@@ -42,9 +42,11 @@ class StartupFailed(AssertionError):
 
     @property
     def is_refusal(self) -> bool:
-        """Whether it has the exit code of a refused start. That is 1 if the data disks may still be mounted."""
+        """Whether it has the exit code of a refused start. That is 1 if a disk may still be mounted."""
         error = self.output.rstrip().rpartition("\n")[2]
-        return self.exit_code == (1 if re.search("no data directory can be used: .*mount", error) else 4)
+        return self.exit_code == (
+            1 if re.search("(no data directory can be used:|holds no archive,) .*mount", error) else 4
+        )
 
 
 def _environment(added: Mapping[str, str]) -> dict[str, str]:

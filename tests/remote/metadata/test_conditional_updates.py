@@ -174,4 +174,4 @@ def test_archive_id_is_created_once_and_checked(store: MemoryStore) -> None:
 def test_missing_archive_suggests_mounting_only_for_a_directory(url, mentions_mount):
     with pytest.raises(WrongBucket) as refused:
         archive_id.check_archive(None, TOPIC_ID, url)
-    assert ("is mounted" in str(refused.value)) == mentions_mount
+    assert ("is mounted" in str(refused.value)) == refused.value.may_pass == mentions_mount

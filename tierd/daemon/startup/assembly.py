@@ -155,6 +155,7 @@ class LocalStorage:
         self._check_mode()
         self._directories.check(self.registry)
         remote_binding.check_remote(self.registry, self.settings)
+        remote_binding.require_mounted(self.registry, self.settings)
         require_intended_plain_text(self.registry, self.settings)
         remote_binding.bind_as_of(self.registry, self.settings)
         check_stored_topics(self.registry, self.settings)

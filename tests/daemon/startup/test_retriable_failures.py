@@ -85,7 +85,7 @@ def test_port_of_another_process_is_retried(stopped, setting):
         address = f"127.0.0.1:{other.getsockname()[1]}"
         stopped.has_listener, stopped.extra = setting != "listener.address", ["--set", f"{setting}={address}"]
         code, error = fail_to_start(stopped)
-    assert (code, f"cannot listen on {address}" in error) == (Exit.FAILED, True)
+    assert (code, f"{setting}: cannot listen on {address}" in error) == (Exit.FAILED, True)
 
 
 @pytest.mark.e2e

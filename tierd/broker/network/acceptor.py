@@ -123,7 +123,7 @@ def _explain_failure(host: str, port: int) -> Iterator[None]:
     except (OSError, UnicodeError) as error:
         problem = f"cannot listen on {HostPort(host, port)}: {error}"
         if isinstance(error, UnicodeError) or error.errno in _LASTING_ERRNOS:
-            raise StartRefused(f"{problem}; choose another with --listen") from error
+            raise StartRefused(f"{problem}; choose another address") from error
         remedy = "use an address of this machine"
         if error.errno == errno.EADDRINUSE:
             remedy = "stop the process that listens there, which may be another tierd, or choose another port"

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, TierdError
 from tierd.broker.network.acceptor import PLAIN, Acceptor, resolve_local_address
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
@@ -25,9 +25,13 @@ def require_free_addresses(settings: Settings) -> None:
     """
     checked: dict[str, HostPort] = {}
     for path, address in list_addresses(settings).items():
-        check_address(path, address, checked)
-        with closing(Acceptor(PLAIN, lambda *_: None)) as probe:
-            probe.open(address.host, address.port)
+        try:
+            check_address(path, address, checked)
+            with closing(Acceptor(PLAIN, lambda *_: None)) as probe:
+                probe.open(address.host, address.port)
+        except TierdError as error:
+            error.args = (f"{path}: {error}",)
+            raise
 
 
 def check_address(path: str, address: HostPort, checked: dict[str, HostPort]) -> None:

@@ -14,6 +14,7 @@ from tierd.base.full_collections import FullCollectionPolicy
 from tierd.base.loading import loading_modules
 from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
+from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.summary import explain_adopted
@@ -197,8 +198,7 @@ class _Daemon:
             await control.start()
             self._storage.startup_marker.close()
             if http is not None:
-                host, port = await http.start()
-                log.info("health and metrics", extra={"listening": f"{host}:{port}"})
+                log.info("health and metrics", extra={"listening": str(HostPort(*await http.start()))})
             self._announce_ready(broker, address)
             self._notifier.ready(monitor.summary())
             await self._until_stopped(broker, tierer, monitor, reloader, erase, clock_monitor, guard)
@@ -214,7 +214,7 @@ class _Daemon:
         fields = {}
         if address is not None:
             advertised = broker.listeners.advertised("")
-            fields = {"listening": f"{address[0]}:{address[1]}", "advertised": f"{advertised[0]}:{advertised[1]}"}
+            fields = {"listening": str(HostPort(*address)), "advertised": str(HostPort(*advertised))}
         log.info("ready", extra=fields)
         if self._storage.flags.is_recovery:
             log.info(_AFTER_RECOVERY)

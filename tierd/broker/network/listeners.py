@@ -13,6 +13,7 @@ from tierd.broker.network.sasl.listener_config import SaslListenerConfig, load_t
 from tierd.broker.network.server import Server
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.config.listeners import Endpoint
+from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.problems import Refusal
 from tierd.config.safety import UNPROTECTED, Protection, find_refused_listeners
@@ -75,8 +76,9 @@ class Listeners:
             if listener.name in self.refused:
                 continue
             endpoint = self._endpoints[listener.name]
-            self.addresses[listener.name] = host, port = server.listen(endpoint.host, endpoint.port, listener)
-            fields = {"listener": listener.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
+            self.addresses[listener.name] = server.listen(endpoint.host, endpoint.port, listener)
+            address = str(HostPort(*self.addresses[listener.name]))
+            fields = {"listener": listener.name, "listening": address, "protocol": endpoint.security_protocol}
             log.info("listening", extra=fields)
             if listener.sasl is not None and listener.sasl.requires_password and listener.sasl.users.is_empty():
                 log.warning("no user can log in yet; run `tierd users add NAME`", extra={"listener": listener.name})

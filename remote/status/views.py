@@ -36,6 +36,10 @@ class Claim:
     awaits_bucket: bool = field(default=False, compare=False)
     """Whether it is pending because the bucket is unavailable."""
 
+    def describe_state(self) -> str:
+        """Say why a claim that is not held prevents a write. "Lost" would suggest another owner of an outdated host."""
+        return "this host is older than the bucket" if self.is_outdated else f"the claim on the bucket is {self.state}"
+
 
 @dataclass(frozen=True, slots=True)
 class CorruptSegment:

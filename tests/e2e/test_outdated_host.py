@@ -490,3 +490,25 @@ def test_host_that_has_seen_another_owner_does_not_start_without_the_bucket(tmp_
     s3_link.cut()
     tierd.extra = extra
     write(tierd.start(), "t", 10, 11)
+
+
+@pytest.mark.s3
+def test_restart_for_a_repair_reports_no_lost_claim(
+    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
+) -> None:
+    remote = bucket.in_s3(weed_server, f"outdated-{uuid.uuid4().hex}")
+    sets = ("--set", "remote.s3.region=us-east-1", "--set", f"remote.s3.endpoint={s3_link.endpoint}")
+    with running(tmp_path / DATA, remote.url, *sets, env=remote.env) as tierd:  # with the write-ahead log
+        sent = write(tierd, "t", 0, 10)
+        assert tierd.stop() == 0
+        take_snapshot(tmp_path)
+        sent += write(tierd.start(), "t", 10, 20)
+        assert tierd.stop() == 0
+        roll_back(tmp_path, DATA, STATE)
+        s3_link.cut()
+        starts = tierd.start().log.read_text().count(": ready ")
+        s3_link.restore()
+        daemon_ops.until("the repeated startup", lambda: tierd.log.read_text().count(": ready ") > starts)
+        daemon_ops.read_back(tierd, "t", sent)
+        alarms = ("claim on the bucket is lost", "another owner", "fenced")
+        assert [line for line in tierd.log.read_text().splitlines() if any(map(line.__contains__, alarms))] == []

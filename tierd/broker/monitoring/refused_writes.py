@@ -2,6 +2,7 @@
 
     Refused are                    Because                                               Health
     all writes                     another instance owns the bucket                      failing
+                                   the daemon restarts to repair an outdated host        degraded
     those to a data directory      it lacks space, inodes or file descriptors            failing; degraded in a mirror
     those to some partitions       their log has failed, or their directory is offline   degraded, with a problem
                                    their startup or their durability needs the bucket    degraded, with a problem
@@ -34,7 +35,9 @@ def list_refusal_conditions(
         degraded += _describe_directories(partitions, settings, "fetching is paused")
     else:
         failing += _describe_directories(partitions, settings, "Produce requests are rejected")
-    if tier is not None and is_fenced(tier):
+    if tier is not None and is_fenced(tier) and tier.claim.is_outdated:
+        degraded.append(f"{tier.claim.describe_state()}: {tier.claim.detail}; restarting to repair it")
+    elif tier is not None and is_fenced(tier):
         remedy = "if this daemon is to continue, stop the other one if it is still running, and restart this one"
         failing.append(f"the bucket has another owner: {tier.claim.detail}; {remedy}")
     degraded += [

@@ -116,7 +116,7 @@ class BucketCommitter(CutListener):
     def find_outage(self, partition: Partition) -> str | None:
         """Return why a new batch would not be confirmed soon, or None."""
         if self._tier.claim.state is not ClaimState.HELD:
-            return f"the claim on the bucket is {self._tier.claim.state.value}; see `tierd status`"
+            return f"{self._tier.claim.describe_state()}; see `tierd status`"
         now_ms = self._clock.monotonic_ms()
         waited_ms = now_ms - self._waiting_since_ms.get(partition, now_ms)
         if waited_ms >= STALLED_MS:

@@ -221,7 +221,7 @@ class WalCutter:
     async def _take_and_write_cut(self, *, needs_record: bool) -> CutResult:
         claim = self._tier.claim
         if claim.state is not ClaimState.HELD:
-            return CutResult(error=f"the claim on the bucket is {claim.state}", awaits_bucket=claim.awaits_bucket)
+            return CutResult(error=claim.describe_state(), awaits_bucket=claim.awaits_bucket)
         cursors = await self._open_cursors()
         for listener in self.listeners:
             await listener.prepare_cut()

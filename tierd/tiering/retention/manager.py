@@ -175,7 +175,7 @@ class RetentionManager:
         if self._context.held:
             return None
         claim = self._context.claim
-        return f"the claim on the bucket is {claim.state.value}" + (f": {claim.detail}" if claim.detail else "")
+        return claim.describe_state() + (f": {claim.detail}" if claim.detail else "")
 
     # --- when a partition is visited ---------------------------------------------------------------------------------
     async def tick(self) -> None:

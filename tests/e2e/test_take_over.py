@@ -1,7 +1,9 @@
 """`--take-over`, and startup from a disk that is behind the bucket."""
 
 import json
+import shlex
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -61,6 +63,26 @@ def test_clone_takes_over_and_the_previous_owner_is_fenced(tmp_path: Path) -> No
         )
         with running(copy.data, remote, *SMALL) as again:  # from now on it is the owner
             daemon_ops.read_back(again, "t", sent)
+
+
+@pytest.mark.parametrize("has_topics", [True, False])
+def test_advice_of_a_fenced_daemon_works_as_typed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_topics: bool
+) -> None:
+    remote = f"file:{tmp_path / 'bucket'}"
+    with running(tmp_path / "data", remote, *SMALL) as tierd:
+        sent = daemon_ops.fill(tierd, "t", 1) if has_topics else []
+        daemon_ops.copy(tierd, roll=True)
+        with running(tmp_path / "other", remote, *SMALL, "--recover", "--take-over") as other:
+            assert other.stop() == 0
+        daemon_ops.until("the daemon is fenced", lambda: tierd.status()["claim"] == "lost")
+        (reason,) = (reason for reason in tierd.status()["conditions"] if "another owner" in reason)
+        words = shlex.split(reason.split("`")[-2])
+        assert tierd.stop() == 0
+        monkeypatch.setattr(tierd, "command", lambda: [sys.executable, "-m", *words])
+        assert tierd.start().status()["claim"] == "held"
+        if has_topics:
+            daemon_ops.read_back(tierd, "t", sent)
 
 
 @pytest.mark.full

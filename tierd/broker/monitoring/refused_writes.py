@@ -12,7 +12,8 @@ The health is never ok while writes are refused, not even if the operator has ca
 failing daemon, which would interrupt the partitions that work, or delay the uploads that free a mirror's disk.
 """
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterator, Sequence
 
 from tierd.base.ids import TopicPartition
 from tierd.broker.common.ports import RemoteTier, is_fenced
@@ -27,7 +28,12 @@ from tierd.status.text import size
 
 
 def list_refusal_conditions(
-    partitions: PartitionManager, tier: RemoteTier | None, settings: Settings, *, is_mirror: bool
+    partitions: PartitionManager,
+    tier: RemoteTier | None,
+    settings: Settings,
+    serve_options: Sequence[str],
+    *,
+    is_mirror: bool,
 ) -> tuple[list[str], list[str]]:
     """Return the reasons for FAILING and for DEGRADED that concern the daemon or a data directory."""
     failing, degraded = list[str](), list[str]()
@@ -38,7 +44,9 @@ def list_refusal_conditions(
     if tier is not None and is_fenced(tier) and tier.claim.is_outdated:
         degraded.append(f"{tier.claim.describe_state()}: {tier.claim.detail}; restarting to repair it")
     elif tier is not None and is_fenced(tier):
-        remedy = "if this daemon is to continue, stop the other one if it is still running, and restart this one"
+        flags = ["--take-over"] if any(partitions.topics()) else ["--recover", "--take-over"]
+        command = shlex.join(["tierd", "serve", *flags, *serve_options])
+        remedy = f"if this daemon is to continue instead, stop both, and run `{command}`"
         failing.append(f"the bucket has another owner: {tier.claim.detail}; {remedy}")
     degraded += [
         f"{data_dir.path} is offline: {data_dir.reason}; mount or repair its disk, and restart tierd"

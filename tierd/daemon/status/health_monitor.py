@@ -138,7 +138,11 @@ class HealthMonitor:
         directories = list(self._broker.partitions.data_dirs)
         source = self._broker.source
         failing, degraded = list_refusal_conditions(
-            self._broker.partitions, self._tierer, self._broker.settings, is_mirror=source is not None
+            self._broker.partitions,
+            self._tierer,
+            self._broker.settings,
+            self._broker.serve_options,
+            is_mirror=source is not None,
         )
         if source is not None and source.lasting_error:
             degraded.insert(0, source.lasting_error)

@@ -2,15 +2,19 @@
 
 import json
 import re
+import signal
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from kit.builders.watch_archive import GROUP, START_MS, WatchArchive
+from kit.fault_injection.killed_replay import run_killed
 from kit.harnesses.cli import tierd
 from kit.harnesses.replay import Target
 from kit.servers import daemon
 from tierd.remote.metadata.node_reports import put_node, read_node
+from tierd.tools.replay.target_cluster import TargetError
 
 pytestmark = pytest.mark.e2e
 
@@ -130,9 +134,93 @@ def test_target_that_has_lost_its_last_checkpoint_is_not_consistent(capsys, tmp_
     cluster.limits("--standby")
     target.delete_checkpoints("lost-audit", from_offset=progress_end)
     for words in (["--dry-run"], [], []):  # the last run finds only what the checkpoints say
-        assert cluster.limits(*words) == ["a run has continued lost-audit after records without a checkpoint"]
+        (limit,) = cluster.limits(*words)
+        assert limit.startswith("the target may have duplicates of lost-audit")
     assert cluster.times(1) == [10_001, 20_001, 20_001]
     assert cluster.replay("--no-groups").code == 1
+
+
+class PlainTopic:
+    """A topic without transactions."""
+
+    def __init__(self, capsys, folder, target, name):
+        self.capsys, self.target, self.name, self.archive = capsys, target, name, WatchArchive(folder / "bucket")
+        self.log = self.archive.add_topic(name)
+        self.words = "replay", name, "--remote", self.archive.url, "--bootstrap", target.address, "--consistent"
+
+    def fill(self, count):
+        for _ in range(count):
+            self.log.data(START_MS + 1_000 * self.log.end)
+        self.archive.upload()
+        self.archive.report(1, **{self.name: START_MS + 1_000 * self.log.end - 1})
+
+    def replay(self, *words):
+        return tierd(self.capsys, *self.words, *words)
+
+    def count_records(self):
+        return len(self.target.read(self.name)[0])
+
+
+def list_warnings(result):
+    return [line for line in result.out.splitlines() if line.startswith("WARNING")]
+
+
+def test_foreign_write_after_sigterm_is_only_noted(capsys, tmp_path, target, monkeypatch):
+    topic = PlainTopic(capsys, tmp_path, target, "stopped")
+    topic.fill(4)
+    with monkeypatch.context() as patch:
+        terminate = type("Time", (), {"sleep": lambda _: signal.raise_signal(signal.SIGTERM)})
+        patch.setattr("tierd.tools.replay.pacing.time", terminate)
+        assert (topic.replay("--rate", "0.001").code, topic.count_records()) == (1, 1)
+    target.produce(topic.name, b"foreign")
+    for words, is_noted in ((["--dry-run"], True), ([], True), ([], False), (["--at-least-once"], False)):
+        result = topic.replay(*words)
+        assert (result.code, list_warnings(result), "another producer" in result.err) == (0, [], is_noted)
+    assert topic.count_records() == 5
+
+
+def test_duplicates_of_at_least_once_are_reported_as_such(capsys, tmp_path, target):
+    topic = PlainTopic(capsys, tmp_path, target, "repeated")
+    topic.fill(3)
+    run_killed("records_delivered", 2, *topic.words, commit_often=False)
+    target.produce(topic.name, b"foreign")
+    topic.fill(2)
+    assert "add --at-least-once" in topic.replay().err
+    first = topic.replay("--at-least-once")
+    assert ("the replay repeats 3 records" in first.err, topic.count_records()) == (True, 9)
+    for result, code in ((first, 0), (topic.replay(), 1), (topic.replay("--at-least-once"), 0)):
+        (warning,) = list_warnings(result)
+        assert (result.code, "duplicates of repeated" in warning, "transactions" in warning) == (code, True, False)
+        assert ("--at-least-once" in warning) == bool(code)
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_plain_records_of_a_lost_checkpoint_are_not_taken_for_foreign_ones(
+    capsys, tmp_path, target, monkeypatch, is_readable
+):
+    topic = PlainTopic(capsys, tmp_path, target, f"unproven-{is_readable}")
+    topic.fill(2)
+    topic.replay()
+    progress_end = target.find_progress_end()
+    target.produce(topic.name, b"foreign")
+    topic.fill(2)
+    topic.replay()
+    target.delete_checkpoints(topic.name, from_offset=progress_end)
+    if not is_readable:
+        monkeypatch.setattr("tierd.tools.replay.unknown_records.read_from", Mock(side_effect=TargetError("denied", 29)))
+    for _ in range(2):
+        result = topic.replay()
+        assert (result.code, "may have duplicates" in result.out, topic.count_records()) == (1, True, 7)
+
+
+def test_at_least_once_reports_only_unknown_records_as_later_than_the_cut(capsys, tmp_path, target):
+    topic = PlainTopic(capsys, tmp_path, target, "earlier")
+    topic.fill(2)
+    topic.replay("--at-least-once")
+    assert list_warnings(topic.replay("--at-least-once")) == []
+    target.produce(topic.name, b"sent by a killed run")
+    result = topic.replay("--at-least-once")
+    assert (result.code, "may be later than the cut" in result.out) == (0, True)
 
 
 def test_cut_without_the_guarantee_fails_the_replay(capsys, tmp_path, target):

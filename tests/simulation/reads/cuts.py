@@ -45,7 +45,7 @@ def is_in_doubt(cut):
     """Whether a limit of the guarantee other than a gap must fail the command. `--until` accepts record timestamps."""
     has_unreliable_end = cut["unreliable"] and (cut["partition"] or cut["moved_for"])
     doubts = (cut[name] for name in ("unarchived_topics", "is_estimate", "skewed_clocks", "long_transactions"))
-    has_other_records = any("after the cut" in limit or "without a checkpoint" in limit for limit in cut["limits"])
+    has_other_records = any("after the cut" in limit or "accept them with" in limit for limit in cut["limits"])
     return bool(any(doubts) or has_unreliable_end or has_other_records or not cut["is_ordered"])
 
 

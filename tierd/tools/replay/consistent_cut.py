@@ -21,8 +21,8 @@ partition does not continue, and the cut is reported as not guaranteed.
 
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.records.archive_reader import ArchiveReader
@@ -54,6 +54,23 @@ class LeftOut(NamedTuple):
     partition: int
     first_offset: int
     producer_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayCutReport(CutReport):
+    """Also has the limit that only a replay can have, and that does not depend on transactions."""
+
+    duplicates: Sequence[str] = ()
+    """The reasons why the target may have records twice."""
+
+    def document(self) -> dict[str, Any]:
+        document = super().document()
+        limits = [*document["limits"], *self.duplicates]
+        return document | {"guaranteed": not limits, "limits": limits}
+
+    def lines(self) -> Iterator[str]:
+        yield from super().lines()
+        yield from (f"WARNING: {limit}" for limit in self.duplicates)
 
 
 class ReplayCut:
@@ -115,12 +132,12 @@ class ReplayCut:
         """The partitions in which this run leaves a transaction out."""
         self._past: set[str] = set()
         """The partitions that an earlier run has replayed beyond the cut."""
-        self._resumed: set[str] = set()
-        """The topics of which an earlier run without transactions may have sent more than its checkpoints count."""
+        self.with_unknown_end: set[str] = set()
+        """The topics whose target may end with later records of a run without transactions. The caller adds them."""
         self.appended: set[str] = set()
         """The topics whose target also has the records of a replay with filters. The caller adds them."""
-        self.with_unknown_records: set[str] = set()
-        """The topics that a run has continued after records that no checkpoint counts. The caller adds them."""
+        self.with_duplicates: set[str] = set()
+        """The topics of which a run may have repeated records that no checkpoint counts. The caller adds them."""
 
     @property
     def groups_ms(self) -> int:
@@ -228,8 +245,6 @@ class ReplayCut:
             if number in partly_sent or sent_to.get(number, 0) > cut.stop:
                 self._past.add(f"{topic.name}-{number}")
                 self._cuts[partition] = PartitionCut(min(cut.stop, progress.positions[number]), cut.left_out)
-        if self._is_at_least_once and progress.checkpoints:
-            self._resumed.add(topic.name)
         return {txn for txn in transactions if txn.partition not in partly_sent}
 
     def record_approximate(self, groups: Iterable[str]) -> None:
@@ -259,26 +274,33 @@ class ReplayCut:
 
         *incomplete* names the topics that failed or lack records, and *with_gaps* partitions with accepted gaps.
         """
-        repeated = self.with_unknown_records - self._resumed
         reasons = (
             ("the replay of {} is incomplete", incomplete),
             ("an earlier run has replayed records after the cut in {}", self._past),
-            ("an interrupted run with --at-least-once may have sent other records of {}", self._resumed),
-            ("a run has continued {} after records without a checkpoint", repeated),
+            ("no checkpoint describes the last records of {}, which may be later than the cut", self.with_unknown_end),
             ("the target also has what a replay with filters has selected of {}", self.appended),
             ("--standby stopped early in {}; make the last run without it", self._held_back),
         )
         limits = [text.format(list_names(sorted(names))) for text, names in reasons if names]
-        return CutReport(
+        return ReplayCutReport(
             self.time,
             self._request,
             with_losses=with_gaps,
             other_limits=limits,
-            has_other_records=bool(self._past or repeated),
+            has_other_records=bool(self._past or (self.with_duplicates and not self._is_at_least_once)),
+            duplicates=list(self._describe_duplicates()),
             participle="replayed",
             has_groups=has_groups,
             can_skip_missing=True,
         )
+
+    def _describe_duplicates(self) -> Iterator[str]:
+        if self.with_duplicates:
+            remedy = "" if self._is_at_least_once else "; replay into a new topic, or accept them with --at-least-once"
+            yield (
+                f"the target may have duplicates of {list_names(sorted(self.with_duplicates))}, because a run has "
+                f"continued after records without a checkpoint{remedy}"
+            )
 
 
 def check_left_out(

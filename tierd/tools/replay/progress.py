@@ -54,8 +54,9 @@ The target has lost its end, a checkpoint is unreadable, or the checkpoint numbe
     The run refuses to write, because it cannot know what the target has.
 An unclean election removes the newest checkpoints, or lets another producer replace the target's end
     Committed records then follow the last span. Other producers also cause that without an election, so the run
-    continues with a warning. If it sends records, its checkpoints say so. All later runs then warn too, and no
-    `--consistent` cut of this replay is guaranteed.
+    continues with a warning, and compares them with the records that it sends (`unknown_records.py`). If it repeats
+    one, or cannot compare them, its checkpoints say so. All later runs then warn too, and no `--consistent` cut of
+    this replay is guaranteed.
 The filters change
     That is another replay, and the rule holds for each one separately. It refuses a target that has records when it
     begins, unless `--append` accepts the risk of duplicates. Two replays that differ only in their times also
@@ -221,7 +222,7 @@ class Progress:
     """With `--latest-per-key`, the offsets at which the first run took the state, so that later runs take the same.
     The first checkpoint and the first one of each summary have it."""
     after_unknown: bool = False
-    """Whether records were sent after committed ones that no checkpoint describes, which they may repeat."""
+    """Whether records were sent that may repeat committed ones that no checkpoint describes."""
     plain: PlainWrites | None = None
     """In a step, those that begin or change. In a sum, those that are in force."""
     ends_plain: bool = False

@@ -47,6 +47,7 @@ from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_records import find_final_marker, read_from, read_records
 from tierd.tools.replay.topic_writer import TopicWriter, to_span
+from tierd.tools.replay.unknown_records import UnknownRecords
 from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.access_policy import ArchivedAccess
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
@@ -130,6 +131,8 @@ class TopicReplay:
         self._left_out: Collection[LeftOut] = ()
         self._tails: dict[int, Tail] = {}
         """By partition, those that are not proven yet."""
+        self._unknown: UnknownRecords
+        """Set by `read_tails`."""
 
         # What this run has done.
         self.writer: TopicWriter | None = None
@@ -269,6 +272,7 @@ class TopicReplay:
 
     def read_tails(self) -> None:
         """Read the plain records that earlier runs have stored after their last checkpoint."""
+        self._unknown = UnknownRecords(self._context.cluster, self.target, self._find_unknown_offsets())
         if (plain := self.plain_writes) is None:
             return
         ends = self.history.end_offsets
@@ -278,6 +282,16 @@ class TopicReplay:
         self._tails = {number: kind(self.target, number, start, ends[number]) for number, start in starts.items()}
         for partition, record in read_from(self._context.cluster, self.target, starts) if starts else ():
             self._tails[partition].add(record)
+
+    def _find_unknown_offsets(self) -> dict[int, range]:
+        """Return the target offsets between the last span of each partition and its tail or its end."""
+        stops = self.history.end_offsets
+        if self.plain_writes is not None:  # --append has accepted the records before a partition's first tail
+            stops = self._progress.find_tail_starts(self._progress.spans_by_partition())
+        elif not self.history.has_unknown_records:
+            return {}
+        starts = self.history.find_span_ends()
+        return {partition: range(starts.get(partition, 0), stop) for partition, stop in stops.items()}
 
     def check_oldest_records(self) -> None:
         """Refuse before anything is written if a partition starts with records that are too old for the target."""
@@ -326,7 +340,6 @@ class TopicReplay:
             self._context.warn(notice)
         if self.writer is not None:
             is_plain = not (self.is_transactional or self._request.at_least_once)
-            self.writer.after_unknown = self.history.has_unknown_records
             self.writer.begin(
                 self.target,
                 self._progress,
@@ -402,6 +415,9 @@ class TopicReplay:
         result, partition = self.result, batch.partition
         altered = self._checker.check(batch)
         if stored_at is None:
+            self._unknown.check(batch)
+            if self.writer is not None:
+                self.writer.after_unknown = self._unknown.may_be_repeated
             self._call_writer(partition, TopicWriter.write, batch, altered)
             result.records += batch.count
             result.size_bytes += batch.size_bytes
@@ -419,10 +435,7 @@ class TopicReplay:
         tail = self._tails.pop(partition)
         tail.finish()
         if tail.has_unknown_records:
-            self.history.has_unknown_records = True
             self._context.warn(describe_unknown_records([self.target.name]))
-            if self.writer is not None:
-                self.writer.after_unknown = True
         for call in tail.deferred:
             call()
 
@@ -457,11 +470,23 @@ class TopicReplay:
         self.result.has_failed_read = has_failure(self.result.not_covered, self.reader.selection)
         self.result.unverified = self.reader.unverified()
         self.result.undecodable = self._decoder.finish() if self._decoder else 0
-        sends_after_unknown = self.history.has_unknown_records and self.result.records > 0
-        may_have_duplicates = sends_after_unknown or self._progress.after_unknown
-        if may_have_duplicates and self._context.cut is not None:
-            self._context.cut.with_unknown_records.add(self.source.name)
+        self._report_unknown_records()
         self.is_read = True
+
+    def _report_unknown_records(self) -> None:
+        unknown, cut = self._unknown, self._context.cut
+        unknown.finish()
+        if unknown.repeated:
+            self._context.warn(
+                f"the replay repeats {counted(unknown.repeated, 'record')} that {self.target.name} already had after "
+                "its last checkpoint"
+            )
+        if cut is None:
+            return
+        if unknown.may_be_repeated or self._progress.after_unknown:
+            cut.with_duplicates.add(self.source.name)
+        elif unknown.unchecked and self._request.at_least_once:
+            cut.with_unknown_end.add(self.source.name)
 
     def end(self) -> None:
         """Start the last commit."""

@@ -140,7 +140,7 @@ class TopicWriter:
         self._producer = producer
         self._create_plain_producer = create_plain_producer
         self.after_unknown = False
-        """Whether the next records follow committed ones that no checkpoint describes."""
+        """Whether the next records may repeat committed ones that no checkpoint describes."""
         self.has_doubts = False
         """What the next checkpoint says about `--where`. Set it before the change that passes the records."""
         self._may_end_plain = False

@@ -181,6 +181,18 @@ def test_foreign_write_between_complete_runs_is_only_noted(replay, target):
     assert replay.find_ends() == {0: 11, 1: 10, 2: 10}
 
 
+@both_clients
+def test_target_that_is_deleted_during_a_run_is_reported_as_such(replay, target, monkeypatch, client):
+    replay.fill(5)
+    begin = TopicReplay.begin
+    with monkeypatch.context() as patch:
+        patch.setattr(TopicReplay, "begin", lambda *given: (target.delete(replay.topic), begin(*given)))
+        error = replay(*client, "-X", "transaction.timeout.ms=3000", code=1)["error"]
+    assert f"topic {replay.topic} no longer exists" in error
+    replay()
+    replay.assert_only_records()
+
+
 def test_deleted_records_of_a_killed_run_need_a_restart(replay, target):
     replay.source.fill(5)
     replay.source.configure({})

@@ -1,7 +1,7 @@
 """One run of `tierd replay`: checks all targets, sends the remaining records, and sets offsets and ACLs. Blocking."""
 
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from itertools import groupby
 
@@ -14,7 +14,7 @@ from tierd.tools.replay.planner import ReplayPlanner, without_error
 from tierd.tools.replay.request import AccessResult, ReplayResult
 from tierd.tools.replay.settings_applier import SettingsApplier, TargetChange
 from tierd.tools.replay.target_access import TargetAccess
-from tierd.tools.replay.target_cluster import Offsets
+from tierd.tools.replay.target_cluster import Offsets, TargetError
 from tierd.tools.replay.target_groups import TargetGroups
 from tierd.tools.replay.target_records import ProgressAppender, pass_markers
 from tierd.tools.replay.target_settings import SettingsScope
@@ -215,9 +215,23 @@ class Replayer:
         for topic in topics:
             with topic.result.catch():
                 topic.wait()
+        self._explain_deleted_targets(topics)
         for topic in without_error(topics):
             with topic.result.catch():
                 topic.check_log_end()
+
+    def _explain_deleted_targets(self, topics: Sequence[TopicReplay]) -> None:
+        """Replace the write errors of targets that no longer exist. A producer sees only that they have no leader."""
+        failed = [topic.result for topic in topics if topic.writer and isinstance(topic.result.error, TargetError)]
+        if not failed:
+            return
+        with suppress(TargetError):
+            existing = self._context.cluster.describe_topics(result.target for result in failed)
+            for result in (item for item in failed if item.target not in existing):
+                result.error = TierdError(
+                    f"topic {result.target} no longer exists in the target cluster; the same command creates it again "
+                    "and replays from the beginning"
+                )
 
     def _find_marker_ends(self, topics: Sequence[TopicReplay]) -> Offsets:
         """Return the offsets after the markers that follow the last spans, where there may be any."""

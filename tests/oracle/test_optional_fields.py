@@ -19,7 +19,6 @@ from tierd.wire.schema_decoder import field_specs
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(400)]
 
 _DISCONNECTED = {"connection": "closed"}
-_INTEGER_TYPES = {3, 4, 5}
 _EMPTY = {"string": "", "bytes": b"", "records": b"", "uuid": None}
 _PRESENCE_ONLY = {
     *("host", "port", "node_id", "broker_id", "controller_id", "leader_id", "leader", "cluster_id", "log_dir"),
@@ -53,6 +52,15 @@ _DIFFERENT_FIELDS = {
 """These two tables are the "Protocol differences" of storage/ENGINE.md that this test can see."""
 _OWN_SETTINGS = ("tierd.", "local.retention.", "remote.storage.enable", "min.insync.replicas", "retention.ms")
 """tierd reports the local limits that are in force, and the test's Kafka has other defaults."""
+_BROKER = 4
+_OTHER_BROKER_VALUES = {
+    *("advertised.listeners", "listeners", "log.dir", "log.dirs", "log.cleaner.enable"),  # set by the test
+    *("log.flush.interval.ms", "log.roll.jitter.ms", "log.roll.ms", "log.local.retention.bytes"),  # the value in force
+    *("log.local.retention.ms", "log.retention.check.interval.ms", "log.retention.hours", "max.connections"),
+    *("queued.max.request.bytes", "remote.log.manager.copier.thread.pool.size", "remote.log.reader.threads"),
+    *("sasl.enabled.mechanisms", "sasl.oauthbearer.expected.audience"),
+}
+"""Every other setting that both brokers have must have the same text. Most of these have another default in tierd."""
 
 
 class Broker:
@@ -183,25 +191,19 @@ def describe(case):
     return f"{'.'.join(path)}={value!r}"
 
 
-def test_broker_settings_have_the_names_units_and_types_of_kafka(brokers):
-    def read(broker):
-        resources = [{"resource_type": 4, "resource_name": str(kafka.NODE_ID), "configuration_keys": []}]
-        (result,) = broker.client.call(ApiKey.DESCRIBE_CONFIGS, 4, resources=resources).results
-        return {row.name: row for row in result.configs}
+def describe_configs(broker, kind, name):
+    """Return the error code, and the settings by name."""
+    resources = [{"resource_type": kind, "resource_name": name, "configuration_keys": []}]
+    (result,) = broker.client.call(ApiKey.DESCRIBE_CONFIGS, 4, resources=resources, include_synonyms=True).results
+    return result.error_code, {row.name: row for row in result.configs}
 
-    ours, theirs = map(read, brokers)
+
+def test_broker_settings_have_the_names_units_and_types_of_kafka(brokers):
+    ours, theirs = (describe_configs(broker, _BROKER, str(kafka.NODE_ID))[1] for broker in brokers)
     shared = ours.keys() & theirs.keys()
     types = {name: {ours[name].config_type, theirs[name].config_type} for name in shared}
-    assert {name: both for name, both in types.items() if len(both) > 1 and not both <= _INTEGER_TYPES} == {}
-    expected = {
-        "min.insync.replicas": "1",
-        "default.replication.factor": "1",
-        "offsets.topic.replication.factor": "1",
-        "message.max.bytes": "1048588",
-        "delete.topic.enable": "true",
-        "transaction.max.timeout.ms": "900000",
-        "log.cleaner.dedupe.buffer.size": "134217728",
-        "offsets.retention.minutes": "10080",
-    }
-    for described in (ours, theirs):
-        assert {name: described[name].value for name in expected} == expected
+    assert {name: both for name, both in types.items() if len(both) > 1} == {}
+    assert {name for name in shared if ours[name].value != theirs[name].value} == _OTHER_BROKER_VALUES
+    assert shared >= {"min.insync.replicas", "default.replication.factor", "offsets.topic.replication.factor"}
+    assert shared >= {"message.max.bytes", "delete.topic.enable", "transaction.max.timeout.ms"}
+    assert shared >= {"log.cleaner.dedupe.buffer.size", "offsets.retention.minutes"}

@@ -9,7 +9,7 @@ from tierd.config.model import Settings, daemon_settings
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import Source, TopicDefaults
 from tierd.config.topic_settings import HOUR_MS
-from tierd.config.value_types import INT_MAX, Boolean, ChoiceSet, Number, Ratio, TextList
+from tierd.config.value_types import INT_MAX, LONG_MAX, Boolean, ChoiceSet, Number, Ratio, TextList
 
 BOOLEAN, STRING, INT, SHORT, LONG, DOUBLE, LIST, PASSWORD = 1, 2, 3, 4, 5, 6, 7, 9
 """Config types on the wire."""
@@ -31,6 +31,13 @@ _FIXED = {
     "transaction.state.log.min.isr": ("1", INT),
     "transaction.state.log.replication.factor": ("1", SHORT),
 }
+_LONG_IN_KAFKA = ("log.cleaner.backoff.ms", "log.retention.check.interval.ms", "offsets.retention.check.interval.ms")
+"""A number's type otherwise follows from its bounds, which are lower in tierd for these settings."""
+_UNLIMITED_IN_KAFKA = {
+    "remote.log.manager.copy.max.bytes.per.second": LONG_MAX,
+    "remote.log.manager.fetch.max.bytes.per.second": LONG_MAX,
+}
+"""Kafka's value for no limit, where tierd's is 0."""
 
 
 class BrokerConfig(NamedTuple):
@@ -67,10 +74,13 @@ def list_broker_configs(settings: Settings, defaults: TopicDefaults, advertised:
             renamed[name] = config._replace(text=_to_hours(int(config.text or -1)), type=INT)
         elif name.endswith(".minutes"):  # Kafka has no default for it either, and prefers the milliseconds.
             renamed[name] = config._replace(text=None, type=INT)
+        elif name in _UNLIMITED_IN_KAFKA and config.text == "0":
+            renamed[name] = config._replace(text=str(_UNLIMITED_IN_KAFKA[name]))
     listeners = ",".join(f"{name}://{one.host}:{one.port}" for name, one in settings.endpoints.items())
     return {
         **own,
         **renamed,
+        **{name: own[name]._replace(type=LONG) for name in _LONG_IN_KAFKA},
         **{name: of_topics[name] for name in _SAME_NAME},
         **{name: BrokerConfig(text, kind, is_default=True) for name, (text, kind) in _FIXED.items()},
         **dict.fromkeys(("log.dir", "log.dirs"), _list_of(",".join(map(str, settings.data_dirs)), own["data"].doc)),

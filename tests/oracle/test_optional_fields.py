@@ -52,7 +52,7 @@ _DIFFERENT_FIELDS = {
 """These two tables are the "Protocol differences" of storage/ENGINE.md that this test can see."""
 _OWN_SETTINGS = ("tierd.", "local.retention.", "remote.storage.enable", "min.insync.replicas", "retention.ms")
 """tierd reports the local limits that are in force, and the test's Kafka has other defaults."""
-_BROKER = 4
+_BROKER, _BROKER_LOGGER, _CLIENT_METRICS, _GROUP = 4, 8, 16, 32
 _OTHER_BROKER_VALUES = {
     *("advertised.listeners", "listeners", "log.dir", "log.dirs", "log.cleaner.enable"),  # set by the test
     *("log.flush.interval.ms", "log.roll.jitter.ms", "log.roll.ms", "log.local.retention.bytes"),  # the value in force
@@ -207,3 +207,18 @@ def test_broker_settings_have_the_names_units_and_types_of_kafka(brokers):
     assert shared >= {"min.insync.replicas", "default.replication.factor", "offsets.topic.replication.factor"}
     assert shared >= {"message.max.bytes", "delete.topic.enable", "transaction.max.timeout.ms"}
     assert shared >= {"log.cleaner.dedupe.buffer.size", "offsets.retention.minutes"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "settings"),
+    [
+        (_GROUP, "any", {"consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"}),
+        (_GROUP, "", set()),
+        (_CLIENT_METRICS, "any", set()),
+        (_CLIENT_METRICS, "", set()),
+        *((_BROKER_LOGGER, name, set()) for name in (str(kafka.NODE_ID), "", "99", "x")),
+    ],
+)
+def test_other_resources_have_the_settings_of_kafka_that_tierd_has(brokers, kind, name, settings):
+    (our_code, ours), (their_code, theirs) = (describe_configs(broker, kind, name) for broker in brokers)
+    assert (our_code, ours) == (their_code, {setting: theirs[setting] for setting in settings})

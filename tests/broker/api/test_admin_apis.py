@@ -18,7 +18,7 @@ from tierd.remote.status.views import Claim, ClaimState
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
-TOPIC, BROKER = 2, 4
+TOPIC, BROKER, GROUP = 2, 4, 32
 SET, DELETE, APPEND, SUBTRACT = range(4)
 
 
@@ -243,6 +243,13 @@ def test_broker_configs_are_described_without_secrets(tmp_path: Path) -> None:
         assert described["advertised.listeners"][0] == "PLAINTEXT://{}:{}".format(*broker.address)
         assert described["num.partitions"][0] == "1"
         assert described["remote.s3.secret.access.key"][0] is None
+
+
+def test_group_has_the_timeouts_of_the_broker(tmp_path: Path) -> None:
+    with running(tmp_path) as broker, Client(broker.address) as client:
+        of_broker = describe(client, BROKER, "1")
+        names = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
+        assert describe(client, GROUP, "any") == {name: of_broker[f"group.{name}"] for name in names}
 
 
 def test_fenced_broker_neither_deletes_records_nor_changes_topics(tmp_path: Path) -> None:

@@ -5,7 +5,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from tierd.base.errors import DiskFull
-from tierd.broker.api.broker_configs import BROKER_NAMES, LIST, PASSWORD, find_config_type, list_broker_configs
+from tierd.broker.api.broker_configs import (
+    BROKER_NAMES,
+    LIST,
+    PASSWORD,
+    BrokerConfig,
+    find_config_type,
+    list_broker_configs,
+)
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.network.acceptor import AdvertisedAddress
 from tierd.broker.partitions.manager import PartitionManager, Topic
@@ -23,7 +30,9 @@ TOPIC, BROKER = 2, 4
 """Resource types on the wire."""
 _BROKER_LOGGER, _CLIENT_METRICS, _GROUP = 8, 16, 32
 _LISTABLE_TYPES = frozenset({TOPIC, BROKER, _BROKER_LOGGER, _CLIENT_METRICS, _GROUP})
-"""The types that Kafka lists. tierd has no logger, client metrics or group resources."""
+"""The types that Kafka lists. tierd lists no loggers, client metrics or groups, because none has its own settings."""
+_GROUP_SETTINGS = ("consumer.session.timeout.ms", "consumer.heartbeat.interval.ms")
+"""Every group inherits these from the broker, where they have the prefix `group.`."""
 _RESOURCES_PER_YIELD = 10
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 _THROTTLES = ("leader.replication.throttled.replicas", "follower.replication.throttled.replicas")
@@ -34,7 +43,7 @@ _LISTS = frozenset({"cleanup.policy", *_THROTTLES})
 
 
 class DescribeConfigs:
-    """Describes topic and broker settings. A resource that is requested more than once is returned once."""
+    """Describes topic, group and broker settings. A resource that is requested more than once is returned once."""
 
     def __init__(self, partitions: PartitionManager, settings: Settings, advertised: AdvertisedAddress) -> None:
         self._partitions = partitions
@@ -56,13 +65,18 @@ class DescribeConfigs:
         return _result(resource, ErrorCode.NONE, "", configs=configs)
 
     def _rows(self, resource: Any, synonyms: bool, documented: bool) -> list[dict[str, object]]:
-        if resource.resource_type == TOPIC:
-            return self._topic_rows(_topic(self._partitions, resource.resource_name), synonyms, documented)
-        if resource.resource_type == BROKER:
-            if resource.resource_name not in ("", str(self._settings.node_id)):
-                raise TopicError(ErrorCode.INVALID_REQUEST, f"Unexpected broker id: {resource.resource_name}")
-            return list(self._broker_rows(documented)) if resource.resource_name else []
-        raise TopicError(ErrorCode.INVALID_REQUEST, f"Resource type {resource.resource_type} is not supported.")
+        kind, name = resource.resource_type, resource.resource_name
+        if kind not in _LISTABLE_TYPES:
+            raise TopicError(ErrorCode.INVALID_REQUEST, f"Resource type {kind} is not supported.")
+        if kind == TOPIC:
+            return self._topic_rows(_topic(self._partitions, name), synonyms, documented)
+        if kind in (BROKER, _BROKER_LOGGER) and name not in ("", str(self._settings.node_id)):
+            raise TopicError(ErrorCode.INVALID_REQUEST, f"Unexpected broker id: {name}")
+        if kind == BROKER:
+            return list(self._broker_rows(documented)) if name else []
+        if not name:
+            raise TopicError(ErrorCode.INVALID_REQUEST, "The resource name must not be empty.")
+        return list(self._group_rows(synonyms, documented)) if kind == _GROUP else []
 
     def _topic_rows(self, topic: Topic, synonyms: bool, documented: bool) -> list[dict[str, object]]:
         rows = []
@@ -81,11 +95,22 @@ class DescribeConfigs:
         return rows
 
     def _broker_rows(self, documented: bool) -> Iterable[dict[str, object]]:
-        configs = list_broker_configs(self._settings, self._partitions.defaults, self._advertised_listeners())
-        for name, config in configs.items():
+        for name, config in self._list_broker_configs().items():
             source = _DEFAULT if config.is_default else _STATIC_BROKER
             row = _setting(name, config.text, source, config.type, config.doc if documented else None)
             yield {**row, "read_only": True, "is_sensitive": config.type == PASSWORD}
+
+    def _group_rows(self, synonyms: bool, documented: bool) -> Iterable[dict[str, object]]:
+        configs = self._list_broker_configs()
+        for name in _GROUP_SETTINGS:
+            config = configs[broker_name := f"group.{name}"]
+            source = _DEFAULT if config.is_default else _STATIC_BROKER
+            row = _setting(name, config.text, source, config.type, config.doc if documented else None)
+            synonym_rows = [{"name": broker_name, "value": config.text, "source": source}] if synonyms else ()
+            yield {**row, "synonyms": synonym_rows}
+
+    def _list_broker_configs(self) -> dict[str, BrokerConfig]:
+        return list_broker_configs(self._settings, self._partitions.defaults, self._advertised_listeners())
 
     def _advertised_listeners(self) -> str:
         """Format the listeners as Kafka does: comma-separated `NAME://host:port`."""

@@ -59,6 +59,7 @@ class Bucket:
         self.rng = rng
         self.root = root
         self.url = f"file:{root / name}"
+        (root / name / "tierd").mkdir(parents=True, exist_ok=True)  # a daemon checks that the bucket is mounted
         self.store = MemoryStore(SystemClock())
         self.faults = Faults()
         self.latency_s = 0.02

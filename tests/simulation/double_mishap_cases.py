@@ -368,16 +368,16 @@ def directory_is_lost_while_the_wal_has_a_backlog_of_it(case):
     case.start()
     _commit_transaction(case)
     kernel.sleep(3)
-    case.bucket.unreachable.add(node.name)
-    for _ in range(8):
-        _commit_transaction(case)
-    kernel.sleep(10)
 
     def crash_after_one_cut(operation, key):
         if operation == "put" and key.endswith(".wal"):
             kernel.call_later(1e-4, node.crash)
 
     with patch("tierd.broker.wal.backlog.OVERDUE_BYTES", 400):
+        case.bucket.unreachable.add(node.name)
+        for _ in range(8):
+            _commit_transaction(case)
+            kernel.sleep(2)
         case.bucket.observers.append(crash_after_one_cut)
         case.bucket.unreachable.clear()
         kernel.sleep(30)

@@ -118,8 +118,10 @@ class LibrdkafkaProducer(Producer[RecordColumns]):
         try:
             deque(map(self._client.produce, *arguments), maxlen=0)  # a loop without bytecode
         except KafkaException as error:
-            with suppress(KafkaException):  # After a fatal error, only a delivery report names the cause.
-                self._client.poll(0)
+            try:  # After a fatal error, only a delivery report or the error's own event names the cause.
+                self._client.poll(_POLL_S)
+            except KafkaException as fatal:
+                self._fail(self._explain(fatal))
             self._raise_failure()
             raise self._explain(error) from None
 

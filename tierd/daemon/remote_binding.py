@@ -23,6 +23,7 @@ from tierd.config.modes import mode_of
 from tierd.config.problems import without_credentials
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.config.times import describe_as_of
+from tierd.config.urls import parse_bucket_url
 from tierd.daemon import registry_state
 from tierd.remote.metadata.archive_id import check_archive
 from tierd.remote.object_keys import OWN_FOLDER
@@ -127,10 +128,10 @@ def require_mounted(registry: Registry, settings: Settings) -> None:
     systemd repeats the start until the bucket is mounted. Each attempt must not load the logs first.
     """
     url = settings.remote.url
-    if url is None or not url.startswith("file:"):
+    if url is None or (location := parse_bucket_url(url)).scheme != "file":
         return
     with suppress(OSError):  # a failing file system is an outage, which does not prevent the start
-        if not path_exists(Path(url.removeprefix("file:")) / OWN_FOLDER):
+        if not path_exists(Path(location.bucket) / OWN_FOLDER):
             check_archive(None, registry_state.archive_id(registry), url)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from tierd.config.kafka_names import EQUIVALENTS
-from tierd.config.location_types import Secret
+from tierd.config.location_types import HostPort, Secret
 from tierd.config.model import Settings, daemon_settings
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import Source, TopicDefaults
@@ -76,7 +76,7 @@ def list_broker_configs(settings: Settings, defaults: TopicDefaults, advertised:
             renamed[name] = config._replace(text=None, type=INT)
         elif name in _UNLIMITED_IN_KAFKA and config.text == "0":
             renamed[name] = config._replace(text=str(_UNLIMITED_IN_KAFKA[name]))
-    listeners = ",".join(f"{name}://{one.host}:{one.port}" for name, one in settings.endpoints.items())
+    listeners = ",".join(f"{name}://{HostPort(one.host, one.port)}" for name, one in settings.endpoints.items())
     return {
         **own,
         **renamed,

@@ -17,6 +17,7 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.network.acceptor import AdvertisedAddress
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.topics.manager import TopicError, TopicManager
+from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_names import find_name_error
@@ -115,7 +116,7 @@ class DescribeConfigs:
     def _advertised_listeners(self) -> str:
         """Format the listeners as Kafka does: comma-separated `NAME://host:port`."""
         addresses = ((name, *self._advertised(name)) for name in self._settings.endpoints)
-        return ",".join(f"{name}://{host}:{port}" for name, host, port in addresses)
+        return ",".join(f"{name}://{HostPort(host, port)}" for name, host, port in addresses)
 
 
 class AlterConfigs:

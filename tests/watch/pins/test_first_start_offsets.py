@@ -53,6 +53,18 @@ def test_no_replica_archives_what_was_deleted_before_it_started(tmp_path, offset
     assert asyncio.run(run()) == (offset, first)
 
 
+def test_follower_unpins_an_active_segment_that_begins_with_deleted_records(tmp_path):
+    async def run():
+        nodes = create_fleet(tmp_path, 2)
+        for node in nodes:
+            node.replica.append(3, records=3)
+            delete_records(node, 3)
+            await node.start()
+        return await archive(*nodes)
+
+    assert asyncio.run(run()) == (3, 3)
+
+
 def test_leader_epochs_alone_are_no_evidence_of_a_deletion(tmp_path):
     async def run():
         fill(watched := WatchedReplica(tmp_path))

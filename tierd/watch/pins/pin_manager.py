@@ -234,11 +234,10 @@ class PinManager:
         replicas = self.broker.replicas
         for part, active in self.pins.active_pins.items():
             if part in replicas:
-                head, spans = self.durable_ranges(part)
+                head, durable = self.durable_ranges(part)
                 end = active.base if active.end is None else active.end.offset
-                spans = (
-                    merge_spans([*spans, *copied]) if (copied := self.unconnected.list_copied_spans(part)) else spans
-                )
+                skipped = [] if head is None else [find_skipped(head, self.pins.first_starts.of(part))]
+                spans = merge_spans([*skipped, *durable, *self.unconnected.list_copied_spans(part)])
                 is_covered = bool(spans) and spans[-1][1] >= end and covers(spans, active.base, end)
                 last = None if head is None else head.last_entry
                 archived_epoch = last.epochs[-1].epoch if last is not None and last.epochs else -1

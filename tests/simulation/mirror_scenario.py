@@ -14,7 +14,7 @@ from simulation.kernel import Violation, kernel
 from simulation.mirror_ledger import MirrorLedger
 from simulation.operations import Operations
 from simulation.programs import Node
-from simulation.progress import require_progress
+from simulation.progress import accept_losses, require_progress
 from simulation.promise_monitor import PromiseMonitor
 from simulation.promotion import Promotion
 from simulation.reports import Reports, copy_everything
@@ -140,7 +140,12 @@ class Scenario(ClusterHosts):
         self._resume_source()
         self.workload.settle()
         kernel.sleep(15)  # the age of a record counts from its fetch
-        require_progress(self, self.mirror)
+        require_progress(self, self.mirror, follow_remedies=self._follow_remedies)
+
+    def _follow_remedies(self, node, status):
+        """The resumed source may have had an unclean election."""
+        accept_losses(node, status)
+        self.resolve_truncations(node)
 
     def _promote_with(self, operations):
         with operations.checking_promotion(self.mirror):

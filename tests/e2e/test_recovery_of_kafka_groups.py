@@ -1,5 +1,6 @@
 """`serve --recover` on watch mode's archive: no group skips input or returns after its deletion, and the ACLs stay."""
 
+import json
 import time
 
 import pytest
@@ -64,3 +65,19 @@ def test_group_that_was_deleted_after_a_promotion_stays_deleted(tmp_path):
             for group in groups:
                 admin.delete_consumer_groups([group])[group].result(60)
             daemon.stop()
+
+
+def test_duplicate_upload_after_the_cut_is_not_left_to_look_unique(tmp_path, capsys):
+    archive, now_ms = WatchArchive(tmp_path / "bucket"), int(time.time() * 1000)
+    payments = archive.add_topic("payments")
+    for age_ms in (60_000, 5_000):
+        payments.data(now_ms - age_ms)
+        archive.upload()
+    payments.upload(archive.store, (1, 2))
+    archive.put_settings(archive.settings_of("payments", {}))
+    archive.report(1, payments=now_ms - 30_000)
+    assert len(list(tmp_path.glob("bucket/p/payments-*/0/*1-*.log"))) == 2
+    with running(tmp_path / "data", archive.url, "--recover", "--take-over") as daemon:
+        assert daemon.partition("payments")["log_end"] == 1
+    rows = json.loads(tierd(capsys, "verify", "--remote", archive.url, "--json").out)["partitions"]
+    assert [[(found["start"], found["stop"]) for found in row["ranges"]] for row in rows] == [[(0, 1)], [(1, 2)]]

@@ -75,11 +75,26 @@ def _archive_everything(node, archive):
         raise Violation(f"3: after a promotion, `copy` gives {result}, and the status has {problems}")
     node.stop()
     report = readers.verify(node.bucket)
-    if report["verdict"] not in ("OK", readers.verify(archive.bucket)["verdict"]):
+    if report["verdict"] != readers.verify(archive.bucket)["verdict"] and not _has_only_late_uploads(report, archive):
         raise Violation(f"3: after a promotion, `verify` reports {report}")
     promoted = FrozenArchive(node.bucket, Ledger(), lambda name, _: name, archive.rng)
     promoted.time_ms = archive.time_ms
     return promoted
+
+
+def _has_only_late_uploads(report, before):
+    """A replaced leader's late segment is in no head. Once no leader can upload its records, `verify` must name it."""
+    manifests = before.bucket.keys(".rsm-manifest")
+    for row in report["partitions"]:
+        for found in (found for found in row["ranges"] if found["verdict"] != "OK"):
+            stem = f"{row['topic']}-{row['topic_id']}/{row['partition']}/{found['start']:020}-"
+            readable = {(partition, record.offset) for partition, record in _read_all(before, row["topic"])}
+            is_late = (
+                any(key.startswith(stem) for key in manifests) and (row["partition"], found["start"]) not in readable
+            )
+            if found["verdict"] != "WARNING" or not is_late:
+                return False
+    return not (report["problems"] or report["warnings"] or report["unverified"])
 
 
 def _require_all_records(before, after):

@@ -5,12 +5,14 @@ the later segments deleted.
 """
 
 import logging
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.catalog.segment_loader import to_head_entry
+from tierd.archive.catalog.overlap_resolution import find_unique_offsets
+from tierd.archive.catalog.segment_loader import ListedSegment, group_segments, load_row, to_head_entry
 from tierd.archive.inventory.archive_contents import ArchiveContents, PartitionContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.offset_ranges import intersect
@@ -19,7 +21,7 @@ from tierd.remote.metadata.cut_record import CutRecord, EndedTopic, TruncatedLog
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.metadata.topic_files import put_topic, read_topic
-from tierd.remote.object_keys import ObjectKind, SegmentObject
+from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.download.segment_prefix import whole_segment
 from tierd.tools.restore.in_place.displaced_writer import MAX_PARALLEL_PARTITIONS
@@ -109,15 +111,28 @@ def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
 
 def _delete_kept_segments(bucket: Bucket, item: TruncatedLog) -> None:
     """Manifests go first, so that no committed segment is left incomplete. A refused delete only leaves a duplicate."""
+    folder = bucket.keys.partition_folder(item.topic, item.topic_id, item.partition)
+    listed = group_segments(bucket.keys, bucket.store.list(folder))
     kept_ids = set(item.kept_segments)
-    manifests: list[str] = []
-    others: list[str] = []
-    for info in bucket.store.list(bucket.keys.partition_folder(item.topic, item.topic_id, item.partition)):
-        if isinstance(key := bucket.keys.parse(info.key), SegmentObject) and key.name.segment_id in kept_ids:
-            (manifests if key.kind is ObjectKind.MANIFEST else others).append(info.key)
+    kept = [found for found in listed if found.name.segment_id in kept_ids]
+    later = [found for found in listed if found.name.base >= item.end and found.name.segment_id not in kept_ids]
+    objects = [entry for found in (*_select_duplicates(bucket, later, kept), *kept) for entry in found.objects.items()]
+    manifests = [info.key for kind, info in objects if kind is ObjectKind.MANIFEST]
+    others = [info.key for kind, info in objects if kind is not ObjectKind.MANIFEST]
     for keys in filter(None, (manifests, others)):
         if refused := [outcome for outcome in bucket.store.delete(keys) if outcome.refused is not None]:
             log.warning(
                 "the bucket refused to delete %s, which is after the cut: %s", refused[0].key, refused[0].refused
             )
             return
+
+
+def _select_duplicates(
+    bucket: Bucket, superseded: Sequence[ListedSegment], kept: Sequence[ListedSegment]
+) -> Iterator[ListedSegment]:
+    """Yield the *superseded* segments that have only records of the *kept* ones. Alone, they would look unique."""
+    load = partial(load_row, bucket.store, bucket.keys, head_entries={})
+    originals = list(filter(None, map(load, kept))) if superseded else []
+    for found in superseded:
+        if (row := load(found)) is not None and not find_unique_offsets(row, originals, 0, follows_elections=False):
+            yield found

@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.files import path_exists
@@ -168,7 +169,8 @@ class Segment:
 
     def _note_append(self, size_bytes: int, now_ms: int) -> None:
         self.size_bytes += size_bytes
-        if now_ms > self.append_ms:
+        # The clock guard recognizes a slow clock's times only if they are not replaced by the last correct one.
+        if now_ms > self.append_ms or now_ms < self.append_ms - CLOCK_LIMIT_MS:
             self.append_ms = now_ms
         if self.first_append_ms is None:
             self.first_append_ms = now_ms

@@ -119,6 +119,15 @@ def test_host_that_runs_an_hour_a_day_still_expires_data(host):
 
 
 @pytest.mark.parametrize("has_bucket", [False, True])
+def test_bucket_gets_the_true_time_while_the_clock_is_still_slow(host, has_bucket):
+    host.has_bucket = has_bucket
+    host.restart(-YEAR_MS)
+    for running_ms, is_slow in ((HOUR_MS, True), (MAX_WAIT_MS, has_bucket)):
+        stamp_ms = host.run(running_ms).now_ms
+        assert host.guard.correct_ms(stamp_ms) == stamp_ms + YEAR_MS * is_slow
+
+
+@pytest.mark.parametrize("has_bucket", [False, True])
 def test_timestamps_of_a_slow_clock_expire_by_their_true_age(host, has_bucket):
     host.has_bucket = has_bucket
     host.restart(-YEAR_MS)

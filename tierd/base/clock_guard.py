@@ -84,11 +84,24 @@ class ClockGuard:
         )
 
     def correct_ms(self, stamp_ms: int) -> int:
-        """Like `ClockVerdict.correct_ms`, but a jump that is not accepted yet counts as a correction too."""
-        verdict = self.check()
+        """Return the time that the bucket gets for *stamp_ms*. See `anticipate_correction`."""
+        return self.anticipate_correction().correct_ms(stamp_ms)
+
+    def anticipate_correction(self) -> ClockVerdict:
+        """Like `check`, but with the correction of a clock that is still slow, or whose jump is not accepted yet.
+
+        The bucket's times outlast this host, and with it the record that the clock was slow. A clock that was set back
+        counts as right after `MAX_WAIT_MS`, unless the bucket contradicts it.
+        """
+        verdict, record = self.check(), self._record
+        slow = record.slow
         if verdict.jump_ms:
-            verdict = replace(verdict, corrections=_accept(self._record, verdict.now_ms, self._limit_ms).corrections)
-        return verdict.correct_ms(stamp_ms)
+            true_ms = verdict.now_ms
+        elif slow is not None and (verdict.skew_ms or slow.stop_ms - slow.start_ms < MAX_WAIT_MS):
+            true_ms = verdict.now_ms + slow.behind_ms
+        else:
+            return verdict
+        return replace(verdict, corrections=_accept(record, true_ms, self._limit_ms).corrections)
 
     def expiry_time_ms(self, duration_ms: int = 0) -> int:
         """Return the time to use instead of the current one for data that is kept for *duration_ms*.

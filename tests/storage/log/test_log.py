@@ -96,6 +96,13 @@ def test_housekeeping_rolls_by_the_wall_clock(log: Log) -> None:
     assert not log.roll()
 
 
+def test_append_time_follows_a_clock_that_was_set_back(log: Log) -> None:
+    for now_ms, append_ms in ((T0, T0), (T0 - 1000, T0), (T0 - 7_200_000, T0 - 7_200_000)):
+        log.append(batch(at_ms=now_ms), now_ms=now_ms)
+        assert log.roll()
+        assert log.closed()[-1].append_ms == append_ms
+
+
 def test_a_roll_leaves_trimmed_files_and_a_snapshot(log: Log) -> None:
     fill(log, 30)
     view = log.closed()[0]

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
+from tierd.base.clock_verdict import ClockVerdict
 from tierd.base.errors import TierdError
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.segment.manifest import ManifestEncryption
@@ -64,7 +65,8 @@ class WalObjectUploader:
         ranges = [item for partition in content.partitions for item in partition.ranges]
         data_bytes = sum(item.size_bytes for item in ranges)
         time_bounds = self._extend_time_bounds(content) if context.options.remote.scan_timestamps else {}
-        preamble = _build_preamble(content, data_bytes, encryption, time_bounds)
+        verdict = context.clock_guard.anticipate_correction()
+        preamble = _build_preamble(content, data_bytes, encryption, time_bounds, verdict)
         plain = read_chunks(ranges, min(data_bytes, CHUNK_BYTES))
         compresses = context.options.remote.compression == "zstd"
         chunks = _encode_chunks(plain, ChunkCodec(content.position, cipher), compresses=compresses)
@@ -122,7 +124,11 @@ class WalObjectUploader:
 
 
 def _build_preamble(
-    content: ObjectContent, data_bytes: int, encryption: ManifestEncryption | None, time_bounds: TimeBounds
+    content: ObjectContent,
+    data_bytes: int,
+    encryption: ManifestEncryption | None,
+    time_bounds: TimeBounds,
+    verdict: ClockVerdict,
 ) -> bytes:
     header = WalHeader(
         position=content.position,
@@ -132,7 +138,7 @@ def _build_preamble(
         encryption=encryption,
     )
     ranges = (
-        WalRange(partition.part, item.start, item.stop, item.size_bytes, item.append_ms)
+        WalRange(partition.part, item.start, item.stop, item.size_bytes, verdict.correct_ms(item.append_ms))
         for partition in content.partitions
         for item in partition.ranges
     )

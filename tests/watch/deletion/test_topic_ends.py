@@ -12,7 +12,7 @@ from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverifie
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.archive.inventory.topic_history import find_recorded_end_ms
-from tierd.base.errors import UsageError
+from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.heads import update_head
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -245,6 +245,28 @@ async def test_last_leader_uploads_the_unconfirmed_records_at_once(watched, is_b
     await watched.cycle()
     assert (watched.segments[-1].next_base, watched.failures) == (5, [])
     assert await report(watched) == ([], [("orders", 0, 2, None, "unknown end")])
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_unconfirmed_records_wait_for_their_unverified_range(watched):
+    def fail_notices(operation, key):
+        if operation == "put" and "/notices/" in key:
+            raise RemoteUnavailable("the request has failed")
+
+    await archive(watched, 2)
+    await confirm_in_sync(watched)
+    watched.replica.append(3)
+    watched.delete_topic()
+    await watched.harness.pin()
+    watched.replica.delete()
+    watched.store.before = fail_notices
+    pipeline = watched.tierer.pipeline
+    await pipeline.run_once()
+    await pipeline.topic_ends.run_once()
+    await asyncio.to_thread(watched.harness.inventory.scan, incremental=True)
+    with pytest.raises(RemoteUnavailable):
+        await pipeline.gap_filler.fill_now()
+    assert sum(info.key.endswith(".log") for info in watched.store.list("")) == 1
 
 
 async def strand_records_of_hidden_topic(watched):

@@ -399,7 +399,7 @@ class GapFillScheduler:
                 return
             del self._due_ms[gap_key]
             try:
-                await self.context.blocking(work, Priority.BULK)
+                await self._perform(work)
             except (TierdError, OSError) as error:
                 fields = {"partition": str(gap_key[0]), "start": gap_key[1]}
                 log.warning("cannot fill a gap in the bucket; will retry: %s", error, extra=fields)
@@ -448,9 +448,14 @@ class GapFillScheduler:
         async def attempt(_: _GapKey, work: _Work) -> None:
             if not self._may_copy:
                 raise TierdError(f"cannot upload pinned records: {self.context.paused}")
-            await self.context.blocking(work, Priority.BULK)
+            await self._perform(work)
 
         await self._run_all(gaps, attempt)
+
+    async def _perform(self, work: _Work) -> None:
+        """The unverified ranges go first, because the pins may have records that Kafka has never acknowledged."""
+        await self.context.unverified.flush()
+        await self.context.blocking(work, Priority.BULK)
 
     async def wait_until_idle(self) -> None:
         """Wait for the uploads in progress."""

@@ -15,6 +15,7 @@ class FakeClusterClient:
     leaders: dict[TopicPartition, int] = field(default_factory=dict)
     end_offsets: dict[TopicPartition, EndOffsets] = field(default_factory=dict)
     in_sync: frozenset[int] = frozenset({1, 2})
+    has_peers: bool = False
     metadata_requests: int = 0
     responder: int | None = None
     queried: list[TopicPartition] = field(default_factory=list)

@@ -110,9 +110,8 @@ class AdminClient:
                 leader, _, in_sync = partition.known[broker.id]
                 leader = leader if brokers[leader].is_running or broker.is_isolated else -1
                 topics[topic.name].partitions[partition.number] = SimpleNamespace(leader=leader, isrs=sorted(in_sync))
-        return SimpleNamespace(
-            cluster_id=self._cluster.id, orig_broker_id=broker.id, brokers=self._addresses, topics=topics
-        )
+        live = {node: at for node, at in self._addresses.items() if brokers[node].is_connected or broker.is_isolated}
+        return SimpleNamespace(cluster_id=self._cluster.id, orig_broker_id=broker.id, brokers=live, topics=topics)
 
     def _read_group(self, group: str) -> list[tuple[str, int, int, None]]:
         if not self._connect().is_connected:

@@ -41,7 +41,10 @@ async def test_recovery_point_ends_where_another_broker_last_confirmed_the_leade
     watched.cluster.confirm_led = lambda node: frozenset()
     await watched.cycle(MAX_AGE_MS)
     assert await watched.recovery_point_ms() == confirmed_ms
-    watched.cluster.in_sync = frozenset({1})
+    watched.cluster.in_sync, watched.cluster.has_peers = frozenset({1}), True
+    await watched.cycle(MAX_AGE_MS)
+    assert await watched.recovery_point_ms() == confirmed_ms  # the other brokers may have added a partition
+    watched.cluster.has_peers = False
     await watched.cycle(MAX_AGE_MS)
     assert await watched.recovery_point_ms() == watched.clock.now_ms()
 

@@ -126,6 +126,11 @@ class ClusterClient:
                 if self._assignments.get(name) == before[name]
             }
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether the last metadata lists more than one live broker."""
+        return len(self._addresses) > 1
+
     def confirm_led(self, node: int | None) -> frozenset[TopicPartition]:
         """Return the partitions that *node* leads according to another broker, or none if no other responds.
 

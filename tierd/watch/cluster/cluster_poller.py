@@ -253,12 +253,14 @@ class ClusterPoller:
     async def confirm_led(self) -> Mapping[PartitionId, int]:
         """Return the last monotonic time at which the broker is known to have led each of its partitions.
 
-        If one has in-sync followers, another broker must agree, because a follower may have taken over. Calls must not
-        overlap.
+        If one has in-sync followers, another broker must agree, because a follower may have taken over. The same holds
+        for a topic's first partition, whose time also dates the partition count. Calls must not overlap.
         """
         broker, led, started_ms = self.broker, self.broker.find_led(), self.clock.monotonic_ms()
         placements = ((replica.name, broker.get_placement(replica)) for replica in led)
         doubtful = {name for name, placement in placements if placement and placement.in_sync - {broker.node}}
+        if self.cluster.has_peers:
+            doubtful.update(replica.name for replica in led if not replica.id.partition)
         doubtful = await self.find_unconfirmed(doubtful)
         times_ms = {item.id: self._led_ms.get(item.id) if item.name in doubtful else started_ms for item in led}
         self._led_ms = {part: time_ms for part, time_ms in times_ms.items() if time_ms is not None}

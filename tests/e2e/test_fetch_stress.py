@@ -114,7 +114,7 @@ def test_fetched_batches_equal_the_produced_ones(tmp_path, duration_s, events):
     print(dict(counts))
     required = [*events, "tierer kills", "batches checked", "batches checked over TLS"]
     assert [name for name in required if not counts[name]] == []
-    assert not counts["connections closed by the broker"]
+    assert [name for name in counts if str(name).startswith("closed by the broker")] == []
 
 
 @pytest.mark.chaos

@@ -162,8 +162,8 @@ class ErraticConsumer:
                 try:
                     self._consume(sock)
                 except ConnectionError as error:
-                    print(f"closed by the broker: {error!r}, TLS: {self._tls is not None}, slow: {self._is_slow}")
-                    self._counts["connections closed by the broker"] += 1
+                    detail = f"{error!r}, TLS: {self._tls is not None}, slow: {self._is_slow}"
+                    self._counts[f"closed by the broker: {detail}"] += 1
         return self._counts
 
     def _consume(self, sock):

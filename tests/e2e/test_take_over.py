@@ -4,6 +4,8 @@ import json
 import shlex
 import shutil
 import sys
+import uuid
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses import bucket, daemon_ops
 from kit.servers.daemon import Daemon, StartupFailed, running
 from kit.servers.seaweedfs import SeaweedServer
+from tierd.cli.common.control_client import DaemonExited
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
@@ -110,12 +113,19 @@ def _replace_contents(target: Path, source: Path) -> None:
     shutil.copytree(source, target, dirs_exist_ok=True)
 
 
+def _holds_claim(tierd: Daemon) -> bool:
+    """An outdated daemon repeats its startup, which interrupts a request."""
+    with suppress(DaemonExited):
+        return tierd.status()["claim"] == "held"
+    return False
+
+
 @pytest.mark.s3
 @pytest.mark.parametrize("catalog", [pytest.param("lost", marks=pytest.mark.full), "kept"])
 def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
     tmp_path: Path, catalog: str, weed_server: SeaweedServer, s3_link: TcpProxy
 ) -> None:
-    remote_bucket = bucket.in_s3(weed_server, f"fallen-behind-{catalog}")
+    remote_bucket = bucket.in_s3(weed_server, f"fallen-behind-{uuid.uuid4().hex}")
     sets = (*SMALL, *HEALTH, "--set", f"remote.s3.endpoint={s3_link.endpoint}")
     with running(tmp_path / "data", remote_bucket.url, *sets, env=remote_bucket.env) as tierd:
         sent = daemon_ops.fill(tierd, "t", 2)
@@ -138,7 +148,7 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
         assert "t-0: is not served until the bucket is reachable" in str(health["reasons"])
         assert traffic.produce_one(tierd.address, "new") is None, "a new topic cannot be behind the bucket"
         s3_link.restore()
-        daemon_ops.until("the claim is held", lambda: tierd.status()["claim"] == "held")
+        daemon_ops.until("the claim is held", lambda: _holds_claim(tierd))
         daemon_ops.until("the log end matches the bucket", lambda: tierd.partition("t")["log_end"] == len(sent))
         sent += daemon_ops.fill(tierd, "t", 1, start=len(sent))
         daemon_ops.read_back(tierd, "t", sent)

@@ -217,7 +217,7 @@ def test_evicted_segment_is_rebuilt_from_the_wal_and_cannot_be_accepted_as_lost(
     daemon.run_command("verify", "--deep", "--heal", expect=None)
     until("the loss is reported", lambda: daemon.partition("t")["waiting"])
     (advice,) = (problem["detail"] for problem in daemon.status()["problems"] if problem["kind"] == "lost in bucket")
-    assert advice.index("write-ahead log") < advice.index("gaps accept")
+    assert "refused if tierd can rebuild them from the write-ahead log" in advice
     assert "write-ahead log" in daemon.run_command("gaps", "accept", "t", "--why", "test", expect=2).stderr
     daemon.run_command("resume")
     daemon.run_command("verify", "--deep", "--heal", expect=None)

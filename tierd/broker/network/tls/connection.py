@@ -23,6 +23,16 @@ _MAX_BUFFERED_BYTES: Final = RECORD_BYTES + 512
 """Upper bound on the bytes that OpenSSL has taken from the kernel but not returned: one incomplete record."""
 _SCRATCH: Final = memoryview(bytearray(8 * RECORD_BYTES))
 """Read buffer shared by all connections. Unsent data is read again later, so slow clients hold no memory."""
+_SPARE_CONTEXT: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+
+
+def clear_error_queue() -> None:
+    """Call this after an OSError of a TLS socket.
+
+    Python leaves such an error in the thread's OpenSSL queue. The next connection that would block then fails with it.
+    """
+    with suppress(ssl.SSLError):
+        _SPARE_CONTEXT.set_ciphers("none")  # its failure clears the queue, for which `ssl` has no function
 
 
 class TlsSocket:
@@ -50,12 +60,16 @@ class TlsSocket:
                 sent += self.tls.send(view[sent : sent + RECORD_BYTES])
             except ssl.SSLWantWriteError:
                 break
+            except OSError:
+                clear_error_queue()
+                raise
         return sent
 
     def close(self) -> None:
         """Send close_notify if that is possible without blocking, then close the socket."""
         with suppress(OSError, ValueError):
             self.tls.unwrap()
+        clear_error_queue()
         self.tls.close()
 
 
@@ -97,6 +111,7 @@ class TlsReceiver[Owner](Receiver[Owner]):
             except ssl.SSLWantWriteError:
                 return filled, ReceiveResult.MUST_SEND
             except OSError:
+                clear_error_queue()
                 return filled, ReceiveResult.END
             if count == 0:
                 return filled, ReceiveResult.END

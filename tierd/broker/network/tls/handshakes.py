@@ -16,6 +16,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.base.session import Principal
 from tierd.broker.network.rejections import RejectionLog
 from tierd.broker.network.tls.certificates import TlsListenerConfig
+from tierd.broker.network.tls.connection import clear_error_queue
 
 HANDSHAKE_TIMEOUT_MS: Final = 10_000
 
@@ -98,6 +99,7 @@ class HandshakeRunner:
         except ssl.SSLWantWriteError:
             self._loop.add_writer(handshake.sock.fileno(), self._on_ready, handshake)
         except (OSError, ValueError) as error:
+            clear_error_queue()
             self._abort(handshake)
             self._report_failure(handshake.peer, error)
         else:

@@ -230,17 +230,21 @@ async def test_last_records_that_no_node_uploads_are_a_gap(watched):
     assert find_recorded_end_ms(None, [head]) < head.updated_ms  # the gap was written later
 
 
-@pytest.mark.parametrize("is_by_links", [True, False], ids=["links", "descriptors"])
-@with_watched_replica(max_age_ms=-1)
-async def test_last_leader_uploads_the_unconfirmed_records_at_once(watched, is_by_links):
-    watched.options["pin_by_links"] = is_by_links
-    await watched.restart()
+async def delete_topic_with_unconfirmed_records(watched):
     await archive(watched, 2)
     await confirm_in_sync(watched)
     watched.replica.append(3)
     watched.delete_topic()
     await watched.harness.pin()
     watched.replica.delete()
+
+
+@pytest.mark.parametrize("is_by_links", [True, False], ids=["links", "descriptors"])
+@with_watched_replica(max_age_ms=-1)
+async def test_last_leader_uploads_the_unconfirmed_records_at_once(watched, is_by_links):
+    watched.options["pin_by_links"] = is_by_links
+    await watched.restart()
+    await delete_topic_with_unconfirmed_records(watched)
     assert watched.failures == []
     await watched.cycle()
     assert (watched.segments[-1].next_base, watched.failures) == (5, [])
@@ -253,12 +257,7 @@ async def test_unconfirmed_records_wait_for_their_unverified_range(watched):
         if operation == "put" and "/notices/" in key:
             raise RemoteUnavailable("the request has failed")
 
-    await archive(watched, 2)
-    await confirm_in_sync(watched)
-    watched.replica.append(3)
-    watched.delete_topic()
-    await watched.harness.pin()
-    watched.replica.delete()
+    await delete_topic_with_unconfirmed_records(watched)
     watched.store.before = fail_notices
     pipeline = watched.tierer.pipeline
     await pipeline.run_once()

@@ -33,11 +33,8 @@ _FIXED = {
 }
 _LONG_IN_KAFKA = ("log.cleaner.backoff.ms", "log.retention.check.interval.ms", "offsets.retention.check.interval.ms")
 """A number's type otherwise follows from its bounds, which are lower in tierd for these settings."""
-_UNLIMITED_IN_KAFKA = {
-    "remote.log.manager.copy.max.bytes.per.second": LONG_MAX,
-    "remote.log.manager.fetch.max.bytes.per.second": LONG_MAX,
-}
-"""Kafka's value for no limit, where tierd's is 0."""
+_BANDWIDTH_LIMITS = ("remote.log.manager.copy.max.bytes.per.second", "remote.log.manager.fetch.max.bytes.per.second")
+"""No limit is the largest long in Kafka, and 0 in tierd."""
 
 
 class BrokerConfig(NamedTuple):
@@ -74,8 +71,8 @@ def list_broker_configs(settings: Settings, defaults: TopicDefaults, advertised:
             renamed[name] = config._replace(text=_to_hours(int(config.text or -1)), type=INT)
         elif name.endswith(".minutes"):  # Kafka has no default for it either, and prefers the milliseconds.
             renamed[name] = config._replace(text=None, type=INT)
-        elif name in _UNLIMITED_IN_KAFKA and config.text == "0":
-            renamed[name] = config._replace(text=str(_UNLIMITED_IN_KAFKA[name]))
+        elif name in _BANDWIDTH_LIMITS and config.text == "0":
+            renamed[name] = config._replace(text=str(LONG_MAX))
     listeners = ",".join(f"{name}://{HostPort(one.host, one.port)}" for name, one in settings.endpoints.items())
     return {
         **own,

@@ -6,6 +6,7 @@ from typing import Any, Final
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.config.value_types import LONG_MAX
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -13,7 +14,6 @@ Fields = dict[str, object]
 
 _PREFERRED, _UNCLEAN = 0, 1
 _UNDEFINED: Final = -1
-_OPEN_END: Final = 2**63 - 1
 _PARTITIONS_PER_YIELD: Final = 200
 
 
@@ -87,7 +87,7 @@ class OffsetForLeaderEpoch:
         lost_nothing = partition.log.settings.visible_when_durable  # unless the host was rolled back
         if is_last_epoch and lost_nothing and self._partitions.has_unconfirmed_end(partition):
             # This request lacks the client's position. It keeps that, and its next Fetch shows whether it is ahead.
-            epoch, end = requested.leader_epoch, _OPEN_END
+            epoch, end = requested.leader_epoch, LONG_MAX
         return _epoch_row(requested.partition, ErrorCode.NONE, epoch, end)
 
 

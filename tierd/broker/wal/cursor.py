@@ -103,7 +103,7 @@ class Cursor:
         return self._narrow(self.logged_end, stop, passed=list_logged_gaps(self.partition))
 
     def find_offered_span(self) -> Span:
-        """Return the start of the new span that a failed cut has taken."""
+        """Return the leading part of the new span that a failed cut has taken, which the next cut must include."""
         start, stop = self.find_new_span()
         return start, max(start, min(self.offered_end, stop))
 

@@ -254,14 +254,15 @@ class ClaimAcquirer:
     async def _start_without_bucket(self, reconciling: asyncio.Future[Reconciliation]) -> ClaimResult:
         """Begin a run from the local state alone. Raise RemoteUnavailable if it could not serve clients."""
         is_promotion = self._request.role is Role.PROMOTION
+        takes_over = self._request.continues_from_bucket or is_promotion
         other_owner = self._catalog.get(OTHER_OWNER)
-        if self._request.continues_from_bucket or is_promotion or other_owner:
+        if takes_over or other_owner:
             reconciling.cancel()
             await asyncio.gather(reconciling, return_exceptions=True)
             error = self._retries.last_error
             cause = "" if error is None else f": {printable(str(error))}"
             action = "promote the mirror of" if is_promotion else "take over"
-            if not (self._request.continues_from_bucket or is_promotion):
+            if not takes_over:
                 action, cause = "serve without", f"{cause}; it had another owner when last reached: {other_owner}"
             raise RemoteUnavailable(f"cannot {action} {self._bucket.url}: the bucket is unreachable{cause}")
 

@@ -12,7 +12,7 @@ from functools import partial
 
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.overlap_resolution import find_unique_offsets
-from tierd.archive.catalog.segment_loader import ListedSegment, group_segments, load_row, to_head_entry
+from tierd.archive.catalog.segment_loader import ListedSegment, list_segments, load_row, to_head_entry
 from tierd.archive.inventory.archive_contents import ArchiveContents, PartitionContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.offset_ranges import intersect
@@ -112,7 +112,7 @@ def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
 def _delete_kept_segments(bucket: Bucket, item: TruncatedLog) -> None:
     """Manifests go first, so that no committed segment is left incomplete. A refused delete only leaves a duplicate."""
     folder = bucket.keys.partition_folder(item.topic, item.topic_id, item.partition)
-    listed = group_segments(bucket.keys, bucket.store.list(folder))
+    listed = list_segments(bucket.store, bucket.keys, folder)
     kept_ids = set(item.kept_segments)
     kept = [found for found in listed if found.name.segment_id in kept_ids]
     later = [found for found in listed if found.name.base >= item.end and found.name.segment_id not in kept_ids]

@@ -388,6 +388,19 @@ def test_archive_that_ends_before_the_progress_is_reported(replay, source):
     assert "an earlier run reached offset 6" in replay.err
 
 
+@pytest.mark.parametrize(("end", "code"), [(3, 1), (6, 0)], ids=["unclean", "clean"])
+def test_election_between_runs_is_reported_if_it_has_replaced_replayed_records(replay, source, end, code):
+    source.fill(3)
+    source.fill(3)
+    replay()
+    source.logs[0].elect(end)
+    for _ in range(2):
+        source.fill(5)
+        result = replay(code=code)
+        assert [note["partitions"] for note in result["not_covered"] if note["kind"] == "replaced"] == [[0]] * code
+    assert len(replay.received()[0]) == end + 10
+
+
 def test_skipped_range_is_reported_by_every_later_run(replay, source):
     source.fill(3)
     source.fill(3, upload=False)

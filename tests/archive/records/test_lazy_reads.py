@@ -19,6 +19,7 @@ from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.resume_epochs import ResumeEpoch
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
@@ -408,6 +409,22 @@ def test_error_of_a_later_window_is_not_blamed_on_an_earlier_segment(tmp_path):
         events.extend(archive.read("t", Selection()).events(skip_missing=True))
     assert events
     assert not any(isinstance(event, MissingRecords) for event in events)
+
+
+def test_epochs_of_unloaded_segments_come_from_the_head(tmp_path):
+    def list_replaced(epoch):
+        reader = archive.read("t", Selection(), {0: 12}, epochs={0: ResumeEpoch(11, epoch)})
+        return [note.partitions for note in reader.not_covered() if note.kind == "replaced"]
+
+    bucket = LongBucket()
+    bucket.add_regular(40, lineage=(EpochStart(EPOCH - 1, 0), EpochStart(EPOCH, 10)))
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY) as archive:
+        reader = archive.read("t", Selection())
+        requests = RequestLog(bucket.store)
+        assert reader.find_epochs({0: 10}) == {0: ResumeEpoch(9, EPOCH - 1)}
+        assert reader.find_epochs({0: 12}) == {0: ResumeEpoch(11, EPOCH)}
+        assert (len(requests.gets), requests.lists) == (0, 0)
+        assert (list_replaced(EPOCH), list_replaced(EPOCH - 1)) == ([], [(0,)])
 
 
 def test_indexed_key_reads_only_its_page(tmp_path):

@@ -14,6 +14,7 @@ import pytest
 
 from kit.builders.plugin_bucket import PartitionBuilder
 from kit.fakes.power_cut_disk import PowerCutDisk
+from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import JSON_KEYS, read_export, upload, with_position
 from kit.harnesses.records import T0_MS, fill_randomly
@@ -21,6 +22,7 @@ from kit.servers.archive_daemon import tree
 from tierd.archive.records import segment_reader
 from tierd.base.clock import SystemClock
 from tierd.cli.commands.export import command as export_command
+from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, put_claim
 from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import ExportJob
 
@@ -200,6 +202,58 @@ def test_archive_that_ends_before_the_exported_offsets_is_mentioned(setup):
     shutil.rmtree(setup.bucket)
     setup.upload((0, 10))
     assert "an earlier run reached offset 20" in setup.run().err
+
+
+def elect_and_upload(setup, end, stop):
+    setup.log.elect(end)
+    for offset in range(end, stop):
+        setup.log.data(T0_MS + 1000 * offset)
+    setup.upload((end, stop))
+
+
+def list_replaced(summary):
+    return [note["message"] for note in summary["not_covered"] if note["kind"] == "replaced"]
+
+
+@pytest.mark.parametrize("words", [(), ("--grep", "absent"), ("--latest-per-key",)], ids=str)
+def test_replaced_offsets_are_reported_by_every_later_run(setup, words):
+    setup.upload((0, 10), (10, 20))
+    setup.summary(*words)
+    elect_and_upload(setup, 10, 30)
+    (message,) = list_replaced(setup.summary(*words, code=1))
+    assert "t-0: other records have replaced offset 19 and perhaps earlier ones" in message
+    elect_and_upload(setup, 30, 40)
+    assert list_replaced(setup.summary(*words, code=1)) == [message]
+
+
+def test_replaced_offsets_are_reported_after_they_have_expired(setup):
+    setup.upload((0, 10), (10, 20))
+    setup.summary()
+    elect_and_upload(setup, 10, 30)
+    reported = list_replaced(setup.summary(code=1))
+    shutil.rmtree(setup.bucket)
+    elect_and_upload(setup, 30, 40)
+    assert list_replaced(setup.summary(code=1)) == reported != []
+
+
+def test_election_that_replaces_only_unexported_offsets_is_no_failure(setup):
+    setup.upload((0, 10), (10, 20))
+    setup.summary("--to-offset", 10)
+    elect_and_upload(setup, 10, 30)
+    assert list_replaced(setup.summary("--to-offset", 10)) == []
+
+
+def test_records_that_a_later_run_of_a_mirror_has_fetched_again_are_no_failure(setup):
+    setup.upload((0, 10), (10, 20))
+    setup.summary()
+    elect_and_upload(setup, 10, 30)
+    holder = ClaimHolder(directory_id="d", machine_id="m", inode=1)
+    claim = OwnerClaim(
+        epoch=setup.log.epoch, incarnation=setup.log.topic_id, holder=holder, host="h", claimed_ms=0, mirror=True
+    )
+    bucket = in_folder(setup.bucket).bucket
+    put_claim(bucket.store, bucket.keys, claim)
+    assert list_replaced(setup.summary()) == []
 
 
 def test_dry_run_writes_nothing_and_lists_gaps(setup):

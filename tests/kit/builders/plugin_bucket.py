@@ -24,7 +24,7 @@ from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 
 EPOCH = 3
-"""The leader epoch of all batches."""
+"""The leader epoch of all batches before an election."""
 
 FENCE_LIKE_COMMIT = 1 << 16
 """A producer id for which the key of Redpanda's fence batch reads as the type COMMIT."""
@@ -38,6 +38,16 @@ class PartitionBuilder:
     batches: list[bytes] = field(default_factory=list)
     append_ms: dict[int, int] = field(default_factory=dict)
     """The time of the last append of each segment, by its end offset."""
+    epochs: list[EpochEntry] = field(default_factory=lambda: [EpochEntry(EPOCH, 0)])
+
+    @property
+    def epoch(self) -> int:
+        return self.epochs[-1].epoch
+
+    def elect(self, end: int) -> None:
+        """Elect a leader whose log ends at *end*. That is an unclean election if later batches exist."""
+        self.batches = [raw for raw in self.batches if parse_header(raw).next_offset <= end]
+        self.epochs = [*(entry for entry in self.epochs if entry.start_offset < end), EpochEntry(self.epoch + 1, end)]
 
     @property
     def end(self) -> int:
@@ -58,7 +68,7 @@ class PartitionBuilder:
         self.batches.append(
             encode_batch(
                 values,
-                leader_epoch=EPOCH,
+                leader_epoch=self.epoch,
                 producer_id=producer_id,
                 producer_epoch=epoch,
                 base_sequence=sequence if producer else -1,
@@ -77,7 +87,7 @@ class PartitionBuilder:
                 producer_epoch=producer[1],
                 timestamp_ms=timestamp_ms,
                 coordinator_epoch=0,
-                leader_epoch=EPOCH,
+                leader_epoch=self.epoch,
             )
         )
         return base
@@ -86,7 +96,9 @@ class PartitionBuilder:
         """Append the control batch with which Redpanda begins a transaction. Its key contains the producer id."""
         record = Record(self.end, timestamp_ms, b"\x0a" + producer_id.to_bytes(8, "little"), b"\2" + bytes(20))
         self.batches.append(
-            encode_batch([record], leader_epoch=EPOCH, producer_id=producer_id, producer_epoch=0, attributes=CONTROL)
+            encode_batch(
+                [record], leader_epoch=self.epoch, producer_id=producer_id, producer_epoch=0, attributes=CONTROL
+            )
         )
 
     def upload(self, store: MemoryStore, *ranges: tuple[int, int]) -> None:
@@ -105,11 +117,13 @@ class PartitionBuilder:
             if entry is not None and entry.marker_offset >= base:
                 aborted.append(entry)
         plain = indexed(log, base, 100)
+        epochs = [entry for entry in self.epochs if entry.start_offset < stop]
+        by_start = {max(base, entry.start_offset): entry.epoch for entry in epochs}
         files = IndexFiles(
             offset=plain.offset,
             timestamp=plain.timestamp,
             producer_snapshot=encode_snapshot(producers.entries()),
-            leader_epoch=encode_epochs([EpochEntry(EPOCH, 0)]),
+            leader_epoch=encode_epochs(epochs),
             transaction=encode_txn_index(aborted) if aborted else None,
         )
         indexes, layout = join_indexes(files)
@@ -124,7 +138,7 @@ class PartitionBuilder:
             largest_timestamp_ms=max(header.max_timestamp_ms for _, header in iter_batches(log)),
             node_id=1,
             written_ms=self.append_ms.get(stop, 1),
-            epochs=(EpochStart(EPOCH, base),),
+            epochs=tuple(EpochStart(epoch, start) for start, epoch in by_start.items()),
             chunks=FixedChunks(
                 original_chunk_bytes=1 << 30,  # one chunk
                 original_file_bytes=len(log),

@@ -48,7 +48,7 @@ class SourceTopic:
         """Add a segment with one batch, and return its range."""
         log = self.logs[partition]
         base = log.end
-        log.batches.append(encode_batch(records, leader_epoch=EPOCH))
+        log.batches.append(encode_batch(records, leader_epoch=log.epoch))
         self.records[partition] += records
         if upload:
             log.upload(self.store, (base, log.end))

@@ -3,7 +3,7 @@
 import math
 from collections import defaultdict
 from dataclasses import replace
-from itertools import pairwise
+from itertools import combinations, pairwise
 
 from simulation.kernel import Violation, kernel
 
@@ -79,6 +79,20 @@ def require_no_false_alarm(reader, topics, selection, report):
         is_truncated = archived[-1].stop <= start < archived[0].stop  # between two runs
         if not (is_deleted or is_truncated) and not any(one.start < stop and start < one.stop for one in known):
             raise Violation(f"5: {reader} cannot read {topics[-1]}-{partition} from offset {start}, but cat can")
+    for partition in report.replaced:
+        kernel.count("resumed after replaced offsets")
+        if not any(_has_diverged(earlier, later, partition) for earlier, later in combinations(topics, 2)):
+            raise Violation(f"5: {reader} reports replaced offsets in {topics[-1]}-{partition}, but cat shows none")
+
+
+def _has_diverged(earlier, later, partition):
+    """Return whether the archive has become shorter, or has other records at offsets that both can read."""
+    before, after = (topic.offsets.get(partition, range(0)) for topic in (earlier, later))
+    first, second = references = [topic.read(is_committed=False) for topic in (earlier, later)]
+    changed = set(first.records.get(partition, ())) ^ set(second.records.get(partition, ()))
+    offsets = (record.offset for record in changed if record.offset in before and record.offset in after)
+    readable = (not any(one.report.is_missing(partition, offset) for one in references) for offset in offsets)
+    return after.stop < before.stop or any(readable)
 
 
 class Output:

@@ -8,6 +8,7 @@ import click
 import pytest
 
 from tierd.archive.records.events import MissingCause, MissingRecords
+from tierd.archive.records.resume_epochs import ResumeEpoch
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.errors import StartRefused
@@ -149,6 +150,16 @@ def test_mark_of_unknown_records_survives_later_checkpoints_and_a_summary():
     numbers = range(3, 3 + len(parts))
     new = [encode_checkpoint(KEY, "id", number, part, numbers) for number, part in zip(numbers, parts, strict=True)]
     assert parse_history(new, "copy", "id", is_unwritten=False).replays[KEY].after_unknown
+
+
+def test_last_epoch_of_each_partition_survives_a_summary():
+    first, last = {0: ResumeEpoch(9, 1), 2: ResumeEpoch(4, 0, is_replaced=True)}, {0: ResumeEpoch(19, 3)}
+    old = [encode_checkpoint(KEY, "id", n, replace(STEP, epochs=epochs)) for n, epochs in enumerate([first, last])]
+    assert b'"epochs":[[0,9,1,false],[2,4,0,true]]' in old[0][1]
+    parts = summarize_progress(parse_history(old, "copy", "id", is_unwritten=False).replays[KEY], {}, 0, 10)
+    numbers = range(2, 2 + len(parts))
+    new = [encode_checkpoint(KEY, "id", number, part, numbers) for number, part in zip(numbers, parts, strict=True)]
+    assert parse_history(new, "copy", "id", is_unwritten=False).replays[KEY].epochs == first | last
 
 
 def test_other_records_are_outside_the_key_prefix_of_checkpoints():

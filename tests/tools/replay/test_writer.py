@@ -77,7 +77,7 @@ class Run:
     def open(self, name, cuts=None, stale_keys=()):
         topic = self.writer.open(key_of(name), self.describe(name))
         topic.await_fence()
-        topic.begin(self.describe(name), Progress(), stale_keys, cuts or {})
+        topic.begin(self.describe(name), Progress(), stale_keys, cuts or {}, find_epochs=lambda _: {})
         return topic
 
     def write(self, topic, partition, count, padding=b""):

@@ -1,5 +1,6 @@
 """A partition's segments for readers. Those of a long partition are listed window by window, on demand. Blocking."""
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -8,7 +9,7 @@ from itertools import islice
 from typing import NamedTuple, Self
 from weakref import WeakSet
 
-from tierd.archive.catalog.epoch_history import missing_ranges
+from tierd.archive.catalog.epoch_history import epoch_at, missing_ranges
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_loader import group_segments, rows_from_head
@@ -193,6 +194,17 @@ class SegmentList:
         except CorruptFile:
             self._stop_using_pages()
             return self.bases_before(offset, count)
+
+    def find_epoch_before(self, stop: int) -> tuple[int, int] | None:
+        """Return the last offset below *stop* whose leader epoch is known, and that epoch. Thread-safe, without I/O."""
+        older, tail = self._older, self.tail
+        if index := bisect_left(tail.rows, stop, key=lambda row: row.remote.base):
+            segment = tail.rows[index - 1].remote
+            stop, epochs = min(stop, segment.next_base), segment.epochs
+        else:
+            stop, epochs = min(stop, tail.start), () if older is None else older.head.lineage
+        epoch = epoch_at(epochs, stop - 1)
+        return None if epoch is None else (stop - 1, epoch)
 
     def time_bounds(self, start: int, stop: int) -> Iterator[TimeBounds | RemoteSegment]:
         """Yield bounds that together cover the segments in [start, stop). No page is read."""

@@ -48,6 +48,7 @@ from tierd.remote.store_factory import advise_on_empty_location
 
 if TYPE_CHECKING:
     from tierd.archive.records.reader import RecordReader
+    from tierd.archive.records.resume_epochs import ResumeEpoch
 
 _MAX_PROBED_RECORDS = 10_000
 
@@ -161,13 +162,14 @@ class ArchiveReader:
         resume_at: Mapping[int, int] = MappingProxyType({}),
         *,
         decoder: FieldDecoder | None = None,
+        epochs: Mapping[int, ResumeEpoch] = frozendict(),
         bounds: StateBounds | None = None,
         skipped: Sequence[MissingRecords] = (),
         is_sequential: bool = False,
     ) -> RecordReader:
         """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`.
 
-        A selection with `decoding` needs the *decoder*. *bounds* and *skipped* are as for a `LatestReader`.
+        A selection with `decoding` needs the *decoder*. *epochs*, *bounds* and *skipped* are as for a `LatestReader`.
         If the read *is_sequential*, one partition after another, its limit may end it before it needs the WAL.
         """
         from tierd.archive.records.reader import RecordReader
@@ -202,10 +204,10 @@ class ArchiveReader:
         unverified = select_unverified(contents, topic, selection)
         arguments = bucket, logs, selection, resume_at, notices, notes, unverified
         if not selection.latest_per_key:
-            return RecordReader(*arguments, decoder=decoder)
+            return RecordReader(*arguments, decoder=decoder, epochs=epochs)
         from tierd.archive.records.latest_reader import LatestReader
 
-        return LatestReader(*arguments, decoder=decoder, bounds=bounds, skipped=skipped)
+        return LatestReader(*arguments, decoder=decoder, epochs=epochs, bounds=bounds, skipped=skipped)
 
     def _reaches_limit(self, first: PartitionLog, selection: Selection) -> bool:
         """Return whether the segments of the *first* partition reach a small limit, by reading them."""

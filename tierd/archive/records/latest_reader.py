@@ -25,6 +25,7 @@ from tierd.archive.records.packed_records import take, view_offsets
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog
 from tierd.archive.records.plan import ReadPlan, SegmentRead, find_time_bounds, plan_partition
 from tierd.archive.records.reader import RecordReader
+from tierd.archive.records.resume_epochs import ResumeEpoch
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.time_merge import Renderer
@@ -57,6 +58,7 @@ class LatestReader(RecordReader):
         resume_at: Mapping[int, int],
         *arguments: Any,
         decoder: FieldDecoder | None,
+        epochs: Mapping[int, ResumeEpoch],
         bounds: StateBounds | None,
         skipped: Sequence[MissingRecords],
     ) -> None:
@@ -65,7 +67,7 @@ class LatestReader(RecordReader):
         """The plans of a first run that began now."""
         if bounds is not None:
             logs = [log.with_cut(PartitionCut(bounds.end_offsets.get(log.partition, 0), {})) for log in logs]
-        super().__init__(bucket, logs, selection, resume_at, *arguments, decoder=decoder)
+        super().__init__(bucket, logs, selection, resume_at, *arguments, decoder=decoder, epochs=epochs)
         self.bounds: StateBounds = bounds or StateBounds({plan.log.partition: plan.stop for plan in self.plans})
         self._skipped = _group_spans(skipped)
         self._scan = KeyScan(decoder)

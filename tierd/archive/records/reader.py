@@ -32,6 +32,7 @@ from tierd.archive.records.partial_transactions import (
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.pieces import PieceReader, report_gap
 from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, may_match, plan_partition
+from tierd.archive.records.resume_epochs import ResumeEpoch, ResumeEpochs
 from tierd.archive.records.segment_reader import LOST_BEFORE_UPLOAD, SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
@@ -75,16 +76,18 @@ class RecordReader:
         unverified: Sequence[UnverifiedRange] = (),
         *,
         decoder: FieldDecoder | None = None,
+        epochs: Mapping[int, ResumeEpoch] = frozendict(),
     ) -> None:
         """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed.
 
-        The filters see the records through *decoder*.
+        That run has got *epochs* from `find_epochs`. The filters see the records through *decoder*.
         """
         self.bucket, self._resume_at = bucket, resume_at
         self.selection, self._topic_notices, self._topic_notes = selection, topic_notices, topic_notes
         self._unfinished = {log.partition for log in logs} if selection.limit == 0 else set()
         """The partitions whose end was not reached, because the limit or the caller has ended the read."""
         self.plans = [plan_partition(log, self._selection_of(log), resume_at.get(log.partition, 0)) for log in logs]
+        self._epochs = ResumeEpochs(bucket, logs, selection.from_offset or 0, epochs)
         self._unverified = unverified
         self._limit_offsets = {number: resume_at.get(number, 0) for number in self._unfinished}
         """Where the limit has ended the partitions."""
@@ -111,6 +114,11 @@ class RecordReader:
     def has_doubts(self) -> bool:
         """Whether the records so far suggest a mistake in `where`."""
         return self._where is not None and self._where.has_doubts
+
+    def find_epochs(self, positions: Mapping[int, int]) -> dict[int, ResumeEpoch]:
+        """Return the leader epochs to store with *positions*. Thread-safe, without I/O."""
+        ends = self.bounds.end_offsets if self.bounds else {}  # later records decide which ones are the latest
+        return self._epochs.find_at({number: max(at, ends.get(number, 0)) for number, at in positions.items()})
 
     def stop_counting(self) -> None:
         """Neither count nor report further records that cannot be evaluated, because another read does."""
@@ -264,10 +272,9 @@ class RecordReader:
 
     def not_covered(self) -> list[NotCovered]:
         """Return what the result does not include by design. Call it after the read, which may have ended early."""
-        found = list(self._topic_notes)
+        found = [*self._topic_notes, *self._epochs.describe_replaced(self._resume_at)]
         for plan in self.plans:
-            resume_at = self._resume_at.get(plan.log.partition, 0)
-            found += _describe_bounds(plan, self._requested_of(plan.log), resume_at)
+            found += _describe_bounds(plan, self._requested_of(plan.log))
         if self._where is not None:
             found += self._where.not_covered()
         if compacted := self._list_compacted():
@@ -497,19 +504,13 @@ def _may_continue_at(missing: MissingRecords, offset: int) -> bool:
     return missing.stop is not None and offset <= missing.stop + distance
 
 
-def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> Iterator[NotCovered]:
+def _describe_bounds(plan: ReadPlan, selection: Selection) -> Iterator[NotCovered]:
     log = plan.log
 
     def note(kind: NotCoveredKind, text: str, offset: int | None = None) -> NotCovered:
         message = f"{log.topic}-{log.partition}: {text}"
         return NotCovered(kind=kind, topic=log.topic, partitions=(log.partition,), offset=offset, message=message)
 
-    if resume_at > max(log.log_end, selection.from_offset or 0):  # after an unclean election in the source cluster
-        yield note(
-            NotCoveredKind.REPLACED,
-            f"the archive now ends before offset {log.log_end}, but an earlier run reached offset {resume_at}; "
-            "records that replace those offsets are left out",
-        )
     if selection.from_offset is not None and selection.from_offset < log.log_start:
         yield note(
             NotCoveredKind.ARCHIVE_START, f"the archive starts at offset {log.log_start}, not {selection.from_offset}"

@@ -9,6 +9,7 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.events import MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
+from tierd.archive.records.resume_epochs import EpochFinder
 from tierd.archive.records.segment_reader import Event
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import Clock
@@ -31,10 +32,18 @@ def plan_remaining(
     job, committed = target.job, target.committed
     limit = None if selection.limit is None else max(0, selection.limit - committed.records)
     remaining = replace(selection, since_ms=job.since_ms, until_ms=job.until_ms, limit=limit)
-    positions = {number: at.next_offset for number, at in committed.positions.items()}
+    positions = committed.next_offsets
     first_offsets = dict(sorted((parse_data_file_name(file.name) for file in committed.files), reverse=True))
     archive.check_resumable(topic, remaining, positions | first_offsets, decoder=decoder, bounds=job.bounds)
-    return archive.read(topic, remaining, positions, decoder=decoder, bounds=job.bounds, skipped=committed.skipped)
+    return archive.read(
+        topic,
+        remaining,
+        positions,
+        decoder=decoder,
+        epochs=committed.epochs,
+        bounds=job.bounds,
+        skipped=committed.skipped,
+    )
 
 
 def may_skip(missing: MissingRecords, *, skip_missing: bool) -> bool:
@@ -57,6 +66,7 @@ class Exporter:
         by_date: bool = False,
         count_omissions: Callable[[], Counter[str]] = Counter,
         has_doubts: Callable[[], bool] = bool,
+        find_epochs: EpochFinder = lambda _: {},
     ) -> None:
         """A file ends with the block that takes it to *file_bytes* before compression.
 
@@ -73,6 +83,7 @@ class Exporter:
         self._count_omissions = count_omissions
         self._committed_counts = Counter[str]()
         self._has_doubts, self._had_doubts = has_doubts, target.committed.has_doubts
+        self._find_epochs = find_epochs
         self.blocking: list[MissingRecords] = []
         """The missing ranges that this run has not passed. A position stores only one of each partition."""
 
@@ -147,6 +158,7 @@ class Exporter:
         if self._pending:
             self._pending.counts = self._count_omissions() - self._committed_counts
             self._pending.has_doubts = self._had_doubts or self._has_doubts()
+            self._pending.epochs = self._find_epochs(self._pending.next_offsets)
             self._target.commit(self._pending)
             self._committed_counts += self._pending.counts
         self._pending, self._pending_bytes, self._committed_ms = Commit(), 0, self._clock.monotonic_ms()

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.resume_epochs import ResumeEpoch
 from tierd.archive.records.state_bounds import StateBounds
 
 FLAG = "true"
@@ -119,6 +120,8 @@ class Commit:
 
     files: list[ExportedFile] = field(default_factory=list)
     positions: dict[int, Position] = field(default_factory=dict)
+    epochs: dict[int, ResumeEpoch] = field(default_factory=dict)
+    """Those of the positions, where they are known."""
     skipped: list[MissingRecords] = field(default_factory=list)
     """The missing ranges that the positions have passed."""
     run: str = ""
@@ -137,6 +140,7 @@ class Commit:
     def apply(self, later: Commit) -> None:
         self.files += later.files
         self.positions |= later.positions
+        self.epochs |= later.epochs
         self.run = later.run
         self.counts += later.counts
         self.has_doubts = self.has_doubts if later.has_doubts is None else later.has_doubts
@@ -147,6 +151,10 @@ class Commit:
                 self.skipped[-1] = replace(last, stop=missing.stop)
             else:
                 self.skipped.append(missing)
+
+    @property
+    def next_offsets(self) -> dict[int, int]:
+        return {number: position.next_offset for number, position in self.positions.items()}
 
     @property
     def blocking(self) -> list[MissingRecords]:

@@ -61,6 +61,9 @@ The filters change
     That is another replay, and the rule holds for each one separately. It refuses a target that has records when it
     begins, unless `--append` accepts the risk of duplicates. Two replays that differ only in their times also
     fence each other. If two others begin at the same time, the second to write to a partition warns.
+The archive replaces offsets below a position, as after an unclean election in the source
+    The checkpoints have each position's leader epoch, which shows that (`resume_epochs.py`). The replay continues, and
+    every later run reports it.
 Records cannot be read from the archive
     Their partition stops before them, unless `--skip-missing` is set or the archive records them as lost for good (an
     *accepted gap*). If it continues, the checkpoint lists them, and every later run reports them again.
@@ -87,10 +90,11 @@ from base64 import b64decode, b64encode
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, astuple, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from tierd.archive.records.events import MissingCause, MissingRecords
+from tierd.archive.records.resume_epochs import ResumeEpoch
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.errors import StartRefused, UsageError
@@ -227,6 +231,8 @@ class Progress:
     """In a step, those that begin or change. In a sum, those that are in force."""
     ends_plain: bool = False
     """Whether the spans up to this step count all plain records."""
+    epochs: dict[int, ResumeEpoch] = field(default_factory=dict)
+    """Those of the positions, where they are known."""
 
     @property
     def records(self) -> int:
@@ -252,6 +258,7 @@ class Progress:
     def add(self, later: Progress) -> None:
         """Add the step of the next checkpoint."""
         self.positions |= later.positions
+        self.epochs |= later.epochs
         self.spans += later.spans
         self.skipped += later.skipped
         self.altered += later.altered
@@ -364,25 +371,22 @@ def encode_checkpoint(
         "skipped": [_encode_missing(missing) for missing in step.skipped if not missing.is_accepted],
         "altered": step.altered,
     }
-    accepted = [_encode_missing(missing) for missing in step.skipped if missing.is_accepted]
-    if accepted:
-        document["accepted"] = accepted
-    if step.unevaluated:
-        document["unevaluated"] = step.unevaluated
-    if step.has_doubts is not None:
-        document["has_doubts"] = step.has_doubts
-    if step.bounds is not None:
-        document["bounds"] = asdict(step.bounds)
-    if step.after_unknown:
-        document["after_unknown"] = True
+    optional = {
+        "accepted": [_encode_missing(missing) for missing in step.skipped if missing.is_accepted] or None,
+        "epochs": [(partition, *astuple(epoch)) for partition, epoch in step.epochs.items()] or None,
+        "unevaluated": step.unevaluated or None,
+        "has_doubts": step.has_doubts,
+        "bounds": step.bounds and asdict(step.bounds),
+        "after_unknown": step.after_unknown or None,
+        "ends_plain": step.ends_plain or None,
+    }
+    document |= {name: value for name, value in optional.items() if value is not None}
     if step.left_out:
         document |= {"version": _EXTENDED_VERSION, "left_out": sorted(step.left_out)}
     if summary is not None:
         document |= {"version": _EXTENDED_VERSION, "summary": [summary.start, summary.stop]}
     if step.plain is not None:
         document |= {"version": _PLAIN_VERSION, "plain": asdict(step.plain)}
-    if step.ends_plain:
-        document["ends_plain"] = True
     return encode_checkpoint_key(key, target_id, number), _encode(**document)
 
 
@@ -565,6 +569,10 @@ def _parse_step(document: dict[str, Any]) -> Progress:
     left_out = document.get("left_out", ())
     return Progress(
         positions={int(partition): int(offset) for partition, offset in document["positions"]},
+        epochs={
+            int(partition): ResumeEpoch(int(offset), int(epoch), bool(is_replaced))
+            for partition, offset, epoch, is_replaced in document.get("epochs", ())
+        },
         spans=[ReplayedRange(*map(int, row)) for row in document["spans"]],
         skipped=skipped + accepted,
         altered=Counter({str(kind): int(count) for kind, count in document["altered"].items()}),

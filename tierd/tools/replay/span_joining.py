@@ -78,6 +78,7 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
     return [
         totals,
         *(Progress(positions=dict(chunk)) for chunk in _split(positions, part_entries)),
+        *(Progress(epochs=dict(chunk)) for chunk in _split(list(progress.epochs.items()), part_entries)),
         *(Progress(spans=chunk) for chunk in _split(spans, part_entries)),
         *(Progress(skipped=chunk) for chunk in _split(progress.skipped, skipped_per_step)),
     ]

@@ -156,6 +156,7 @@ class TopicReplay:
             selection,
             starts,
             decoder=self._decoder,
+            epochs=progress.epochs,
             bounds=progress.bounds,
             skipped=progress.skipped,
         )
@@ -345,6 +346,7 @@ class TopicReplay:
                 self._progress,
                 self.history.stale_keys,
                 self._cuts,
+                find_epochs=self.reader.find_epochs,
                 left_out=self._left_out,
                 bounds=self.reader.bounds,
                 starts=self._starts,  # or a later run without --groups would send the purged records

@@ -33,6 +33,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from tierd.archive.records.batch_builder import PreparedBatch
 from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.resume_epochs import EpochFinder
 from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.clock import Clock
 from tierd.kafka_client.producer import FENCED, Producer, ProducerEpoch
@@ -152,6 +153,7 @@ class TopicWriter:
         self._step = Progress()
         """What the open transaction has sent."""
         self._joiner: SpanJoiner
+        self._find_epochs: EpochFinder
         self._stale_keys: Sequence[bytes] = ()
         self._cuts: Cuts = {}
         self._left_out: Collection[tuple[int, int, int]] = ()
@@ -187,6 +189,7 @@ class TopicWriter:
         stale_keys: Sequence[bytes],
         cuts: Cuts,
         *,
+        find_epochs: EpochFinder,
         left_out: Collection[tuple[int, int, int]] = (),
         bounds: StateBounds | None = None,
         starts: Mapping[int, int] | None = None,
@@ -204,6 +207,7 @@ class TopicWriter:
         self._stale_keys = stale_keys
         self._cuts = cuts
         self._left_out = left_out
+        self._find_epochs = find_epochs
         self._step.bounds = None if progress.bounds else bounds
         self._step.positions = {n: start for n, start in (starts or {}).items() if n not in progress.positions}
         if plain_ends is not None:
@@ -442,6 +446,7 @@ class TopicWriter:
             step.plain = replace(plain, producer=None)
         if self.has_doubts != bool(self._progress.has_doubts):
             step.has_doubts = self.has_doubts
+        step.epochs = self._find_epochs(step.positions)
         step.left_out = {
             (partition, first_offset, producer_id)
             for partition, first_offset, producer_id in self._left_out

@@ -263,6 +263,7 @@ def _write_records(
         by_date=options.by_date,
         count_omissions=partial(_count_omissions, reader, decoder),
         has_doubts=lambda: reader.has_doubts,
+        find_epochs=reader.find_epochs,
     )
     # A decoder is not thread-safe, and records that are split by date would be formatted twice.
     formats_ahead = options.file_format is FileFormat.JSONL and not decoder and not options.by_date

@@ -115,6 +115,9 @@ class Ledger:
             or self._may_be_compacted(entry)
         )
 
+    def had_transactions(self, topic):
+        return any(entry.transaction is not None for entry in self.entries.values() if entry.topic == topic)
+
     def has_expired(self, entry):
         retention_ms = self.retention_ms.get(entry.topic)
         aged_from_ms = min(entry.timestamp_ms, entry.appended_ms or entry.acknowledged_ms or entry.timestamp_ms)

@@ -79,6 +79,12 @@ class ClusterLedger(Ledger, ABC):
         general = self._limits.get(("*", unit)) if topic.has_retention else None
         return self._limits.get((topic.name, unit), general)
 
+    def had_transactions(self, history):
+        """A transaction may have only tombstones, which have no entry."""
+        partitions = self.sources[history].partitions if history in self.sources else ()
+        has_one = any(item.transaction is not None for partition in partitions for item in partition.written)
+        return has_one or super().had_transactions(history)
+
     def has_retention(self, history):
         return any(self._find_limit(self.sources[history], unit) is not None for unit in ("ms", "bytes"))
 

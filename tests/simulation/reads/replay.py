@@ -293,8 +293,7 @@ class Replay:
         return len(topic.offsets) == 1 and clients.is_schema_log(topic.id) and not self._is_damaged()
 
     def _had_transactions(self, topic):
-        entries = self._archive.ledger.entries.values()
-        return any(entry.transaction is not None for entry in entries if entry.topic == topic.ledger_name)
+        return self._archive.ledger.had_transactions(topic.ledger_name)
 
     def _check_no_markers(self, topic, result):
         """Not even a killed or overtaken run leaves one."""

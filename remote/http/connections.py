@@ -7,6 +7,7 @@ without an ETag, or like an empty listing.
 import http.client
 from typing import Any
 
+from tierd.base.tls_errors import clear_error_queue
 from tierd.remote.http.watchdog import register_socket
 
 _BLANK_LINES = (b"\r\n", b"\n")
@@ -57,3 +58,7 @@ class WatchdogMixin:
     def request(self, *args: Any, **kwargs: Any) -> None:
         register_socket(self.sock)
         super().request(*args, **kwargs)  # type: ignore[misc]
+
+    def close(self) -> None:
+        super().close()  # type: ignore[misc]
+        clear_error_queue()

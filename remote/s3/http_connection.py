@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.clock import Clock
+from tierd.base.tls_errors import clear_error_queue
 
 _BLOCK_US = 100_000
 """The longest that one send or receive blocks on a cleartext socket. Longer waits use poll."""
@@ -281,6 +282,7 @@ class ConnectionPool:
     def discard(self, connection: Connection) -> None:
         self._busy.discard(connection)
         connection.sock.close()
+        clear_error_queue()
 
     def drain(self) -> None:
         """Close the idle connections now, and the others when their requests end."""

@@ -9,6 +9,7 @@ import ssl
 from contextlib import suppress
 from typing import Final
 
+from tierd.base.tls_errors import clear_error_queue
 from tierd.broker.network.connection import Connection
 from tierd.broker.network.receiver import Receiver, ReceiveResult
 from tierd.broker.network.request_memory import RequestMemoryPool
@@ -23,16 +24,6 @@ _MAX_BUFFERED_BYTES: Final = RECORD_BYTES + 512
 """Upper bound on the bytes that OpenSSL has taken from the kernel but not returned: one incomplete record."""
 _SCRATCH: Final = memoryview(bytearray(8 * RECORD_BYTES))
 """Read buffer shared by all connections. Unsent data is read again later, so slow clients hold no memory."""
-_SPARE_CONTEXT: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-
-
-def clear_error_queue() -> None:
-    """Call this after an OSError of a TLS socket.
-
-    Python leaves such an error in the thread's OpenSSL queue. The next connection that would block then fails with it.
-    """
-    with suppress(ssl.SSLError):
-        _SPARE_CONTEXT.set_ciphers("none")  # its failure clears the queue, for which `ssl` has no function
 
 
 class TlsSocket:

@@ -14,9 +14,9 @@ from typing import Final
 
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.session import Principal
+from tierd.base.tls_errors import clear_error_queue
 from tierd.broker.network.rejections import RejectionLog
 from tierd.broker.network.tls.certificates import TlsListenerConfig
-from tierd.broker.network.tls.connection import clear_error_queue
 
 HANDSHAKE_TIMEOUT_MS: Final = 10_000
 

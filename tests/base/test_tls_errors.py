@@ -3,10 +3,14 @@
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
 
 import pytest
 
+from tierd.base.clock import SystemClock
 from tierd.broker.network.tls.connection import TlsSocket
+from tierd.remote.http.connections import WatchdogMixin
+from tierd.remote.s3.http_connection import Connection, ConnectionPool
 
 
 def connect():
@@ -31,3 +35,29 @@ def test_broken_pipe_does_not_fail_a_slow_client():
         with pytest.raises(OSError, match="Broken pipe"):
             TlsSocket(broken).send(b"x")
         assert 0 < TlsSocket(healthy).send(bytes(8 << 20)) < 8 << 20
+
+
+def discard_from_pool(sock):
+    pool = ConnectionPool(("127.0.0.1", 1), None, SystemClock(), timeout_s=1, max_idle=1)
+    pool.discard(Connection(sock, 1))
+
+
+def close_watched_connection(sock):
+    class Watched(WatchdogMixin, HTTPConnection):
+        pass
+
+    connection = Watched("127.0.0.1", 1)
+    connection.sock = sock
+    connection.close()
+
+
+@pytest.mark.parametrize("close", [discard_from_pool, close_watched_connection])
+def test_broken_pipe_does_not_fail_the_retry_on_a_pooled_connection(close):
+    (broken, gone), (pooled, server) = connect(), connect()
+    with broken, pooled, server:
+        gone.close()
+        with pytest.raises(BrokenPipeError):
+            broken.send(b"x")
+        close(broken)
+        with pytest.raises(ssl.SSLWantReadError):
+            pooled.recv(1)

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kit.builders.certificates import CertificateAuthority
 from kit.builders.client_files import java_password
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import UsageError
@@ -42,7 +43,8 @@ class Rotation:
             self.logins += 1
             if self.in_kafka is None:
                 return RequestFailed("connection refused")
-            return None if read_password(properties) == self.in_kafka else AuthenticationFailed("invalid credentials")
+            is_accepted = read_password(properties) == self.in_kafka or "ssl.key.location" in properties
+            return None if is_accepted else AuthenticationFailed("invalid credentials")
 
         return SimpleNamespace(attempt=attempt)
 
@@ -125,3 +127,29 @@ def test_reload_tests_the_login_although_no_property_has_changed(rotation):
         rotation.reload()
     for rotation.in_kafka in (OLD, None):  # an unreachable cluster refuses nothing
         assert rotation.reload() is None
+
+
+def test_properties_that_stay_invalid_are_a_problem(rotation):
+    rotation.file.write_text("security.protocol=SASL_PLAINTEXT\n")
+    assert rotation.check() is None
+    assert "a restart would fail" in rotation.check(GRACE_MS)
+    rotation.write(OLD)
+    assert rotation.check() is None
+
+
+def test_invalid_renewal_of_a_certificate_fails_a_reload_and_becomes_a_problem(rotation, tmp_path):
+    authority = CertificateAuthority(tmp_path / "tls")
+    issued = authority.sign("tierd")
+    files = {"ca": authority.file, "certificate": issued.certificate, "key": issued.key}
+    locations = "".join(f"ssl.{name}.location={path}\n" for name, path in files.items())
+    rotation.file.write_text(f"security.protocol=SSL\n{locations}")
+    rotation.reload()
+    issued.certificate.write_text("not a certificate")
+    with pytest.raises(UsageError, match=r"ssl\.certificate\.location"):
+        rotation.reload()
+    assert rotation.check() is None
+    assert "a restart would fail" in rotation.check(GRACE_MS)
+    authority.sign("tierd")
+    assert (rotation.check(), rotation.reload()) == (None, None)
+    issued.key.unlink()
+    assert (rotation.check(GRACE_MS), rotation.check(GRACE_MS)) == (None, None)  # like a file of properties

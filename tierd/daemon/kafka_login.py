@@ -7,10 +7,11 @@ restart of a broker. The broker process therefore reads the file of client prope
     -----------  --------------------------  -------------------------------------------------------------------
     has changed  the new properties          all clients of all processes switch to them
     has changed  only the ones in use        they stay in use; a problem, because the next start would fail
+    is invalid   (not asked)                 likewise, also for the files of certificates that it names
     either       nothing, and says so        a problem
     either       (it does not respond)       no change; the fetcher or the cluster poller reports that
 
-Both problems have a grace period, so the password can be changed first in Kafka or first in the file.
+The problems have a grace period, so the password can be changed first in Kafka or first in the file.
 """
 
 import asyncio
@@ -29,9 +30,10 @@ from tierd.config.model import Settings
 from tierd.config.modes import source_of
 from tierd.config.reload import Change
 from tierd.daemon.startup.settings_check import check_client_properties
-from tierd.kafka_client.client_properties import load_source_properties
+from tierd.kafka_client.client_properties import load_source_properties, normalize_properties
 from tierd.kafka_client.login_probe import LoginProbe
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, SourceCluster
+from tierd.kafka_client.tls import load_broker_tls
 from tierd.status.problems import Problem, ProblemKind
 from tierd.tierer.client import TiererClient
 
@@ -92,12 +94,14 @@ class KafkaLoginMonitor:
             except UsageError as error:  # it may be half written
                 file_error = error
             is_due = self._clock.monotonic_ms() - self._probed_ms >= _PROBE_INTERVAL_MS
-            if not (is_due or rejection or self._failing.is_started):
+            if not (is_due or rejection or file_error or self._failing.is_started):
                 return
             self._probed_ms = self._clock.monotonic_ms()
             failure = await _attempt(self._in_use)
             if isinstance(failure, AuthenticationFailed):
                 self._set_failure(f"new connections fail: {rejection or failure}; {file_error or self._advise()}")
+            elif file_error is not None:
+                self._set_failure(f"{file_error}; tierd keeps the earlier credentials, but a restart would fail")
             elif failure is None:
                 self._set_failure(None if rejection is None else self._describe_rejection(rejection))
 
@@ -138,10 +142,11 @@ class KafkaLoginMonitor:
     def _read_if_changed(self) -> _Login | None:
         """Blocks. Raises UsageError. A file that is gone is not read, nor a pipe, which the startup has emptied."""
         file = self._source.client_config
-        if file is not None and not os.path.isfile(file):  # unlike Path.is_file, it never raises
-            return None
-        properties = load_source_properties(self._source)
+        is_readable = file is None or os.path.isfile(file)  # unlike Path.is_file, it never raises
+        properties = load_source_properties(self._source) if is_readable else self._in_use.properties
         if properties == self._in_use.properties:
+            if (tls := load_broker_tls(normalize_properties(properties))) is not None:
+                tls.check_files()
             return None
         if self._changed is not None and properties == self._changed.properties:
             return self._changed

@@ -138,6 +138,14 @@ class TlsReloader:
             self._reported_versions = versions
             return self._config
 
+    def check_files(self) -> None:
+        """Raise UsageError if the files have changed and are invalid. Deleted ones are no error. Blocks."""
+        self.current_config()
+        with self._lock:
+            pairs = zip(self._loaded_versions, self._reported_versions, strict=True)
+            if any(new not in (old, None) for old, new in pairs):
+                TlsConfig(self._properties)
+
     def _read_versions(self) -> list[tuple[int, ...] | None]:
         return [_read_version(path) for path in (*self._paths, *list_system_locations(self._properties))]
 

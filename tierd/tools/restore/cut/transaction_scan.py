@@ -27,8 +27,10 @@ from tierd.tiering.download.segment_prefix import producers_before
 from tierd.tools.restore.plan import PartitionRestorePlan
 from tierd.tools.restore.restorer import RestoreProgress
 
+MAX_DELAY_MS = 15 * 60_000
+"""How long a transaction is assumed to stay open at most: Kafka's longest transaction timeout."""
 SPREAD_MS = 60_000
-"""Markers that are further apart than this belong to different transactions."""
+"""The markers of a transaction are no further apart than this, unless a partition is offline."""
 SIMULTANEOUS_MS = 5
 """Markers that are this close belong to the same transaction, regardless of record timestamps."""
 

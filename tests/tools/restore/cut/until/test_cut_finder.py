@@ -204,6 +204,25 @@ def test_unrelated_transactions_are_kept(tmp_path: Path) -> None:
     assert ends == {"one-0": 4, "two-0": 4}
 
 
+@pytest.mark.parametrize("is_rolled", [False, True])
+@pytest.mark.parametrize(
+    ("began_ms", "end"), [(1_000_000, 2), (1_100_000, 5), (1_000, 5)], ids=["same", "later", "old event time"]
+)
+def test_marker_that_an_outage_has_delayed_belongs_to_its_transaction(tmp_path: Path, is_rolled, began_ms, end) -> None:
+    """The second partition is offline for ten minutes. The client does not bump its epoch."""
+    one, two = PartitionBuilder("one"), PartitionBuilder("two")
+    for part, timestamp_ms in ((one, 1_000_000), (two, began_ms)):
+        part.data(900_000, producer=(7, 0))
+        part.marker(900_001, (7, 0))
+        part.data(timestamp_ms, producer=(7, 0), sequence=1)
+    one.marker(1_000_010, (7, 0))
+    one.data(1_000_020)
+    two.marker(1_600_000, (7, 0))
+    bucket = bucket_of([(one, [(0, 2), (2, 5)]), (two, [(0, 3), (3, 4)] if is_rolled else [(0, 4)])])
+    ends = {str(one.name): one.log_end for one in RestoreHarness(bucket, tmp_path).plan(until_ms=1_300_000).partitions}
+    assert ends == {"one-0": end, "two-0": 2}
+
+
 def test_offset_inside_a_segment_keeps_its_records_if_later_segments_are_read(tmp_path: Path) -> None:
     """The second segment of `one` is read because it may end a transaction that `two` keeps."""
     one, two = PartitionBuilder("one"), PartitionBuilder("two")

@@ -41,8 +41,8 @@ from tierd.tools.restore.cut.consistent.end_offset_history import ClusterEnds, E
 from tierd.tools.restore.cut.consistent.log_scanner import LogScanner
 from tierd.tools.restore.cut.consistent.offset_logs import OffsetLogs
 from tierd.tools.restore.cut.consistent.scanned_log import ScannedLog
-from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS, Window
-from tierd.tools.restore.cut.transaction_scan import SPREAD_MS, Transaction, read_each
+from tierd.tools.restore.cut.consistent.segment_timeline import Window
+from tierd.tools.restore.cut.transaction_scan import MAX_DELAY_MS, SPREAD_MS, Transaction, read_each
 from tierd.tools.restore.journal import ConsistentTime
 from tierd.tools.restore.plan import PartitionRestorePlan
 from tierd.tools.restore.restorer import RestoreProgress

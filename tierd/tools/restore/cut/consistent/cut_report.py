@@ -18,7 +18,7 @@ from tierd.base.text import list_some, printable
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
-from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS
+from tierd.tools.restore.cut.transaction_scan import MAX_DELAY_MS
 from tierd.tools.restore.journal import AbsentRange, ConsistentTime, InexactGroup, InexactReason, RestoreRequest
 
 _MAX_OMITTED = 50

@@ -14,8 +14,9 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.tiering.download.segment_prefix import SegmentPrefix, producers_after
 from tierd.tools.restore.cut.consistent.scanned_log import ScannedLog
-from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS, SegmentTimeline, Window
+from tierd.tools.restore.cut.consistent.segment_timeline import SegmentTimeline, Window
 from tierd.tools.restore.cut.transaction_scan import (
+    MAX_DELAY_MS,
     CutPointUnreadable,
     CutSegmentReader,
     Transaction,

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId
 from tierd.tiering.download.segment_prefix import SegmentPrefix
-from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS, EndPoint, SegmentTimeline, Window
-from tierd.tools.restore.cut.transaction_scan import Transaction
+from tierd.tools.restore.cut.consistent.segment_timeline import EndPoint, SegmentTimeline, Window
+from tierd.tools.restore.cut.transaction_scan import MAX_DELAY_MS, Transaction
 from tierd.tools.restore.plan import PartitionRestorePlan
 
 

@@ -16,10 +16,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.remote_batches import Batches
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.tools.restore.cut.transaction_scan import TransactionScan
-
-MAX_DELAY_MS = 15 * 60_000
-"""How long a transaction is assumed to stay open at most: Kafka's longest transaction timeout."""
+from tierd.tools.restore.cut.transaction_scan import MAX_DELAY_MS, TransactionScan
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ from tierd.tools.restore.cut.transaction_scan import (
     read_each,
 )
 from tierd.tools.restore.cut.until.target_scan import CutTarget, TargetScan
-from tierd.tools.restore.cut.until.transaction_boundaries import lower_to_boundaries
+from tierd.tools.restore.cut.until.transaction_boundaries import find_earliest_end_ms, lower_to_boundaries
 from tierd.tools.restore.plan import PartitionRestorePlan
 from tierd.tools.restore.restorer import RestoreProgress
 
@@ -96,7 +96,9 @@ class _PartitionState:
             for key, txn in before.items() if at - 1 in self.scans else ():
                 if txn.is_open and key not in own:  # its marker is in the gap between the segments
                     found[key] = txn.with_marker(self.prefixes[at].base - 1, txn.open_ms, epoch=-1)
-            found |= own
+            for key, txn in own.items():
+                start = found.get(key, txn) if txn.began_ms is None else txn  # a producer snapshot lacks the times
+                found[key] = replace(txn, began_ms=start.began_ms, not_before_ms=start.not_before_ms)
             before = own
         return list(found.values())
 
@@ -273,7 +275,7 @@ class UntilCutFinder:
         for state in self._partitions.values():
             for txn in state.transactions():
                 if txn.is_cut_at(state.cut):
-                    time_ms = txn.open_ms if txn.is_open else txn.marker_ms
+                    time_ms = find_earliest_end_ms(txn)
                     found[txn.producer_id] = min(time_ms, found.get(txn.producer_id, time_ms))
         return found
 

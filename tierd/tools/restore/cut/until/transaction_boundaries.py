@@ -3,7 +3,8 @@
 The log has no transaction id that is shared between partitions. It has the producer id and epoch, and all markers of a
 transaction are written before the producer can start the next one. If every transaction bumps the epoch, as with
 current brokers and clients, that pair identifies it. Otherwise the markers that are closest in time belong together,
-unless one transaction began after the other ended. In case of doubt, more is cut off rather than less.
+unless one transaction began after the other ended. Markers that are far apart, as after the outage of a partition,
+belong together only if the records show that the two overlapped. In case of doubt, more is cut off rather than less.
 """
 
 from bisect import bisect_left
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from tierd.base.ids import PartitionId
-from tierd.tools.restore.cut.transaction_scan import SIMULTANEOUS_MS, SPREAD_MS, Transaction
+from tierd.tools.restore.cut.transaction_scan import MAX_DELAY_MS, SIMULTANEOUS_MS, SPREAD_MS, Transaction
 
 
 def lower_to_boundaries(
@@ -130,6 +131,18 @@ def _is_same_transaction(txn: Transaction, own: _EpochTransactions, counterpart:
 def _may_be_same(txn: Transaction, other: Transaction) -> bool:
     earlier, later = (txn, other) if txn.marker_ms <= other.marker_ms else (other, txn)
     apart_ms = later.marker_ms - earlier.marker_ms
-    if SIMULTANEOUS_MS < apart_ms <= SPREAD_MS:
-        return later.began_ms is None or later.began_ms <= earlier.marker_ms
-    return apart_ms <= SIMULTANEOUS_MS
+    if apart_ms > SPREAD_MS:
+        return 0 <= earlier.marker_ms - find_earliest_end_ms(later) <= MAX_DELAY_MS
+    return apart_ms <= SIMULTANEOUS_MS or later.began_ms is None or later.began_ms <= earlier.marker_ms
+
+
+def find_earliest_end_ms(txn: Transaction) -> int:
+    """Return the earliest time at which other partitions may have the marker of *txn*, apart from `SPREAD_MS`.
+
+    A start time that is well before the partition's previous marker is an event time, and proves nothing.
+    """
+    if txn.is_open:
+        return txn.open_ms
+    if txn.began_ms is None or txn.began_ms < txn.not_before_ms - SPREAD_MS:
+        return txn.marker_ms
+    return min(txn.began_ms, txn.marker_ms)

@@ -131,7 +131,7 @@ class TiererCallbacks:
         if claim.is_outdated:
             log.warning("this host is older than the bucket; restarting to repair it", extra={"why": claim.detail})
             self.on_outdated()
-        elif claim.state is ClaimState.HELD and self._partitions.behind_clients:
+        elif claim.state is ClaimState.HELD and self._partitions.known_outdated:
             log.warning("the bucket lacks records that clients have seen; restarting, so that they check their offsets")
             self.on_outdated()
         elif claim.state is ClaimState.LOST:

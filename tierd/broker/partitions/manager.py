@@ -121,7 +121,7 @@ class PartitionManager:
         """Partitions that have not begun, because the bucket may have later records and is unreachable."""
         self.may_be_rolled_back = False
         """Whether this run began without the bucket, and without other proof that its logs are the latest."""
-        self.behind_clients: set[PartitionId] = set()
+        self.known_outdated: set[PartitionId] = set()
         """Partitions that a client has shown to be outdated. They are not served again until the next startup."""
         self._tier: RemoteTier | None = None
         self._corrections: Mapping[PartitionId, LogCorrection] = {}
@@ -146,7 +146,7 @@ class PartitionManager:
         found = self._by_name.get((topic, partition))
         if found is None or is_fenced(self._tier) or (self.waiting and found.id in self.waiting):
             return None
-        return None if self.behind_clients and found.id in self.behind_clients else found
+        return None if self.known_outdated and found.id in self.known_outdated else found
 
     def has_unconfirmed_end(self, partition: Partition) -> bool:
         """Return whether the bucket may still show later records of an earlier run, and this one has appended none.
@@ -159,9 +159,9 @@ class PartitionManager:
 
     def note_client_ahead(self, partition: Partition) -> bool:
         """Record that a client's offset or sequence number is beyond the log. Return whether that client must wait."""
-        if self.has_unconfirmed_end(partition) and partition.id not in self.behind_clients:
+        if self.has_unconfirmed_end(partition) and partition.id not in self.known_outdated:
             log.warning("a client is ahead of the log; waiting for the bucket", extra={"partition": str(partition)})
-            self.behind_clients.add(partition.id)
+            self.known_outdated.add(partition.id)
         return self._awaits_comparison(partition)
 
     def _awaits_comparison(self, partition: Partition) -> bool:

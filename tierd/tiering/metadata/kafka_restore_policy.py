@@ -5,20 +5,20 @@ from dataclasses import dataclass
 
 from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.topic_definitions import BY_NAME, TopicConfigError, check_overrides
+from tierd.config.value_types import LONG_MAX
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 
 _POLICY = "cleanup.policy"
 _RETENTION_LIMITS = ("retention.ms", "retention.bytes")
-_LONG_MAX = str(2**63 - 1)
 _KAFKA_DEFAULTS = {
     _POLICY: "delete",
     "compression.type": "producer",
     "delete.retention.ms": "86400000",
-    "max.compaction.lag.ms": _LONG_MAX,
+    "max.compaction.lag.ms": str(LONG_MAX),
     "max.message.bytes": "1048588",
     "message.timestamp.after.max.ms": "3600000",
-    "message.timestamp.before.max.ms": _LONG_MAX,
+    "message.timestamp.before.max.ms": str(LONG_MAX),
     "message.timestamp.type": "CreateTime",
     "min.compaction.lag.ms": "0",
     "min.insync.replicas": "1",

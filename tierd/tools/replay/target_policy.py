@@ -8,10 +8,10 @@ from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
 from tierd.config.cleanup_policy import CleanupPolicy
+from tierd.config.value_types import LONG_MAX
 from tierd.tools.restore.topic_settings import SkipKind
 
 RENAME_TARGET = "choose another target with --to-topic or --topic-prefix"
-_LONG_MAX = 2**63 - 1
 _KAFKA_MAX_MESSAGE_BYTES = 1_048_588
 _BEFORE, _AFTER, _DIFFERENCE = (f"message.timestamp.{name}.max.ms" for name in ("before", "after", "difference"))
 
@@ -50,7 +50,7 @@ class TargetTopic:
     def max_batch_bytes(self) -> int:
         """A broker also rejects a batch that is larger than a segment."""
         return min(
-            self.max_message_bytes, *(self._limit(f"{kind}segment.bytes") or _LONG_MAX for kind in ("", "internal."))
+            self.max_message_bytes, *(self._limit(f"{kind}segment.bytes") or LONG_MAX for kind in ("", "internal."))
         )
 
     @property
@@ -73,7 +73,7 @@ class TargetTopic:
 
     def _limit(self, name: str) -> int | None:
         value = int(self.settings.get(name, -1))
-        return value if 0 <= value < _LONG_MAX else None
+        return value if 0 <= value < LONG_MAX else None
 
 
 def _lowest(limits: Mapping[str, int | None]) -> tuple[int, str] | None:
@@ -134,5 +134,5 @@ def _fully_selected_bytes(plan: ReadPlan, selection: Selection) -> int:
         for read in plan.reads
         if (read.start, read.stop) == ((segment := read.row.remote).base, segment.next_base)
         and (selection.since_ms is None or (segment.smallest_timestamp_ms or -1) >= selection.since_ms)
-        and (selection.until_ms is None or (segment.largest_timestamp_ms or _LONG_MAX) < selection.until_ms)
+        and (selection.until_ms is None or (segment.largest_timestamp_ms or LONG_MAX) < selection.until_ms)
     )

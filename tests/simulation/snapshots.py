@@ -41,7 +41,10 @@ class Snapshot:
         path.parent.mkdir(parents=True, exist_ok=True)
         if not in_place:
             path.unlink(missing_ok=True)
-        path.write_bytes(content)
+        with path.open("wb", buffering=0) as file:
+            file.write(content)
+            if path.suffix == ".log":  # `DataDisk` would otherwise take a restored segment for an unflushed one
+                os.fsync(file.fileno())
         os.utime(path, ns=(time_ns, time_ns))
 
 

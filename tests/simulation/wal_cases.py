@@ -526,6 +526,27 @@ def wal_cut_is_dated_by_a_fast_clock(case):
     checks.require_true_recovery_point(case.a, _PLAIN[0])
 
 
+def wal_has_an_expiry_before_the_head(case):
+    """A higher limit must still be able to cancel the deletes."""
+
+    def drop_heads(process, operation, key, _):
+        if process in case.a.processes and operation == "put" and "/partitions/t-short" in key:
+            raise RemoteUnavailable("simulated fault")
+
+    case.ledger.retention_ms["t-short"] = 20_000
+    settings = {"retention.ms": "20s", "tierd.archive.max.age.ms": 1_000, "tierd.delete.delay.ms": "1d"}
+    case.add_topic("t-short", 1, settings)
+    case.clients.produce(case.a, ("t-short", 0))
+    kernel.sleep(10)
+    case.bucket.before_send = drop_heads
+    kernel.sleep(40)
+    case.clients.produce(case.a, _PLAIN)
+    case.await_cut(case.a)
+    case.replace(case.b)
+    kernel.sleep(10)
+    assert [row["state"] for row in readers.status(case.bucket.snapshot())["deleted_records"]] == ["expired"]
+
+
 CASES = {
     name: lambda rng, root, function=function: function(Case(rng, root))
     for name, function in list(globals().items())

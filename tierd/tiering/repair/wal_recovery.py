@@ -44,6 +44,7 @@ from tierd.base.offset_ranges import intersect, merge_spans, subtract, uncovered
 from tierd.config.state_files import WAL_STAGING
 from tierd.config.topic_settings import MIB
 from tierd.remote.metadata.claims import check_not_fenced
+from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.transfer.task_group import TaskGroup
@@ -243,11 +244,16 @@ class WalRecovery:
 
     def _build_head(self, plan: PartitionPlan, continues_at: int, old: Head | None) -> Head:
         committed = self._context.catalog.segments(plan.part, CopyState.COPY_FINISHED)
-        entries = tuple(to_head_entry(row) for row in committed if row.remote.segment_id not in self._superseded)
+        current = [row for row in committed if row.remote.segment_id not in self._superseded]
+        entries = tuple(map(to_head_entry, current))
         spans = [(entry.base, entry.next_base) for entry in entries]
         passed = intersect(plan.added, 0, continues_at)
         lost = subtract(passed, spans)
         uploaded_end = max([plan.stored.end, *(entry.next_base for entry in entries)])
+        if old is not None and old.log_start < plan.log_start:
+            # DeleteRecords is acknowledged only after its head, so a start that only the WAL has counts as an expiry.
+            expiry = old.expiry or Expiry(start=old.log_start, stop=old.log_start)
+            old = replace(old, expiry=expiry.extend_to(plan.log_start).add_segments(row.remote for row in current))
         old = old or self._build_first_head(plan)
         return replace(
             old,

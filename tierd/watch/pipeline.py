@@ -1,7 +1,7 @@
 """The stages of watch mode: hard-link (pin) new segments, poll the cluster, upload as leader, and fill gaps.
 
 Event loop only. Pinning needs only the disk, polling needs the cluster, and the last two stages need the bucket. Each
-stage runs in its own task and wakes the next, so an unresponsive bucket or cluster never delays pinning. The `Depth` of
+stage runs in its own task and wakes the next, so an unresponsive bucket or cluster never stops pinning. The `Depth` of
 a round says how much is read from the disk and the cluster; the stages then process the partitions that have changed.
 """
 
@@ -143,11 +143,8 @@ class WatchPipeline:
         run = partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition), scope, due)
         changed = await self.poller.run_in_thread(run)
         self._rolled_ms.update(dict.fromkeys((replica.id for replica in changed), self._now_ms()))
-        truncated = self.pin_manager.truncated.found
-        while truncated:
-            await self.leadership.context.unverified.record_all([first := truncated[0]])
-            if truncated and truncated[0] is first:
-                truncated.popleft()
+        context = self.leadership.context
+        await self.pin_manager.truncated.record(context.bucket, context.unverified)
 
     async def poll_cluster(self, depth: Depth = Depth.ALL, *, trust_checkpoints: bool = False) -> None:
         poller, pins, ends = self.poller, self.pin_manager.pins, self.poller.end_offsets

@@ -9,7 +9,7 @@ import pytest
 
 from kit.harnesses.truncation import archive, lose_disk, read_topics, values
 from kit.harnesses.watch_findings import compact, expire, lead, list_gaps, list_unverified, settle, write
-from kit.harnesses.watched_replica import WatchedReplica, with_watched_replica
+from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.remote.metadata.kafka_snapshots import put_snapshot
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
 from tierd.remote.object_keys import KafkaSeries
@@ -288,6 +288,37 @@ async def test_truncation_of_records_that_were_not_acknowledged_is_not_recorded(
     await watched.commit()
     await settle(watched)
     assert list_unverified(watched) == []
+
+
+@pytest.mark.parametrize("is_uploaded", [True, False])
+def test_old_leader_that_has_not_scanned_the_bucket_records_only_what_is_not_displaced(tmp_path, is_uploaded):
+    async def run():
+        old, new = nodes = create_fleet(tmp_path, 2)
+        for node in nodes:
+            write(node.replica, 2)
+        old.replica.append(4)
+        lead(old)
+        await old.start()
+        if is_uploaded:
+            await old.copy(roll=True)
+        await old.stop()
+        for node in nodes:
+            node.replica.elect(truncate_to=2)
+            node.replica.append(1)
+        lead(new)
+        await new.start()
+        await settle(new)
+        old.harness = old.create_harness()
+        old.tierer = old.harness.tierer
+        await old.tierer.join_archive()
+        await old.tierer.pipeline.update_pins()
+        await settle(old)
+        found = list_unverified(old), read_topics(new)[1]
+        for node in nodes:
+            await node.stop()
+        return found
+
+    assert asyncio.run(run()) == (([], [values(2, 6)]) if is_uploaded else ([("orders", 0, 2, 6, "truncated")], []))
 
 
 # --- tombstones ------------------------------------------------------------------------------------------------------

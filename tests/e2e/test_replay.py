@@ -399,6 +399,9 @@ def test_election_between_runs_is_reported_if_it_has_replaced_replayed_records(r
         result = replay(code=code)
         assert [note["partitions"] for note in result["not_covered"] if note["kind"] == "replaced"] == [[0]] * code
     assert len(replay.received()[0]) == end + 10
+    if code:
+        (step,) = result["next_steps"]
+        assert step["description"].startswith(f"Delete {replay.topic} in the target cluster")
 
 
 def test_skipped_range_is_reported_by_every_later_run(replay, source):

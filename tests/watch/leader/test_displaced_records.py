@@ -29,7 +29,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
 from tierd.remote.errors import ObjectArchived
 from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced, is_displaced_from
-from tierd.remote.metadata.heads import HEAD, with_erased_to
+from tierd.remote.metadata.heads import HEAD, update_head, with_erased_to
 from tierd.remote.metadata.topic_histories import hash_id
 from tierd.tiering.erase.topic_objects import find_displaced_topics
 from tierd.tiering.model.erasure import EraseTarget
@@ -439,3 +439,19 @@ async def test_gap_of_a_displaced_topic_is_accepted_for_status_as_for_verify(wat
     (displaced,) = (part for part, head in inventory.heads.items() if is_displaced(head.topic, head.topic_id))
     remote = inventory._partitions[displaced].inventory.view.remote
     assert remote.lost == remote.accepted == ((2, 5),)
+
+
+@pytest.mark.parametrize(("position", "is_replaced"), [(8, True), (4, False)])
+@with_watched_replica()
+async def test_resumed_read_finds_its_last_offset_displaced_after_it_was_deleted(watched, position, is_replaced):
+    await archive(watched, 4, 4)
+    with open_reader(watched.harness.bucket, watched.root) as reader:
+        epochs = reader.read("orders", Selection()).find_epochs({0: position})
+    watched.replica.elect(truncate_to=4)
+    await archive(watched, 4, 2)
+    bucket = watched.harness.bucket
+    place = {"topic": "orders", "topic_id": watched.part.topic_id, "partition": 0}
+    update_head(bucket.store, bucket.keys, lambda head: replace(head, log_start=position), **place)
+    with open_reader(bucket, watched.root) as reader:
+        notes = reader.read("orders", Selection(), {0: position}, epochs=epochs).not_covered()
+    assert any(note.kind == "replaced" for note in notes) == is_replaced

@@ -8,9 +8,11 @@ that have the same epoch at an offset are identical up to it.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
-from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.partition_log import PartitionLog, load_partition_log
 from tierd.remote.metadata.claims import read_claim, read_newest_claim
+from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 
 
@@ -66,12 +68,28 @@ class ResumeEpochs:
             elif position > max(log.log_end, self._from_offset):
                 text = (
                     f"the archive now ends before offset {log.log_end}, but an earlier run reached offset {position}; "
-                    "records that replace those offsets are left out"
+                    "only a new target can include the records that replace those offsets"
                 )
             else:
                 continue
             message = f"{log.topic}-{number}: {text}"
             yield NotCovered(kind=NotCoveredKind.REPLACED, topic=log.topic, partitions=(number,), message=message)
+
+
+def check_deleted(
+    contents: ArchiveContents, topic: ArchivedTopic, epochs: Mapping[int, ResumeEpoch]
+) -> dict[int, ResumeEpoch]:
+    """Return *epochs*, with those marked as replaced that *topic* no longer has, but a displaced topic does."""
+    checked = dict(epochs)
+    for other in contents.find_displaced(topic):
+        for number, stored in epochs.items():
+            if number >= min(len(topic.partitions), len(other.partitions)):
+                continue
+            if other.partitions[number].log_start <= stored.offset < topic.partitions[number].log_start:
+                found = load_partition_log(contents, other, number).segments.find_epoch_before(stored.offset + 1)
+                if found == (stored.offset, stored.epoch):
+                    checked[number] = replace(stored, is_replaced=True)
+    return checked
 
 
 def _is_replaced(bucket: Bucket, log: PartitionLog, stored: ResumeEpoch) -> bool:

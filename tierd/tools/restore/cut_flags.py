@@ -23,7 +23,7 @@ class CutFlags:
         """Raise UsageError if the cut is turned off, but one of the options *for_cut* is set."""
         for option, value in {"--live-only": self.live_only, **for_cut}.items():
             if value and self.consistent is False:
-                raise UsageError(f"{option} and --no-consistent cannot be combined")
+                raise UsageError(f"{option} and --no-consistent cannot be combined; to do without a cut, omit {option}")
 
     def choose(self, default: CutChoice, *, needs_cut: bool) -> CutChoice:
         """Complete the flags from *default*. *needs_cut* says that another option has no meaning without a cut."""

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from tierd.archive.records.not_covered import NotCoveredKind
 from tierd.base.shell_command import OptionChanges, ShellCommand
 from tierd.base.text import counted, list_some
 from tierd.cli.commands.replay.options import ReplayOptions
@@ -41,9 +42,15 @@ class ReplaySteps:
             return []
         is_usable = all(result.is_usable(skip_missing=self.options.skip_missing) for result in self.results)
         if not is_usable or (self.access is not None and self.access.errors):
-            repetition = NextStep("Correct the causes, and repeat the command:", [str(self._build_command())])
-            return [repetition, *self._list_alternatives()]
+            return [NextStep(self._describe_repetition(), [str(self._build_command())]), *self._list_alternatives()]
         return list(self._list_after_success())
+
+    def _describe_repetition(self) -> str:
+        notes = ((result.target, note) for result in self.results for note in result.not_covered)
+        if replaced := sorted({target for target, note in notes if note.kind is NotCoveredKind.REPLACED}):
+            names = list_some(replaced, _MAX_LISTED)
+            return f"Delete {names} in the target cluster, and correct any other cause. Then repeat the command:"
+        return "Correct the causes, and repeat the command:"
 
     def _build_command(self) -> ShellCommand:
         """Return the running command with absolute times, so that it selects the same records."""

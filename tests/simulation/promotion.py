@@ -72,12 +72,21 @@ class Promotion:
         if not node.wait_until_ready():
             raise Violation(f"3: the mirror cannot be promoted: {node.daemon.err}")
 
+    def _find_fetched_end(self, row, before):
+        """A mirror whose disk has lost its newest records may not have fetched them again. They are then a gap."""
+        end = before["log_end"]
+        if not self._ledger.has_lost_files:
+            return end
+        partition = self._ledger.sources[qualify(row["topic"], row["topic_id"])].partitions[row["partition"]]
+        source_end = max((batch.stop for batch in partition.appended), default=0)
+        return next((stop for start, stop in row["gaps"] if start <= end < stop <= source_end), end)
+
     def _check_end(self, row, before):
         """Only the markers of open transactions may follow the mirrored records. Return the least end of those."""
         if before is None:
             return 0
         end = (before["copied_to"] or 0) if self._loses_disk else before["log_end"]
-        if not end <= row["log_end"] <= before["log_end"] + _MAX_OPEN_TRANSACTIONS:
+        if not end <= row["log_end"] <= self._find_fetched_end(row, before) + _MAX_OPEN_TRANSACTIONS:
             raise Violation(f"2: after the promotion, {row} does not continue the mirror's log: {before}")
         if row["last_stable"] != row["log_end"]:
             raise Violation(f"2: after the promotion, a transaction is still open: {row}")

@@ -408,3 +408,12 @@ def test_groups_warns_if_the_wal_has_lost_commits(wal, run):
     result = run("groups", "--json")
     assert (result.code, list_offsets(result)) == (0, [("g", 1)])
     assert "warning: offset commits were in a missing or corrupt WAL object" in result.err
+
+
+def test_offsets_before_the_start_of_a_partition_without_a_head_are_read_from_the_wal(wal, run):
+    log = wal.logs[0]
+    wal.fill()
+    (stem,) = wal.roll(log)
+    store, part = wal.bucket.store, log.part
+    store.delete([f"{stem}.log", wal.bucket.keys.head(log.topic, part.topic_id, part.partition)])
+    assert cat(run, "--partition", "0") == cat(run, "--partition", "0", "--to-offset", "1") == ["0v0"]

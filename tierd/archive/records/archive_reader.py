@@ -181,7 +181,7 @@ class ArchiveReader:
         logs = _load_logs(contents, topic, selection)
         notices: list[str] = []
         reached = {**resume_at, **(bounds.end_offsets if bounds else {})}
-        needing = _list_needing_wal(topic, logs, selection, reached) if self.wal is not None else set()
+        needing = _list_needing_wal(contents, topic, logs, selection, reached) if self.wal is not None else set()
         if needing and is_sequential and self._reaches_limit(logs[0], selection):
             needing.clear()
         if self.wal is not None and needing:
@@ -327,10 +327,18 @@ def _load_logs(contents: ArchiveContents, topic: ArchivedTopic, selection: Selec
 
 
 def _list_needing_wal(
-    topic: ArchivedTopic, logs: Sequence[PartitionLog], selection: Selection, reached: Mapping[int, int]
+    contents: ArchiveContents,
+    topic: ArchivedTopic,
+    logs: Sequence[PartitionLog],
+    selection: Selection,
+    reached: Mapping[int, int],
 ) -> set[int]:
     def is_needed(log: PartitionLog) -> bool:
-        lost = subtract(topic.partitions[log.partition].remote.lost, log.losses.gap_spans)
+        partition = topic.partitions[log.partition]
+        has_head = PartitionId(topic.topic_id, log.partition) in contents.inventory.heads
+        if not has_head and (selection.from_offset or 0) < partition.log_start:
+            return True  # only a head shows that the earlier offsets were deleted
+        lost = subtract(partition.remote.lost, log.losses.gap_spans)
         return may_need_wal(log, lost, selection, reached.get(log.partition, 0))
 
     return {log.partition for log in logs if is_needed(log)}

@@ -380,6 +380,21 @@ def test_export_holds_back_the_partitions_that_share_keys_with_one_that_has_a_ga
     assert topic.exported() == "b2 c1 a2"
 
 
+@pytest.mark.parametrize(("word", "code"), [("b2", 1), ("d2", 0)], ids=["shared", "own"])
+def test_export_reports_a_shared_key_that_a_gap_had_hidden(topic, word, code):
+    topic.add("a1")
+    topic.add(word, is_uploaded=False)
+    topic.add("c1")
+    other = PartitionBuilder("t", 1, topic.log.topic_id)
+    other.batches.append(encode_batch([to_record(0, b"b1")], leader_epoch=EPOCH))
+    upload(topic.bucket, other, (0, 1))
+    assert topic.export(code=1)["records"] == 1
+    topic.upload((1, 2))
+    for _ in range(2):
+        assert kinds(topic.export(code=code)) == ({"moved_keys"} if code else set())
+    assert topic.exported() == f"a1 {word} c1 b1"
+
+
 @pytest.mark.usefixtures("small_memory")
 def test_hashes_that_spill_over_several_levels_show_the_partitions_that_share_one():
     table = shared_keys.SharedKeys()

@@ -75,9 +75,9 @@ class StateOutput:
             self._fail(f"wrote {records[-1:]} in spite of missing records", partition)
 
     def _require_state(self, partition, records, report):
-        """Unless the report has a missing range, a run that could not read the state has had no effect."""
+        """Unless the report has a missing range or moved keys, a run that could not read the state had no effect."""
         intact = [topic for topic in self._states if all(self._is_state_readable(topic, n) for n in topic.offsets)]
-        topics = intact if intact and not report.missing else self._states
+        topics = intact if intact and not (report.missing or partition in report.moved) else self._states
         states = [set(self._states[topic].get(partition, ())) for topic in topics]
         if lacking := set.intersection(*states) - records:
             self._fail(f"lacks {min(lacking)}, and reports {report}", partition)

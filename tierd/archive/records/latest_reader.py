@@ -69,11 +69,15 @@ class LatestReader(RecordReader):
             logs = [log.with_cut(PartitionCut(bounds.end_offsets.get(log.partition, 0), {})) for log in logs]
         super().__init__(bucket, logs, selection, resume_at, *arguments, decoder=decoder, epochs=epochs)
         self.bounds: StateBounds = bounds or StateBounds({plan.log.partition: plan.stop for plan in self.plans})
+        self._is_first_run = bounds is None
+        self._decoder = decoder
         self._skipped = _group_spans(skipped)
         self._scan = KeyScan(decoder)
         self._scanned_missing: dict[int, list[Span]] = {}
         self._undecided: set[int] = set()
         """The partitions that share keys, if any of them has a missing range that a later run may be able to read."""
+        self._compared_late: set[int] = set()
+        """Those that share keys, if an earlier run has written one of them before it could know that."""
 
     def stop_counting(self) -> None:
         super().stop_counting()
@@ -89,7 +93,7 @@ class LatestReader(RecordReader):
         exposed = [plan for plan in scan.plans if _is_exposed_to_compaction(plan, self.selection)]
         probe = RecordReader(self.bucket, [plan.log for plan in exposed], Selection(read_committed=False), {})
         probe.plans = [replace(plan, fixed_steps=list(_plan_probe(plan))) for plan in exposed]
-        return [scan, probe, self._plan_comparison()]
+        return [scan, probe, self._plan_comparison(), self._plan_rescan()]
 
     def _plan_scan(self, logs: Sequence[PartitionLog], resume_at: Mapping[int, int]) -> RecordReader:
         ranges = replace(self.selection, headers=(), grep=None, where=None, limit=None)
@@ -100,6 +104,25 @@ class LatestReader(RecordReader):
         plans = [plan for plan in self.plans if plan.log.partition in self.bounds.compared]
         is_finished = all(plan.start >= plan.stop for plan in plans)
         return self._plan_scan([] if is_finished else [plan.log for plan in plans], {})
+
+    def _plan_rescan(self) -> RecordReader:
+        """Return the scan of all partitions from their start, if keys that the first run has missed may be shared."""
+        is_needed = self.bounds.had_missing and not self._is_first_run and len(self.plans) > 1
+        return self._plan_scan([plan.log for plan in self.plans] if is_needed else [], {})
+
+    def _find_sharing(self, on_progress: Callable[[RecordReader], None]) -> set[int]:
+        """Return the partitions that share keys. Call it after the scan, which omits what earlier runs have passed."""
+        rescan, keys = self._plan_rescan(), KeyScan(self._decoder)
+        keys.is_counting = False
+        with closing(rescan.events(skip_missing=True)) as events:
+            keys.run(map(self._drop_skipped, events), len(rescan.plans), lambda: on_progress(rescan))
+        late = keys.sharing.difference(self.bounds.compared)
+        if any(
+            plan.log.partition in late and plan.start < self._resume_at.get(plan.log.partition, 0)
+            for plan in self._archived
+        ):
+            self._compared_late = keys.sharing
+        return {*self.bounds.compared, *self._scan.sharing, *keys.sharing}
 
     def _compare(self, on_progress: Callable[[RecordReader], None]) -> set[int]:
         """Decide the state of the partitions that share keys, and return those with an ambiguous one."""
@@ -117,7 +140,7 @@ class LatestReader(RecordReader):
         """Scan the keys, with the progress in `done_bytes`. Raises RemoteUnavailable and DiskFull."""
         if self.selection.limit == 0:
             return
-        scan, probe, _ = self.plan_scans()
+        scan, probe, *_ = self.plan_scans()
 
         def show_progress(reader: RecordReader) -> None:
             self.done_bytes = reader.done_bytes
@@ -126,20 +149,22 @@ class LatestReader(RecordReader):
         try:
             with closing(scan.events(skip_missing=True)) as events:
                 self._scan.run(map(self._drop_skipped, events), len(scan.plans), lambda: show_progress(scan))
-            self.bounds = replace(self.bounds, compared=sorted({*self.bounds.compared, *self._scan.sharing}))
+            self.bounds = replace(self.bounds, compared=sorted(self._find_sharing(show_progress)))
             ambiguous = self._compare(show_progress)
         except OSError as error:
             raise DiskFull(
                 f"cannot keep the keys for --latest-per-key in {choose_scratch_parent()}: {error.strerror}; "
                 "free space there, or set TMPDIR to another directory"
             ) from None
+        missing = list(chain.from_iterable(map(self._find_scanned_missing, self._scan.latest)))
         self.bounds = replace(
             self.bounds,
             compacted=sorted({*self.bounds.compacted, *_find_compacted(scan, probe)}),
             undecodable=sorted({*self.bounds.undecodable, *self._scan.undecodable}),
             sharing_keys=sorted({*self.bounds.sharing_keys, *ambiguous}),
+            had_missing=self.bounds.had_missing or any(not item.is_accepted for item in missing),
         )
-        self._scanned_missing = _group_spans(chain.from_iterable(map(self._find_scanned_missing, self._scan.latest)))
+        self._scanned_missing = _group_spans(missing)
         self.plans = [replace(p, log=replace(p.log, latest=self._scan.latest[p.log.partition])) for p in self.plans]
         self.done_bytes = 0
 
@@ -233,6 +258,12 @@ class LatestReader(RecordReader):
             yield note(NotCoveredKind.UNDECODABLE_KEYS, self.bounds.undecodable, text)
         if moved := sorted({*self.bounds.sharing_keys, *self._undecided}):
             yield note(NotCoveredKind.MOVED_KEYS, moved, _MOVED_KEYS)
+        if self._compared_late:
+            text = (
+                "keys that the first run could not read are in several partitions, so its records may be outdated; "
+                "only a new target gets the right state"
+            )
+            yield note(NotCoveredKind.MOVED_KEYS, sorted(self._compared_late), text)
         if keyless := self._scan.keyless:
             text = f"{counted(keyless.total(), 'record without a key is', 'records without a key are')} left out"
             yield note(NotCoveredKind.NO_KEY, sorted(keyless), text)

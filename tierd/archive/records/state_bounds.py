@@ -16,3 +16,5 @@ class StateBounds:
     Release 0.3.0 did not store them, and release 0.4.0 never knew it."""
     compared: list[int] = field(default_factory=list)
     """The partitions that have keys in common. Their state is decided together, from the start of the selection."""
+    had_missing: bool = False
+    """Whether the first run could not read all keys, so that further partitions may have keys in common."""

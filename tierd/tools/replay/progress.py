@@ -629,4 +629,5 @@ def _parse_bounds(fields: dict[str, Any]) -> StateBounds:
         undecodable=list(map(int, fields["undecodable"])),
         sharing_keys=list(map(int, fields.get("sharing_keys", ()))),
         compared=list(map(int, fields.get("compared", ()))),
+        had_missing=bool(fields.get("had_missing")),
     )

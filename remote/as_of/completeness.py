@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import Any
 
 from tierd.base.clock import format_timestamp
+from tierd.remote.as_of.unwritten_heads import is_unwritten_head
 from tierd.remote.as_of.version_index import KeyState, VersionIndex, iter_key_versions
 from tierd.remote.as_of.version_reads import read_document, read_head_version
 from tierd.remote.as_of.wal_lag import may_lack_last_objects
@@ -203,6 +204,8 @@ class CompletenessCheck:
         """Return whether a key may have existed at the time, although its *oldest* version is later."""
         name = self.keys.parse(state.key)
         if isinstance(name, HeadKey):
+            if oldest.marker and is_unwritten_head(self.index, self.keys, name, state, self._purge_record):
+                return False
             return self._has_head_existed(name, oldest)
         if isinstance(name, CommitFileKey):
             return oldest.marker and name.time_ms <= self.index.time_ms

@@ -249,6 +249,83 @@ def test_deleted_topic_whose_heads_are_purged_does_not_look_empty(history):
         history.as_of(then).get(TOPIC_KEY)
 
 
+def delete_topic(history, deleted_offsets):
+    """Write the tombstone and delete the head, whether or not it exists. Return a time in between."""
+    file = read_topic(history.store, KEYS, "t", ID)
+    put_topic(history.store, KEYS, replace(file, deleted_ms=history.clock.now_ms(), deleted_offsets=deleted_offsets))
+    between = history.mark()
+    history.store.delete([HEAD_KEY])
+    return between
+
+
+@pytest.mark.parametrize("variant", ["empty", "repeated delete", "interrupted upload", "earlier purge"])
+def test_deleted_partition_that_never_had_a_head_is_readable(history, variant):
+    history.write_topic()
+    times = [history.mark()]
+    if variant == "interrupted upload":
+        history.put(segment_key(0))
+        times.append(history.mark())
+        history.store.delete([manifest_key(0), segment_key(0)])
+    times.append(delete_topic(history, {}))
+    if variant == "repeated delete":
+        history.store.delete([HEAD_KEY])
+    elif variant == "earlier purge":
+        PURGE_RECORD.put(history.store, KEYS.purge_record, PurgeRecord(url="memory:", searched_to_ms=times[0]))
+    for time_ms in times:
+        assert [info.key for info in history.as_of(time_ms).list(KEYS.own_folder)] == [KEYS.archive, TOPIC_KEY]
+        assert read_head(history.as_of(time_ms), KEYS, "t", ID, 0) is None
+
+
+def test_topic_whose_first_file_is_its_tombstone_is_readable(history):
+    file = TopicFile(topic="t", topic_id=ID, partitions=1, config={}, created_ms=0, epoch=0)
+    put_topic(history.store, KEYS, replace(file, deleted_ms=history.clock.now_ms(), deleted_offsets={}))
+    then = history.mark()
+    history.store.delete([HEAD_KEY])
+    assert history.head_at(then) is None
+
+
+@pytest.mark.parametrize(
+    "evidence",
+    ["offsets", "unknown offsets", "manifest", "segment markers", "purge", "expired topic file", "null marker"],
+)
+def test_marker_of_a_deleted_partition_whose_head_may_be_purged_is_refused(history, evidence):
+    """A tombstone also omits a partition whose records had all expired."""
+    history.write_topic()
+    history.store.is_suspended = evidence == "null marker"
+    history.write_head(copied_to=10)
+    history.store.is_suspended = False
+    then = history.mark()
+    if evidence == "manifest":
+        history.put(manifest_key(0))
+    elif evidence == "segment markers":
+        history.store.delete([manifest_key(0), segment_key(0)])
+    history.mark()
+    delete_topic(history, {"offsets": {0: (0, 10)}, "unknown offsets": None}.get(evidence, {}))
+    if evidence == "null marker":
+        history.store.is_suspended = True
+        history.store.delete([HEAD_KEY])
+    else:
+        history.purge(HEAD_KEY, 0)
+    if evidence == "purge":  # it stopped before the marker and the topic file
+        record_purge(history, history.mark(HOUR_MS))
+    elif evidence == "expired topic file":
+        history.purge(TOPIC_KEY, 0)
+    with is_gone():
+        history.head_at(then)
+
+
+def test_later_tombstone_does_not_explain_a_deleted_head(history):
+    history.write_topic()
+    history.write_head(copied_to=10)
+    then = history.mark()
+    history.store.delete([HEAD_KEY])
+    history.purge(HEAD_KEY, 0)
+    history.mark()
+    delete_topic(history, {})
+    with is_gone():
+        history.head_at(then)
+
+
 def test_window_that_a_purge_kept_is_readable_until_it_expires(history):
     history.put(segment_key(0))
     history.write_unlinked_head(copied_to=1)

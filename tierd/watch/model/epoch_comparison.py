@@ -59,6 +59,12 @@ def begins_after(epochs: Sequence[EpochStart], record: LastRecord) -> bool:
     return bool(epochs) and record.epoch < epochs[0].epoch and record.offset < epochs[0].start
 
 
+def are_in_order(one: LastRecord, other: LastRecord) -> bool:
+    """Return whether one log can have both records. Its leader epochs never decrease."""
+    earlier, later = sorted((one, other))
+    return earlier.epoch <= later.epoch and (earlier.offset < later.offset or earlier == later)
+
+
 def merge_epochs(entries: Iterable[EpochStart]) -> list[EpochStart]:
     """Return one ascending history. An epoch gets its lowest start, or is omitted if a later one starts before it."""
     starts: dict[int, int] = {}

@@ -18,7 +18,7 @@ from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.metadata.head_writer import add_accepted_gaps
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
-from tierd.watch.model.epoch_comparison import LastRecord
+from tierd.watch.model.epoch_comparison import LastRecord, merge_epochs
 
 
 def find_skipped(head: Head | HeadSummary, first_start: int) -> Span:
@@ -162,6 +162,12 @@ def with_entries(head: Head, entries: Iterable[HeadEntry]) -> Head:
                 gaps=subtract_committed(head.gaps, [span]),
             )
     return head
+
+
+def with_entry_epochs(head: Head) -> Head:
+    """Add the leader epochs of the entries to a lineage that was read from incomplete pins."""
+    epochs = (epoch for entry in head.entries for epoch in entry.epochs)
+    return replace(head, lineage=tuple(merge_epochs((*head.lineage, *epochs))))
 
 
 def with_gaps(head: Head, dropped: Iterable[Gap]) -> Head:

@@ -52,6 +52,7 @@ from tierd.watch.leader.compaction_check import CompactionCheck, find_skipped
 from tierd.watch.leader.due_uploads import build_view, segment_spanning
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
+from tierd.watch.model.epoch_comparison import LastRecord, are_in_order
 from tierd.watch.model.erased_records import ErasedRecords
 from tierd.watch.model.head_coverage import (
     describe_first_head,
@@ -62,6 +63,7 @@ from tierd.watch.model.head_coverage import (
     unrecorded_gaps,
     with_begun_at,
     with_entries,
+    with_entry_epochs,
     with_gaps,
     with_lower_log_start,
 )
@@ -154,6 +156,8 @@ class GapFiller:
         self, head: Head, pinned: PinnedSegments, archived: Sequence[RemoteSegment], span: Span
     ) -> int:
         """Return the start of the first segment in *span* that contradicts the head or the archive, or else its end."""
+        if is_displaced(head.topic, head.topic_id):
+            return _find_out_of_order(pinned, archived, span)
         for segment in pinned.closed:
             start, stop = max(span[0], segment.base), min(span[1], segment.next_base)
             if start < stop and self._is_divergent(pinned.directory, replace(segment, next_base=stop), head, archived):
@@ -202,10 +206,13 @@ class GapFiller:
                 break
         fields = {"partition": str(self.name), "start": span[0], "stop": entries[-1].next_base}
         log.info("uploaded pinned records that the leader does not have", extra=fields)
-        # A new leader has made its own decision about these segments, and may have started to delete them.
-        return self._update_head(
-            head, lambda latest: with_entries(latest, entries if latest.epoch == head.epoch else ())
-        )
+
+        def add_entries(latest: Head) -> Head:
+            # A new leader has made its own decision about these segments, and may have started to delete them.
+            filled = with_entries(latest, entries if latest.epoch == head.epoch else ())
+            return with_entry_epochs(filled) if is_displaced(head.topic, head.topic_id) else filled
+
+        return self._update_head(head, add_entries)
 
     def _trimmed_segments(self, pinned: PinnedSegments, span: Span) -> Iterator[SegmentView]:
         """Yield the segments that cover *span*, sliced to fit."""
@@ -261,11 +268,9 @@ class GapFiller:
     def _is_divergent(
         self, directory: Path, segment: SegmentView, head: Head, archived: Sequence[RemoteSegment]
     ) -> bool:
-        with open_log(directory, segment.base) as file:
-            last = file.find_boundary(segment.next_base)
-        if last is None or last.leader_epoch < 0:
+        if (last := _read_last_record(directory, segment.base, segment.next_base)) is None:
             return False
-        return is_divergent(head.lineage, last.offset - 1, last.leader_epoch) or has_other_history(
+        return is_divergent(head.lineage, *last) or has_other_history(
             head, archived, read_epochs(directory), segment.next_base
         )
 
@@ -304,6 +309,32 @@ class GapFiller:
 def _with_filling(expected: tuple[int, int] | None, last: tuple[int, int], head: Head) -> Head:
     """Reserve the end of the archive, unless another node has just done so."""
     return replace(head, filling=(last[0], last[1])) if head.filling == expected else head
+
+
+def _find_out_of_order(pinned: PinnedSegments, archived: Sequence[RemoteSegment], span: Span) -> int:
+    """Return the start of the first segment in *span* that would make the leader epochs decrease, or else its end.
+
+    This is the check for a displaced topic. Its lineage is no evidence, because it was read from the pins of the first
+    node to upload. If these have a gap or were compacted, an epoch can be missing or have the wrong start offset.
+    """
+    nonempty = (segment for segment in archived if segment.size_bytes and segment.epochs)
+    known = [LastRecord(segment.next_base - 1, segment.epochs[-1].epoch) for segment in nonempty]
+    for segment in pinned.closed:
+        start, stop = max(span[0], segment.base), min(span[1], segment.next_base)
+        last = _read_last_record(pinned.directory, segment.base, stop) if start < stop else None
+        if last is None or last.offset < start:
+            continue
+        if not all(are_in_order(last, other) for other in known):
+            return start
+        known.append(last)
+    return span[1]
+
+
+def _read_last_record(directory: Path, base: int, stop: int) -> LastRecord | None:
+    """Return the end of a segment's last batch below offset *stop*, unless it has no leader epoch."""
+    with open_log(directory, base) as file:
+        end = file.find_boundary(stop)
+    return None if end is None or end.leader_epoch < 0 else LastRecord(end.offset - 1, end.leader_epoch)
 
 
 def _align_to_batches(head: Head, pinned: PinnedSegments, span: Span) -> Span:

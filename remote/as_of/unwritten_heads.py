@@ -2,7 +2,7 @@
 
 tierd deletes the head of every partition of a deleted topic, and S3 adds a marker even if the key has no object. The
 same marker remains if the head did exist and its versions were removed. The tombstone alone cannot tell these apart,
-because it also omits a partition whose records had all expired.
+because up to release 0.4.0 it also omits a partition whose records had all expired.
 """
 
 from itertools import groupby

@@ -35,7 +35,7 @@ class TopicFile:
     delete_due_ms: int | None = None
     """In a tombstone, the time until which the topic's objects stay. None if unknown."""
     deleted_offsets: Mapping[int, tuple[int, int]] | None = None
-    """In a tombstone, the archived offsets [start, stop) of each partition that had any. None if unknown."""
+    """In a tombstone, the archived offsets [start, stop) of each partition that has ever had any. None if unknown."""
     mirror_config: Mapping[str, str] | None = None
     """From a mirror, the settings of its local topic. `config` and `adopted` then describe the source's topic."""
     retired_ms: int | None = None

@@ -1,40 +1,21 @@
-"""Heads record until when released segments stay, in bounded space."""
+"""What a tombstone records about the partitions of its topic."""
 
-from dataclasses import replace
+from contextlib import closing
 
-from kit.harnesses.own_tierer import run_identity, run_with_tierer
-from tierd.archive.catalog.schema import CatalogPartition
+from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic_settings import DAY_MS
-from tierd.remote.metadata.heads import PendingDelete, read_head
-from tierd.tiering.metadata.delete_deadlines import pending_deletes
+from tierd.remote.metadata.topic_files import TopicFile
+from tierd.tiering.metadata.delete_deadlines import with_deadline
+
+TOPIC_ID = Uuid(bytes(range(16)))
 
 
-def test_head_follows_a_change_of_the_delay(tmp_path):
-    async def work(harness):
-        view = harness.adopt("codec-none-0")
-        await harness.open(run_identity())
-        await harness.copy()
-        stop, now_ms = view.closed[0].next_base, harness.clock.now_ms()
-        for delay_ms in (DAY_MS, 2 * DAY_MS):
-            settings = replace(view.settings, tierd_delete_delay_ms=delay_ms)
-            harness.tierer.partition_changed(replace(view, log_start=stop, settings=settings))
-            await harness.tierer.publisher.catch_up()
-            head = read_head(harness.store, harness.keys, view.name.topic, view.id.topic_id, 0).head
-            assert head.pending_deletes == (PendingDelete(stop=stop, due_ms=now_ms + delay_ms),)
-
-    run_with_tierer(tmp_path, work)
-
-
-def test_merged_deadlines_are_never_too_late():
-    class Releases:
-        def release_times(self, part, log_start):
-            return [(number + 1, 60_000 * number) for number in range(1440)]
-
-    part = PartitionId(Uuid(bytes(16)), 0)
-    row = CatalogPartition(part=part, topic="t", copied_to=1440, log_start=1440, delete_delay_ms=5, head_dirty=False)
-    merged = pending_deletes(Releases(), row)
-    assert len(merged) == 16
-    for stop, released_ms in Releases().release_times(part, 1440):
-        due_ms = next(item.due_ms for item in merged if stop <= item.stop)
-        assert 0 <= released_ms + 5 - due_ms < DAY_MS // 16
+def test_tombstone_names_a_partition_whose_records_have_all_expired():
+    """Its head had existed, so `--as-of` must miss that head after a purge."""
+    file = TopicFile(topic="t", topic_id=TOPIC_ID, partitions=3, config={}, created_ms=0, epoch=0, deleted_ms=1)
+    with closing(Catalog.open(IN_MEMORY)) as catalog:
+        for number, (start, stop) in enumerate([(4, 10), (10, 10), (0, 0)]):
+            catalog.ensure_partition(part := PartitionId(TOPIC_ID, number), "t")
+            catalog.set_copied_to(part, stop)
+            catalog.set_log_start(part, start)
+        assert with_deadline(file, catalog).deleted_offsets == {0: (4, 10), 1: (10, 10)}

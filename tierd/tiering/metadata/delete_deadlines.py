@@ -37,7 +37,7 @@ def with_deadline(file: TopicFile, catalog: Catalog) -> TopicFile:
     return replace(
         file,
         delete_due_ms=min((file.deleted_ms + _delay_ms(row) for row in rows), default=None),
-        deleted_offsets={number: (start, stop) for number, (start, stop) in offsets.items() if start < stop},
+        deleted_offsets={number: (min(start, stop), stop) for number, (start, stop) in offsets.items() if stop},
     )
 
 

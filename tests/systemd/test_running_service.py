@@ -1,5 +1,6 @@
 """The unit under a real systemd: readiness, reloads, and a daemon that hangs or has invalid settings."""
 
+import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -101,6 +102,17 @@ def test_watchdog_restarts_a_hung_daemon(host: Systemd, address: str) -> None:
     daemon_ops.until("the watchdog bites", lambda: host.unit_property(NAME, "NRestarts") == "1")
     daemon_ops.until("it runs again", lambda: host.unit_property(NAME, "ActiveState") == "active")
     assert host.unit_property(NAME, "MainPID") != hung
+
+
+def test_start_is_repeated_until_its_port_is_free(host: Systemd) -> None:
+    """The attempts must also stay below systemd's default limit of five in ten seconds."""
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        write_settings(host, other.getsockname()[1])
+        host.call("systemctl", "reset-failed", NAME, expect=None)
+        host.call("systemctl", "start", NAME, expect=1)
+        daemon_ops.until("six attempts have failed", lambda: int(host.unit_property(NAME, "NRestarts")) >= 6)
+    daemon_ops.until("it runs", lambda: host.unit_property(NAME, "ActiveState") == "active")
+    host.call("systemctl", "stop", NAME)
 
 
 def test_invalid_settings_prevent_automatic_restarts(host: Systemd) -> None:

@@ -13,7 +13,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed, RemoteUnavailable
-from tierd.remote.metadata.expiry import Expiry
+from tierd.remote.metadata.expiry import Expiry, SegmentEpochs
 from tierd.remote.metadata.head_pages import HeadEntry, Page, group_by_page, paginate, parse_page
 from tierd.remote.metadata.json_document import DocumentCodec, Id, NewerFormat, OnCorrupt
 from tierd.remote.metadata.version_links import VersionLink, extend_chain, start_chain
@@ -335,6 +335,12 @@ def with_erased_to(head: Head, offset: int, *, erased_all: bool = False) -> Head
         return head
     # Without `begun_at`, a release that does not know `erased_to` treats the offsets as expired.
     return replace(head, log_start=erased_to, begun_at=None, copied_to=max(head.copied_to or 0, erased_to))
+
+
+def with_expired(head: Head, log_start: int, segments: Iterable[SegmentEpochs]) -> Head:
+    """Return *head* with the record that a retention limit has deleted the part of *segments* below *log_start*."""
+    expiry = head.expiry or Expiry(start=head.log_start, stop=head.log_start)
+    return replace(head, expiry=expiry.extend_to(log_start).add_segments(segments))
 
 
 def with_fitted_expiry(head: Head) -> Head:

@@ -3,6 +3,7 @@
 Event loop only. Pinning needs only the disk, polling needs the cluster, and the last two stages need the bucket. Each
 stage runs in its own task and wakes the next, so an unresponsive bucket or cluster never stops pinning. The `Depth` of
 a round says how much is read from the disk and the cluster; the stages then process the partitions that have changed.
+Only a round that has found a truncation waits for the bucket, and then briefly (`truncated_tails.py`).
 """
 
 import asyncio

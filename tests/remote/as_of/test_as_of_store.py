@@ -289,7 +289,7 @@ def test_topic_whose_first_file_is_its_tombstone_is_readable(history):
     ["offsets", "unknown offsets", "manifest", "segment markers", "purge", "expired topic file", "null marker"],
 )
 def test_marker_of_a_deleted_partition_whose_head_may_be_purged_is_refused(history, evidence):
-    """A tombstone also omits a partition whose records had all expired."""
+    """A tombstone of release 0.4.0 also omits a partition whose records had all expired."""
     history.write_topic()
     history.store.is_suspended = evidence == "null marker"
     history.write_head(copied_to=10)

@@ -173,7 +173,7 @@ class ArchiveReader:
         If the read *is_sequential*, one partition after another, its limit may end it before it needs the WAL.
         """
         from tierd.archive.records.reader import RecordReader
-        from tierd.archive.records.resume_epochs import check_deleted
+        from tierd.archive.records.resume_epochs import mark_displaced
 
         assert decoder is not None or not selection.decoding
         decoder = decoder if selection.decoding else None
@@ -203,7 +203,7 @@ class ArchiveReader:
         logs, key_notices = look_up_key(bucket, topic, logs, selection)
         notices += (*key_notices, *_corruption_notices(contents.inventory))
         unverified = select_unverified(contents, topic, selection)
-        epochs = check_deleted(contents, topic, epochs)
+        epochs = mark_displaced(contents, topic, epochs)
         arguments = bucket, logs, selection, resume_at, notices, notes, unverified
         if not selection.latest_per_key:
             return RecordReader(*arguments, decoder=decoder, epochs=epochs)

@@ -110,19 +110,18 @@ class LatestReader(RecordReader):
         is_needed = self.bounds.had_missing and not self._is_first_run and len(self.plans) > 1
         return self._plan_scan([plan.log for plan in self.plans] if is_needed else [], {})
 
-    def _find_sharing(self, on_progress: Callable[[RecordReader], None]) -> set[int]:
-        """Return the partitions that share keys. Call it after the scan, which omits what earlier runs have passed."""
-        rescan, keys = self._plan_rescan(), KeyScan(self._decoder)
+    def _rescan(self, rescan: RecordReader, on_progress: Callable[[RecordReader], None]) -> set[int]:
+        """Return the partitions that share keys, including those that earlier runs have finished."""
+        keys = KeyScan(self._decoder)
         keys.is_counting = False
         with closing(rescan.events(skip_missing=True)) as events:
             keys.run(map(self._drop_skipped, events), len(rescan.plans), lambda: on_progress(rescan))
-        late = keys.sharing.difference(self.bounds.compared)
-        if any(
-            plan.log.partition in late and plan.start < self._resume_at.get(plan.log.partition, 0)
-            for plan in self._archived
-        ):
+        begun = {
+            plan.log.partition for plan in self._archived if plan.start < self._resume_at.get(plan.log.partition, 0)
+        }
+        if begun & keys.sharing.difference(self.bounds.compared):
             self._compared_late = keys.sharing
-        return {*self.bounds.compared, *self._scan.sharing, *keys.sharing}
+        return keys.sharing
 
     def _compare(self, on_progress: Callable[[RecordReader], None]) -> set[int]:
         """Decide the state of the partitions that share keys, and return those with an ambiguous one."""
@@ -140,7 +139,7 @@ class LatestReader(RecordReader):
         """Scan the keys, with the progress in `done_bytes`. Raises RemoteUnavailable and DiskFull."""
         if self.selection.limit == 0:
             return
-        scan, probe, *_ = self.plan_scans()
+        scan, probe, _, rescan = self.plan_scans()
 
         def show_progress(reader: RecordReader) -> None:
             self.done_bytes = reader.done_bytes
@@ -149,7 +148,8 @@ class LatestReader(RecordReader):
         try:
             with closing(scan.events(skip_missing=True)) as events:
                 self._scan.run(map(self._drop_skipped, events), len(scan.plans), lambda: show_progress(scan))
-            self.bounds = replace(self.bounds, compared=sorted(self._find_sharing(show_progress)))
+            sharing = self._scan.sharing | (self._rescan(rescan, show_progress) if rescan.plans else set())
+            self.bounds = replace(self.bounds, compared=sorted({*self.bounds.compared, *sharing}))
             ambiguous = self._compare(show_progress)
         except OSError as error:
             raise DiskFull(

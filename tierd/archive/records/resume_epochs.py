@@ -76,7 +76,7 @@ class ResumeEpochs:
             yield NotCovered(kind=NotCoveredKind.REPLACED, topic=log.topic, partitions=(number,), message=message)
 
 
-def check_deleted(
+def mark_displaced(
     contents: ArchiveContents, topic: ArchivedTopic, epochs: Mapping[int, ResumeEpoch]
 ) -> dict[int, ResumeEpoch]:
     """Return *epochs*, with those marked as replaced that *topic* no longer has, but a displaced topic does."""

@@ -44,8 +44,7 @@ from tierd.base.offset_ranges import intersect, merge_spans, subtract, uncovered
 from tierd.config.state_files import WAL_STAGING
 from tierd.config.topic_settings import MIB
 from tierd.remote.metadata.claims import check_not_fenced
-from tierd.remote.metadata.expiry import Expiry
-from tierd.remote.metadata.heads import Head, update_head
+from tierd.remote.metadata.heads import Head, update_head, with_expired
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.core.claim_check import SharedCheck
@@ -252,8 +251,7 @@ class WalRecovery:
         uploaded_end = max([plan.stored.end, *(entry.next_base for entry in entries)])
         if old is not None and old.log_start < plan.log_start:
             # DeleteRecords is acknowledged only after its head, so a start that only the WAL has counts as an expiry.
-            expiry = old.expiry or Expiry(start=old.log_start, stop=old.log_start)
-            old = replace(old, expiry=expiry.extend_to(plan.log_start).add_segments(row.remote for row in current))
+            old = with_expired(old, plan.log_start, (row.remote for row in current))
         old = old or self._build_first_head(plan)
         return replace(
             old,

@@ -20,7 +20,6 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.displaced_topics import is_displaced
-from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import (
     Head,
@@ -28,6 +27,7 @@ from tierd.remote.metadata.heads import (
     list_replaced_pages,
     read_head,
     update_head,
+    with_expired,
     with_fitted_expiry,
 )
 from tierd.remote.object_keys import ObjectKind
@@ -133,12 +133,10 @@ class LeaderlessRetention:
         expired = self.catalog.in_range(part, stored.head.log_start, log_start)
 
         def move(head: Head) -> Head:
-            expiry = head.expiry or Expiry(start=head.log_start, stop=head.log_start)
             return replace(
-                head,
+                with_expired(head, log_start, expired),
                 log_start=max(head.log_start, log_start),
                 copied_to=max(head.copied_to or 0, log_start),
-                expiry=expiry.extend_to(log_start).add_segments(expired),
             )
 
         stored = self._update_head(stored, move)

@@ -73,16 +73,16 @@ class LatencyProxy:
         return line
 
 
-def build_go_program(source: Path) -> Path:
-    """Return the executable of *source*, which is compiled once for each version of the source."""
-    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:12]
+def build_go_program(source: Path, *more: Path) -> Path:
+    """Return the executable of the source files, which is compiled once for each version of them."""
+    digest = hashlib.sha256(b"".join(path.read_bytes() for path in (source, *more))).hexdigest()[:12]
     executable = Path.home() / ".cache" / "tierd-tests" / f"bench-{source.stem}-{digest}"
     if not executable.exists():
         if shutil.which("go") is None:
-            raise FileNotFoundError(f"go: {source.name} needs Go 1.21 or newer")
+            raise FileNotFoundError(f"go: {source.name} needs Go")
         executable.parent.mkdir(parents=True, exist_ok=True)
         temporary = executable.with_suffix(f".{os.getpid()}")
         environment = {**os.environ, "CGO_ENABLED": "0"}
-        subprocess.run(["go", "build", "-o", str(temporary), str(source)], check=True, env=environment)
+        subprocess.run(["go", "build", "-o", temporary, source, *more], check=True, env=environment)
         temporary.replace(executable)
     return executable

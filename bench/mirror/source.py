@@ -44,10 +44,10 @@ def create_topics(
         yield names
 
 
-def wait_served(address: str, name: str, partitions: int) -> None:
+def wait_served(address: str, name: str, partitions: int, offset: int = 0) -> None:
     def is_served() -> bool:
         try:
-            return all(fetcher.fetch(0, partition) for partition in range(partitions))
+            return all(fetcher.fetch(offset, partition) for partition in range(partitions))
         except RuntimeError:
             return False
 

@@ -1,9 +1,10 @@
 // Command bucket serves the pack files of generate.py as one S3 bucket, on loopback and without authentication.
 //
-// It has the requests that reading, verifying and indexing need, and answers all others with 501. Listings have the
+// It has the requests that a daemon with small segments needs, and answers all others with 501. Listings have the
 // fields and the page size of S3's. Writes stay in memory, so the files never change.
 //
-// It prints its port, and exits when stdin closes.
+// Its arguments are the directory, and optionally a number of partitions for copies.go. It prints its port. For each
+// line on stdin, it undoes all writes and prints an empty line. It exits when stdin closes.
 package main
 
 import (
@@ -16,6 +17,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"iter"
 	"log"
 	"net"
 	"net/http"
@@ -36,12 +38,15 @@ const (
 	checksumHeader = "x-amz-checksum-crc32c"
 )
 
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
 // object is a line of a .jsonl file, and the data that it describes.
 type object struct {
 	Key            string
 	Position, Size int
 	CRC            uint32
 	Metadata       map[string]string
+	ModifiedMs     int64 `json:"modified_ms"`
 	data           []byte
 	modified       time.Time
 }
@@ -55,11 +60,41 @@ func (o *object) checksum() string {
 type bucket struct {
 	sync.RWMutex
 	objects []*object // sorted by key
+	copies  copies    // none has the key of one of objects
 }
 
 // find returns the position of the first object at or after key, and whether it has that key.
 func (b *bucket) find(key string) (int, bool) {
 	return slices.BinarySearchFunc(b.objects, key, func(o *object, key string) int { return strings.Compare(o.Key, key) })
+}
+
+// from yields the objects at or after key, in order.
+func (b *bucket) from(key string) iter.Seq[*object] {
+	return func(yield func(*object) bool) {
+		at, _ := b.find(key)
+		for copied := range b.copies.from(key) {
+			for ; at < len(b.objects) && b.objects[at].Key < copied.Key; at++ {
+				if !yield(b.objects[at]) {
+					return
+				}
+			}
+			if !yield(copied) {
+				return
+			}
+		}
+		slices.Values(b.objects[at:])(yield)
+	}
+}
+
+// lookUp returns the object with this key, or nil.
+func (b *bucket) lookUp(key string) *object {
+	if at, found := b.find(key); found {
+		return b.objects[at]
+	}
+	if at, found := b.copies.find(key); found && !b.copies.deleted[at] {
+		return b.copies.build(at)
+	}
+	return nil
 }
 
 func (b *bucket) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -86,6 +121,15 @@ func (b *bucket) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, "<DeleteResult/>")
 	case r.Method == "GET" && query.Has("list-type"):
 		w.Write(b.list(query))
+	case r.Method == "GET" && query.Has("uploads"):
+		fmt.Fprint(w, "<ListMultipartUploadsResult><IsTruncated>false</IsTruncated></ListMultipartUploadsResult>")
+	case r.Method == "GET" && query.Has("versioning"):
+		fmt.Fprint(w, "<VersioningConfiguration/>")
+	case r.Method == "GET" && query.Has("lifecycle"):
+		fail(w, http.StatusNotFound, "NoSuchLifecycleConfiguration")
+	case r.Method == "GET" && query.Has("object-lock"):
+		fail(w, http.StatusNotFound, "ObjectLockConfigurationNotFoundError")
+	case r.Method == "HEAD" && key == "":
 	default:
 		fail(w, http.StatusNotImplemented, "NotImplemented")
 	}
@@ -98,14 +142,12 @@ func fail(w http.ResponseWriter, status int, code string) {
 
 func (b *bucket) get(w http.ResponseWriter, r *http.Request, key string) {
 	b.RLock()
-	at, found := b.find(key)
-	if !found {
-		b.RUnlock()
+	o := b.lookUp(key)
+	b.RUnlock()
+	if o == nil {
 		fail(w, http.StatusNotFound, "NoSuchKey")
 		return
 	}
-	o := b.objects[at]
-	b.RUnlock()
 	w.Header().Set("Content-Type", "application/octet-stream")
 	w.Header().Set("ETag", o.etag())
 	if r.Header.Get("x-amz-checksum-mode") != "" && r.Header.Get("Range") == "" {
@@ -119,7 +161,7 @@ func (b *bucket) get(w http.ResponseWriter, r *http.Request, key string) {
 
 func (b *bucket) put(w http.ResponseWriter, r *http.Request, key string) {
 	data, err := io.ReadAll(r.Body)
-	crc := crc32.Checksum(data, crc32.MakeTable(crc32.Castagnoli))
+	crc := crc32.Checksum(data, castagnoli)
 	o := &object{Key: key, CRC: crc, Metadata: map[string]string{}, data: data, modified: time.Now()}
 	for header, values := range r.Header {
 		if name, found := strings.CutPrefix(strings.ToLower(header), metadataPrefix); found {
@@ -132,13 +174,13 @@ func (b *bucket) put(w http.ResponseWriter, r *http.Request, key string) {
 	}
 	b.Lock()
 	defer b.Unlock()
-	at, found := b.find(key)
-	etag := r.Header.Get("If-Match")
-	if found && r.Header.Get("If-None-Match") != "" || etag != "" && (!found || etag != b.objects[at].etag()) {
+	old, etag := b.lookUp(key), r.Header.Get("If-Match")
+	if old != nil && r.Header.Get("If-None-Match") != "" || etag != "" && (old == nil || etag != old.etag()) {
 		fail(w, http.StatusPreconditionFailed, "PreconditionFailed")
 		return
 	}
-	if found {
+	b.copies.remove(key)
+	if at, found := b.find(key); found {
 		b.objects[at] = o
 	} else {
 		b.objects = slices.Insert(b.objects, at, o)
@@ -151,6 +193,7 @@ func (b *bucket) remove(keys ...string) {
 	b.Lock()
 	defer b.Unlock()
 	for _, key := range keys {
+		b.copies.remove(key)
 		if at, found := b.find(key); found {
 			b.objects = slices.Delete(b.objects, at, at+1)
 		}
@@ -165,40 +208,51 @@ func (b *bucket) list(query url.Values) []byte {
 	}
 	b.RLock()
 	defer b.RUnlock()
-	at, _ := b.find(max(prefix, query.Get("start-after")+"\x00", query.Get("continuation-token")))
-	hasMore := func() bool { return at < len(b.objects) && strings.HasPrefix(b.objects[at].Key, prefix) }
 	page, count := []byte("<ListBucketResult>"), 0
-	for ; count < limit && hasMore(); count++ {
-		o := b.objects[at]
-		if name, _, found := strings.Cut(o.Key[len(prefix):], delimiter); found && delimiter != "" {
-			page = fmt.Appendf(page, "<CommonPrefixes><Prefix>%s</Prefix></CommonPrefixes>", prefix+name+delimiter)
-			at, _ = b.find(prefix + name + delimiter + "\xff")
-			continue
+	start := max(prefix, query.Get("start-after")+"\x00", query.Get("continuation-token"))
+	isTruncated := false
+	for start != "" {
+		objects := b.from(start)
+		start = ""
+		for o := range objects {
+			if !strings.HasPrefix(o.Key, prefix) {
+				break
+			}
+			if isTruncated = count == limit; isTruncated {
+				page = fmt.Appendf(page, "<NextContinuationToken>%s</NextContinuationToken>", o.Key)
+				break
+			}
+			count++
+			if name, _, found := strings.Cut(o.Key[len(prefix):], delimiter); found && delimiter != "" {
+				page = fmt.Appendf(page, "<CommonPrefixes><Prefix>%s</Prefix></CommonPrefixes>", prefix+name+delimiter)
+				start = prefix + name + delimiter + "\xff"
+				break
+			}
+			page = fmt.Appendf(page, "<Contents><Key>%s</Key><LastModified>%s.000Z</LastModified><ETag>&quot;%s&quot;</ETag>"+
+				"<ChecksumAlgorithm>CRC32C</ChecksumAlgorithm><ChecksumType>FULL_OBJECT</ChecksumType>"+
+				"<Size>%d</Size><StorageClass>STANDARD</StorageClass></Contents>",
+				o.Key, o.modified.UTC().Format(time.RFC3339)[:19], strings.Trim(o.etag(), `"`), len(o.data))
 		}
-		page = fmt.Appendf(page, "<Contents><Key>%s</Key><LastModified>%s</LastModified><ETag>&quot;%s&quot;</ETag>"+
-			"<ChecksumAlgorithm>CRC32C</ChecksumAlgorithm><ChecksumType>FULL_OBJECT</ChecksumType>"+
-			"<Size>%d</Size><StorageClass>STANDARD</StorageClass></Contents>",
-			o.Key, o.modified.UTC().Format("2006-01-02T15:04:05.000Z"), strings.Trim(o.etag(), `"`), len(o.data))
-		at++
 	}
-	if hasMore() {
-		page = fmt.Appendf(page, "<NextContinuationToken>%s</NextContinuationToken>", b.objects[at].Key)
-	}
-	return fmt.Appendf(page, "<KeyCount>%d</KeyCount><IsTruncated>%t</IsTruncated></ListBucketResult>", count, hasMore())
+	return fmt.Appendf(page, "<KeyCount>%d</KeyCount><IsTruncated>%t</IsTruncated></ListBucketResult>", count, isTruncated)
 }
 
-// load adds the objects of one pack file.
-func (b *bucket) load(stem string) {
-	pack := must(os.Open(stem + ".pack"))
-	info := must(pack.Stat())
-	data := must(syscall.Mmap(int(pack.Fd()), 0, int(info.Size()), syscall.PROT_READ, syscall.MAP_SHARED))
-	table := json.NewDecoder(bufio.NewReader(must(os.Open(stem + ".jsonl"))))
-	for table.More() {
-		o := &object{modified: info.ModTime().Truncate(time.Second)}
-		must(o, table.Decode(o))
-		o.data = data[o.Position : o.Position+o.Size]
-		b.objects = append(b.objects, o)
+// load returns the objects of the pack files that match pattern, sorted by key.
+func load(pattern string) (objects []*object) {
+	for _, path := range must(filepath.Glob(pattern)) {
+		pack := must(os.Open(path))
+		info := must(pack.Stat())
+		data := must(syscall.Mmap(int(pack.Fd()), 0, int(info.Size()), syscall.PROT_READ, syscall.MAP_SHARED))
+		table := json.NewDecoder(bufio.NewReader(must(os.Open(strings.TrimSuffix(path, ".pack") + ".jsonl"))))
+		for table.More() {
+			o := &object{ModifiedMs: info.ModTime().UnixMilli()}
+			must(o, table.Decode(o))
+			o.data, o.modified = data[o.Position:o.Position+o.Size], time.Unix(o.ModifiedMs/1000, 0)
+			objects = append(objects, o)
+		}
 	}
+	slices.SortFunc(objects, func(x, y *object) int { return strings.Compare(x.Key, y.Key) })
+	return objects
 }
 
 func must[T any](value T, err error) T {
@@ -209,13 +263,18 @@ func must[T any](value T, err error) T {
 }
 
 func main() {
-	b := &bucket{}
-	for _, path := range must(filepath.Glob(filepath.Join(os.Args[1], "*.pack"))) {
-		b.load(strings.TrimSuffix(path, ".pack"))
+	initial := load(filepath.Join(os.Args[1], "*.pack"))
+	b := &bucket{objects: slices.Clone(initial)}
+	if len(os.Args) > 2 {
+		b.copies = newCopies(load(filepath.Join(os.Args[1], "template", "*.pack")), must(strconv.Atoi(os.Args[2])))
 	}
-	slices.SortFunc(b.objects, func(x, y *object) int { return strings.Compare(x.Key, y.Key) })
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
 	go http.Serve(listener, b)
 	fmt.Println(listener.Addr().(*net.TCPAddr).Port)
-	io.Copy(io.Discard, os.Stdin)
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); fmt.Println() {
+		b.Lock()
+		b.objects = slices.Clone(initial)
+		clear(b.copies.deleted)
+		b.Unlock()
+	}
 }

@@ -43,7 +43,7 @@ from tierd.storage.segment.sparse_index import IndexBuilder
 CLAIMS = 300
 """The number of times that the daemon was started, unless the partitions have fewer segments."""
 _INDEX_INTERVAL_BYTES = 4096
-_TOPIC_ID = Uuid(b"benchmark topic.")
+TOPIC_ID = Uuid(b"benchmark topic.")
 
 
 class _Writer:
@@ -51,6 +51,8 @@ class _Writer:
 
     def __init__(self, write: Callable[[str, bytes, int, Mapping[str, str]], None]) -> None:
         self._write = write
+        self.modified_ms: int | None = None
+        """In a pack file, the modification time of the next objects. None: that of the file."""
 
     def put(
         self, key: str, data: bytes, *, crc32c: int, metadata: Mapping[str, str] | None = None, **_: object
@@ -66,10 +68,11 @@ def open_pack(directory: Path, name: str) -> Iterator[Any]:
 
         def write(key: str, data: bytes, crc: int, metadata: Mapping[str, str]) -> None:
             row = {"key": key, "position": pack.tell(), "size": len(data), "crc": crc, "metadata": metadata}
-            table.write(json.dumps(row) + "\n")
+            table.write(json.dumps(row | {"modified_ms": writer.modified_ms}) + "\n")
             pack.write(data)
 
-        yield _Writer(write)
+        writer = _Writer(write)
+        yield writer
 
 
 def read_pack(directory: Path, name: str) -> Iterator[tuple[str, bytes]]:
@@ -101,18 +104,18 @@ def generate(topic: Topic, open_store: Callable[[str], Any], keys: Keys) -> None
     with open_store("metadata") as store:
         create_archive(store, keys, Archive(archive_id=Uuid(b"benchmark bucket"), created_ms=created_ms))
         topic_file = TopicFile(
-            topic=TOPIC, topic_id=_TOPIC_ID, partitions=len(partitions), config=config, created_ms=created_ms, epoch=0
+            topic=TOPIC, topic_id=TOPIC_ID, partitions=len(partitions), config=config, created_ms=created_ms, epoch=0
         )
-        TOPIC_FILE.put(store, keys.topic_file(TOPIC, _TOPIC_ID), topic_file)
+        TOPIC_FILE.put(store, keys.topic_file(TOPIC, TOPIC_ID), topic_file)
         for start in starts:
             first_append = dict.fromkeys(partitions, start.start)
             claim = OwnerClaim(
                 epoch=start.epoch,
-                incarnation=_incarnation(start.epoch),
-                holder=ClaimHolder(directory_id=str(_TOPIC_ID), machine_id="0" * 32, inode=1),
+                incarnation=to_incarnation(start.epoch),
+                holder=ClaimHolder(directory_id=str(TOPIC_ID), machine_id="0" * 32, inode=1),
                 host="bench",
                 claimed_ms=topic.timestamp_ms(start.start // topic.batch_records),
-                topics=(TopicStart(topic=TOPIC, topic_id=_TOPIC_ID, first_append=first_append),),
+                topics=(TopicStart(topic=TOPIC, topic_id=TOPIC_ID, first_append=first_append),),
             )
             put_claim(store, keys, claim)
     with ProcessPoolExecutor(min(len(partitions), os.cpu_count() or 1), get_context("fork")) as processes:
@@ -124,7 +127,7 @@ def _list_epoch_starts(topic: Topic) -> list[EpochStart]:
     return [EpochStart(n, n * topic.shape.segments // claims * topic.segment_records) for n in range(claims)]
 
 
-def _incarnation(epoch: int) -> Uuid:
+def to_incarnation(epoch: int) -> Uuid:
     return Uuid(b"daemon run %05d" % epoch)
 
 
@@ -135,24 +138,25 @@ def _write_partition(topic: Topic, open_store: Callable[[str], Any], keys: Keys,
         for start, stop in zip(starts, [*(later.start for later in starts[1:]), end], strict=True):
             checkpoint = encode_epochs(EpochEntry(item.epoch, item.start) for item in starts[: start.epoch + 1])
             for base in range(start.start, stop, topic.segment_records):
-                name = SegmentName(TOPIC, _TOPIC_ID, partition, base, Uuid(rng.randbytes(16)))
-                entries.append(_write_segment(store, keys, topic, name, start.epoch, checkpoint))
+                name = SegmentName(TOPIC, TOPIC_ID, partition, base, Uuid(rng.randbytes(16)))
+                entries.append(write_segment(store, keys, topic, name, start.epoch, checkpoint))
         head = Head(
             topic=TOPIC,
-            topic_id=_TOPIC_ID,
+            topic_id=TOPIC_ID,
             partition=partition,
             epoch=starts[-1].epoch,
-            incarnation=_incarnation(starts[-1].epoch),
+            incarnation=to_incarnation(starts[-1].epoch),
             updated_ms=END_MS,
             lineage=tuple(starts),
             copied_to=end,
             compacted_below=0,
             entries=tuple(entries),
         )
-        update_head(store, keys, lambda _: head, topic=TOPIC, topic_id=_TOPIC_ID, partition=partition, is_absent=True)
+        update_head(store, keys, lambda _: head, topic=TOPIC, topic_id=TOPIC_ID, partition=partition, is_absent=True)
 
 
-def _write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch: int, checkpoint: bytes) -> HeadEntry:
+def write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch: int, checkpoint: bytes) -> HeadEntry:
+    """Write the three objects of a segment. *checkpoint* is its leader epoch file."""
     log, builder = bytearray(), IndexBuilder(name.base)
     for header, batch in topic.encode_segment(name.partition, name.base // topic.segment_records, epoch):
         builder.note(len(log), len(batch), header.last_offset, header.max_timestamp_ms, _INDEX_INTERVAL_BYTES)
@@ -168,7 +172,7 @@ def _write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoc
     indexes, layout = join_indexes(files)
     manifest = Manifest(
         topic=TOPIC,
-        topic_id=_TOPIC_ID,
+        topic_id=TOPIC_ID,
         partition=name.partition,
         segment_id=name.segment_id,
         base=name.base,
@@ -189,7 +193,7 @@ def _write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoc
         "smallest_timestamp_ms": topic.timestamp_ms(name.base // topic.batch_records),
         "records": topic.segment_records,
     }
-    metadata = to_metadata(SegmentExtras(**extras, epoch=epoch, incarnation=_incarnation(epoch)))
+    metadata = to_metadata(SegmentExtras(**extras, epoch=epoch, incarnation=to_incarnation(epoch)))
     stem, raw = keys.stem(name), encode_manifest(manifest)
     store.put(stem + ObjectKind.LOG, log, crc32c=extras["log_crc"])
     store.put(stem + ObjectKind.INDEXES, indexes, crc32c=extras["indexes_crc"], metadata=metadata)

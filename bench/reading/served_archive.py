@@ -1,7 +1,6 @@
 """Generates the archive of a topic, and serves it through the latency proxy."""
 
 import hashlib
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -10,13 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-from bench.archive.baseline import BucketAddress
-from bench.archive.proxy import LatencyProxy, Network, build_go_program
+from bench.archive.proxy import Network
 from bench.archive.results import Measurement
-from bench.archive.stores import BUCKET, S3Store
+from bench.archive.stores import S3Store
 from bench.archive.testbed import CommandRunner, RunOptions
 from bench.reading import generate
 from bench.reading import topic as topic_module
+from bench.reading.bucket_server import BucketServer
 from bench.reading.topic import Topic
 from tierd.remote.metadata import head_pages, heads
 from tierd.remote.object_keys import Keys, ObjectKind
@@ -60,16 +59,11 @@ class ServedArchive(CommandRunner):
 @contextmanager
 def serve_archive(topic: Topic, setup: Setup) -> Iterator[ServedArchive]:
     packs = _find_or_generate(topic, setup.archives)
-    command = [build_go_program(Path(__file__).with_name("bucket.go")), packs]
     with (
         tempfile.TemporaryDirectory(prefix="tierd-bench-", dir=setup.options.place) as name,
-        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0) as server,
+        closing(BucketServer(packs)) as server,
     ):
-        assert server.stdout is not None
-        address = f"127.0.0.1:{int(server.stdout.readline())}"
-        with closing(LatencyProxy(address)) as proxy:
-            store = S3Store(proxy, BucketAddress(proxy.endpoint, BUCKET), BucketAddress(f"http://{address}", BUCKET))
-            yield ServedArchive(topic, setup, Path(name), store, packs)
+        yield ServedArchive(topic, setup, Path(name), server.store, packs)
 
 
 def _find_or_generate(topic: Topic, archives: Path) -> Path:

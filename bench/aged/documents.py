@@ -1,0 +1,122 @@
+"""Writes the objects of an aged archive that belong to no partition: claims, reports, and Kafka's metadata."""
+
+from typing import Any
+
+from crc32c import crc32c
+
+from bench.aged.archive import CLUSTER_ID, GROUP, KEYS, AgedArchive
+from bench.archive.workload import TOPIC
+from bench.reading.generate import TOPIC_ID, to_incarnation
+from kit.servers.kafka import NODE_ID
+from tierd import __version__
+from tierd.base.ids import Uuid
+from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
+from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.metadata.node_reports import ArchivedEnds, NodeReport, RecoveryPoint, put_node
+from tierd.remote.metadata.topic_files import TOPIC as TOPIC_FILE
+from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.metadata.watch_scope import WATCH_SCOPE, NodeScope, WatchScope
+from tierd.remote.object_keys import WAL_START, KafkaSeries, Series
+
+_UNLIMITED = {"retention.ms": "-1"}
+
+
+def write_documents(store: Any, archive: AgedArchive) -> None:
+    mode, created_ms, partitions = archive.mode, archive.time_at(0), tuple(range(archive.partitions))
+    store.modified_ms = archive.end_ms
+    cluster = None if mode == "own" else str(CLUSTER_ID)
+    create_archive(
+        store, KEYS, Archive(archive_id=Uuid(b"benchmark bucket"), created_ms=created_ms, kafka_cluster=cluster)
+    )
+    topic_file = TopicFile(
+        topic=TOPIC,
+        topic_id=TOPIC_ID,
+        partitions=archive.partitions,
+        config=_UNLIMITED if mode == "own" else {},
+        created_ms=created_ms,
+        epoch=0,
+        adopted=mode != "own",
+        mirror_config={} if mode == "mirror" else None,
+    )
+    TOPIC_FILE.put(store, KEYS.topic_file(TOPIC, TOPIC_ID), topic_file)
+    points = (RecoveryPoint(topic=TOPIC, topic_id=TOPIC_ID, partitions=partitions, time_ms=archive.end_ms),)
+    ends = (ArchivedEnds(topic=TOPIC, topic_id=TOPIC_ID, ends=dict.fromkeys(partitions, archive.end_offset)),)
+    if mode == "own":
+        COVERAGE.put(store, KEYS.coverage, CoverageReport(recovery_points=points, archived_ends=ends))
+        raw = encode_groups(archive.end_ms, _build_groups(archive).groups)
+        store.put(KEYS.numbered(Series.GROUPS, archive.epochs[-1].epoch, 0), raw, crc32c=crc32c(raw))
+    else:
+        report = NodeReport(
+            node=NODE_ID,
+            host="bench",
+            tierd=__version__,
+            written_ms=archive.end_ms,
+            partitions=archive.partitions,
+            waiting_segments=0,
+            waiting_bytes=0,
+            oldest_waiting_ms=None,
+            only_here_bytes=0,
+            recovery_points=points,
+            archived_ends=ends,
+            mirror=mode == "mirror",
+        )
+        put_node(store, KEYS, report)
+        _write_kafka_snapshots(store, archive)
+    if mode == "watch":
+        scope = NodeScope(node=NODE_ID, include=("*",), exclude=(), compacted=True)
+        WATCH_SCOPE.put(store, KEYS.watch_scope, WatchScope(created_ms=created_ms, is_complete=True, nodes=(scope,)))
+    else:
+        _write_claims(store, archive)
+
+
+def _write_claims(store: Any, archive: AgedArchive) -> None:
+    for start in archive.epochs:
+        first_append = dict.fromkeys(range(archive.partitions), start.start)
+        store.modified_ms = archive.time_at(start.start // archive.topic.segment_records)
+        claim = OwnerClaim(
+            epoch=start.epoch,
+            incarnation=to_incarnation(start.epoch),
+            holder=ClaimHolder(directory_id=str(TOPIC_ID), machine_id="0" * 32, inode=1),
+            host="bench",
+            claimed_ms=store.modified_ms,
+            topics=(TopicStart(topic=TOPIC, topic_id=TOPIC_ID, first_append=first_append),),
+            mirror=archive.mode == "mirror",
+            records_unverified=archive.mode == "mirror",
+            wal_last=WAL_START,
+            writes_wal=False,
+        )
+        put_claim(store, KEYS, claim)
+
+
+def _build_groups(archive: AgedArchive) -> GroupFile:
+    """One group has consumed all but the last segment."""
+    offset = archive.offset_at(archive.hours - 1)
+    offsets = (GroupOffset(TOPIC, TOPIC_ID, n, offset, None, "", archive.end_ms) for n in range(archive.partitions))
+    return GroupFile(archive.end_ms, (GroupOffsets(GROUP, tuple(offsets)),), requested_ms=archive.end_ms)
+
+
+def _write_kafka_snapshots(store: Any, archive: AgedArchive) -> None:
+    settings = KafkaTopicSettings(
+        topic=TOPIC,
+        topic_id=TOPIC_ID,
+        kafka_topic_id=TOPIC_ID,
+        partitions=archive.partitions,
+        replication_factor=1,
+        overrides={},
+        inherited={"cleanup.policy": "delete", "retention.bytes": "-1", **_UNLIMITED},
+    )
+    groups = KafkaGroupFile(
+        _build_groups(archive),
+        end_offsets={TOPIC_ID: [archive.end_offset] * archive.partitions},
+        ends_requested_ms=archive.end_ms,
+    )
+    files = {
+        KafkaSeries.TOPICS: encode_kafka_topics(KafkaTopicFile(taken_ms=archive.end_ms, topics=(settings,))),
+        KafkaSeries.GROUPS: encode_kafka_groups(groups),
+    }
+    for series, raw in files.items():
+        store.put(KEYS.kafka_snapshot(series, 0), raw, crc32c=crc32c(raw))

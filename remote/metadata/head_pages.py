@@ -65,6 +65,8 @@ class Page:
     """The digest of the page's uncompressed JSON."""
     totals: PageTotals | None = field(default=None, compare=False)
     """None if an earlier release wrote the head. It is the same page with or without them."""
+    listed_epoch: int | None = field(default=None, compare=False)
+    """Set if the head's writer has not listed these offsets yet: the epoch of the last writer that has."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,15 +6,18 @@ behind the manifests, but is never ahead of them.
 """
 
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+from pydantic import Field
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed, RemoteUnavailable
 from tierd.remote.metadata.expiry import Expiry, SegmentEpochs
-from tierd.remote.metadata.head_pages import HeadEntry, Page, group_by_page, paginate, parse_page
+from tierd.remote.metadata.head_pages import HeadEntry, Page, paginate, parse_page
 from tierd.remote.metadata.json_document import DocumentCodec, Id, NewerFormat, OnCorrupt
 from tierd.remote.metadata.version_links import VersionLink, extend_chain, start_chain
 from tierd.remote.object_keys import HeadKey, Keys
@@ -163,6 +166,8 @@ class Head(HeadFields):
 
     entries: tuple[HeadEntry, ...] = ()
     """All committed segments in offset order. The stored object has only those that follow its pages."""
+    omitted_pages: Annotated[tuple[Page, ...], Field(exclude=True)] = ()
+    """The pages whose entries are left out of `entries`, because they are not needed. It is not stored."""
 
     @property
     def entry_count(self) -> int:
@@ -184,23 +189,33 @@ class StoredHead:
 HEAD = DocumentCodec(Head)
 
 
-def read_head(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partition: int) -> StoredHead | None:
+PageTest = Callable[[Page], bool]
+
+
+def read_head(
+    store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partition: int, *, omits: PageTest = lambda page: False
+) -> StoredHead | None:
     """Return the partition's head and its ETag, or None if it has none. Raise CorruptFile or NewerFormat."""
-    return _to_stored_head(*load_head(store, keys, keys.head(topic, topic_id, partition)))
+    return _to_stored_head(*load_head(store, keys, keys.head(topic, topic_id, partition), omits=omits))
 
 
 def load_head(
-    store: ObjectStore, keys: Keys, key: str, on_rotten: OnCorrupt | None = None, before: Head | None = None
+    store: ObjectStore,
+    keys: Keys,
+    key: str,
+    on_rotten: OnCorrupt | None = None,
+    *,
+    omits: PageTest = lambda page: False,
 ) -> tuple[Head | None, str | None]:
-    """Read a head like `DocumentCodec.now`, and add the entries of its pages.
+    """Read a head like `DocumentCodec.now`, and add the entries of its pages, except those that *omits* selects.
 
-    Pages that the earlier head *before* had are not read again. A missing or corrupt page makes the head corrupt.
+    A missing or corrupt page makes the head corrupt.
     """
-    known = {} if before is None else group_by_page(before.entries, before.pages)
 
     def add_pages(head: Head) -> Head:
-        older = [entry for page in head.pages for entry in known.get(page) or read_page(store, keys, head, page)]
-        return replace(head, entries=(*older, *head.entries)) if older else head
+        omitted = tuple(filter(omits, head.pages))
+        older = [entry for page in head.pages if page not in omitted for entry in read_page(store, keys, head, page)]
+        return replace(head, entries=(*older, *head.entries), omitted_pages=omitted) if head.pages else head
 
     return load_head_as(store, key, add_pages, on_rotten)
 
@@ -264,20 +279,21 @@ def update_head(
     known: StoredHead | None = None,
     is_absent: bool = False,
     on_rotten: OnCorrupt | None = None,
+    omits: PageTest = lambda page: False,
 ) -> StoredHead:
     """Store `change(current head)` by compare-and-swap, and return the stored head. *change* may run several times.
 
     The caller must first check its claim (`claims.check_not_fenced`). The first attempt needs no GET if *known*, the
     result of the previous update, is given, or if the head *is_absent* as far as the caller knows. A corrupt head is
     replaced after *on_rotten* returns; without *on_rotten*, CorruptFile is raised. Raise ClaimLost if the stored head
-    was written by a later epoch.
+    was written by a later epoch. The `omitted_pages` of the new head are kept as they are.
     """
     key = keys.head(topic, topic_id, partition)
     stored, etag = known, None if known is None else known.etag
     refused_etags: set[str | None] = set()
     for attempt in range(_TRIES):
         if attempt or not (is_absent or etag):
-            head, etag = load_head(store, keys, key, on_rotten)
+            head, etag = load_head(store, keys, key, on_rotten, omits=omits)
             stored = _to_stored_head(head, etag)
         new = change(stored.head if stored else None)
         if stored is not None and new == stored.head:
@@ -294,26 +310,7 @@ def update_head(
     raise ClaimLost(f"{key}: another writer keeps changing this object")
 
 
-def replace_head(store: ObjectStore, keys: Keys, known: StoredHead, new: Head, kept: Collection[Page]) -> StoredHead:
-    """Replace the head *known* with *new* in one attempt, without the work for its unchanged pages.
-
-    `new.entries` must omit the entries of the pages *kept*, and so does the result. Raise PreconditionFailed if the
-    stored head is another one, and ClaimLost like `update_head`.
-    """
-    key = keys.head(new.topic, new.topic_id, new.partition)
-    return _put_head(store, keys, key, new, old=known.head, etag=known.etag, kept=kept)
-
-
-def _put_head(
-    store: ObjectStore,
-    keys: Keys,
-    key: str,
-    new: Head,
-    *,
-    old: Head | None,
-    etag: str | None,
-    kept: Collection[Page] = (),
-) -> StoredHead:
+def _put_head(store: ObjectStore, keys: Keys, key: str, new: Head, *, old: Head | None, etag: str | None) -> StoredHead:
     if old is not None and _fences(old, new):
         raise ClaimLost(f"{key} was written by another owner (epoch {old.epoch}; this daemon has epoch {new.epoch})")
     new = with_erased_to(
@@ -322,7 +319,7 @@ def _put_head(
     new = with_fitted_expiry(new)
     built = list(_write_pages(store, keys, new, old.pages if old else ()))
     link = extend_chain(old.link, etag) if old and etag else start_chain(etag)
-    new = replace(new, link=link, pages=tuple(sorted((*kept, *built), key=lambda page: page.start)))
+    new = replace(new, link=link, pages=tuple(sorted((*new.omitted_pages, *built), key=lambda page: page.start)))
     newest = replace(new, entries=new.entries[sum(page.entries for page in built) :])
     return StoredHead(new, HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag).etag)
 

@@ -121,12 +121,7 @@ def _migrate(db: sqlite3.Connection, path: Path, steps: Sequence[str], what: str
     db.execute("PRAGMA journal_mode = WAL")
     db.execute("PRAGMA synchronous = FULL")
     if (version := read_schema_version(db, path, steps, what)) < len(steps):
-        db.execute("BEGIN IMMEDIATE")
-        for statement in ";".join(steps[version:]).split(";"):
-            if statement.strip():
-                db.execute(statement)
-        db.execute(f"PRAGMA user_version = {len(steps)}")
-        db.execute("COMMIT")
+        db.executescript(f"BEGIN IMMEDIATE; {';'.join(steps[version:])}; PRAGMA user_version = {len(steps)}; COMMIT")
 
 
 def _add_column(db: sqlite3.Connection, column: OptionalColumn) -> None:

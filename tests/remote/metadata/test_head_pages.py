@@ -35,9 +35,10 @@ def pages(store: ObjectStore) -> list[str]:
 
 
 def bases(store: ObjectStore, before: Head | None = None) -> list[int]:
-    head, _ = load_head(store, KEYS, KEY, before=before)
+    head, _ = load_head(store, KEYS, KEY, omits=lambda page: before is not None and page in before.pages)
     assert head is not None
-    return [entry.base for entry in head.entries]
+    omitted = (base for page in head.omitted_pages for base in range(page.start, page.stop))
+    return sorted([*omitted, *(entry.base for entry in head.entries)])
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import with_watched_replica
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.heads import read_head, replace_head
+from tierd.remote.metadata.heads import HEAD, read_head
 from tierd.remote.metadata.topic_files import put_topic, read_topic
 
 HIGHER_EPOCH = 7
@@ -41,7 +41,8 @@ async def test_leader_updates_an_imported_topic_file(watched):
 async def test_former_leader_keeps_the_topic_file_of_its_successor(watched, node):
     file = await raise_topic_file_epoch(watched)
     stored = read_head(watched.store, KEYS, "orders", file.topic_id, 0)
-    replace_head(watched.store, KEYS, stored, replace(stored.head, epoch=HIGHER_EPOCH, node=node), ())
+    head = replace(stored.head, epoch=HIGHER_EPOCH, node=node)
+    HEAD.put(watched.store, KEYS.head(head.topic, head.topic_id, head.partition), head, if_match=stored.etag)
     await add_partition(watched)
     assert read_topic(watched.store, KEYS, "orders", file.topic_id) == replace(file, epoch=HIGHER_EPOCH)
     assert not watched.tierer.leadership.ownership.terms

@@ -2,15 +2,18 @@
 
 `copied_to` is a partition's remote end offset, where the next upload starts. A topic or a head (a
 partition's metadata object) is dirty if it must be rewritten in the bucket.
+
+The older segments of a partition may not be loaded yet (unloaded_pages.py). A query whose result depends on them raises
+NotLoaded.
 """
 
-import hashlib
 import json
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Sequence, Set
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from itertools import batched, pairwise
 from pathlib import Path
 from typing import Any, Self
 
@@ -27,6 +30,7 @@ from tierd.archive.catalog.schema import (
     ADOPTED,
     COLUMNS,
     OPTIONAL_COLUMNS,
+    RANGES,
     SCHEMA,
     TRANSFORMS,
     CatalogPartition,
@@ -36,12 +40,14 @@ from tierd.archive.catalog.schema import (
     to_row,
 )
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_totals import SegmentTotals
+from tierd.archive.catalog.segment_totals import Block, SegmentTotals, store_full_blocks
 from tierd.archive.catalog.topic_state import TopicState
+from tierd.archive.catalog.unloaded_pages import CatalogPages
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, covers
+from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.remote.metadata.expiry import Expiry
+from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.status.views import RemotePartition
@@ -67,11 +73,14 @@ _PURGED = "purged"
 _PREFIX = "key_prefix"
 IN_MEMORY = Path(":memory:")
 """A database with this path is private to its connection."""
+_HAS_BLOCKS = "has_blocks"
 _MAX_VARIABLES = 10_000
+_BULK_ROWS = 100
 _MAX_CACHED_ROWS = 512
 """Topics and expiry records are cached for the uploads in progress, and not for every partition."""
 _MARKS = ", ".join("?" * len(COLUMNS.split(",")))
 _SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
+_INSERT = f"INSERT OR REPLACE INTO segments ({COLUMNS}) VALUES ({_MARKS})"  # noqa: S608
 _VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
 _OF = "WHERE topic_id = ? AND partition = ? "
 _OF_SEGMENT = _OF + "AND base = ? AND segment_id = ? "
@@ -108,10 +117,11 @@ class Catalog:
                 connection, "meta", ("key",), key_prefix=expiry_records.KEY_PREFIX, max_rows=_MAX_CACHED_ROWS
             )
             self._range_cache = SegmentRangeCache(connection)
-        self._totals = SegmentTotals(self._rows, self._range_cache)
-        self._committer = SqliteGroupCommitter(connection, path, self._on_transaction_end)
+        self._committer = SqliteGroupCommitter(connection, path, self._on_transaction_end, self._store_full_blocks)
         self._reader = None if path == IN_MEMORY else _open_reader(path)
         self._read_lock = threading.Lock()
+        self.pages = CatalogPages(self._rows, self._commit, self._range_cache)
+        self._totals = SegmentTotals(self._rows, self._range_cache, self.pages)
         self.gaps = OffsetRanges(self.get(GAPS), lambda text: self.put(GAPS, text))
         """The accepted gaps, as also recorded in the heads."""
         self.purged = OffsetRanges(self.get(_PURGED), lambda text: self.put(_PURGED, text))
@@ -124,11 +134,12 @@ class Catalog:
         self.heads = HeadStates(self._rows, self._commit)
         self.erased = ErasedOffsets(self._rows, self._commit)
         self.expiries = ExpiryRecords(self._rows, self._commit, self._expiry_cache)
+        self._add_first_blocks()
 
     @classmethod
     def open(cls, path: Path) -> Self:
         """Open or create the catalog. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
-        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog", OPTIONAL_COLUMNS), path)
+        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED, RANGES), "catalog", OPTIONAL_COLUMNS), path)
 
     @property
     def directory(self) -> Path | None:
@@ -151,8 +162,19 @@ class Catalog:
         if (result := self._rows("PRAGMA integrity_check(1)")[0][0]) != "ok":
             raise DatabaseDamaged(f"{self._path} is corrupt ({result})")
 
-    def _commit(self, *, durable: bool = True) -> AbstractContextManager[sqlite3.Connection]:
-        return self._committer.write(durable=durable)
+    def _commit(self, *, durable: bool = True, rows: int = 0) -> AbstractContextManager[sqlite3.Connection]:
+        return self._committer.write(durable=durable, is_bulk=rows >= _BULK_ROWS)
+
+    def _add_first_blocks(self) -> None:
+        """Summarize the segments of a catalog that an earlier release wrote. Without that, queries are only slower."""
+        if self.get(_HAS_BLOCKS) is None:
+            with suppress(DiskFull), self._commit(durable=False) as db:
+                keys = db.execute("SELECT topic_id, partition FROM partitions").fetchall()
+                store_full_blocks(db, ((key, (0, MAX_OFFSET)) for key in keys))
+                db.execute("INSERT OR REPLACE INTO meta VALUES (?, '')", (_HAS_BLOCKS,))
+
+    def _store_full_blocks(self) -> None:
+        store_full_blocks(self._db, self._range_cache.list_changing())
 
     def _on_transaction_end(self) -> None:
         for cache in (self._partition_cache, self._topic_cache, self._expiry_cache, self._range_cache):
@@ -164,6 +186,10 @@ class Catalog:
                 return db.execute(query, values).fetchall()
         with self._read_lock, translate_errors(self._path):
             return self._reader.execute(query, values).fetchall()
+
+    def query(self, sql: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+        """Run a SELECT. The caller must check that the ranges on which its result depends are loaded."""
+        return self._rows(sql, values)
 
     def _update(self, table: str, assignments: str, new: Sequence[Any], where: str, values: Sequence[Any]) -> int:
         """Update the matching rows and return how many. If none matches, do not wait for other writers."""
@@ -183,6 +209,9 @@ class Catalog:
     def meta_items(self) -> dict[str, str]:
         """Return the `meta` table, except for the written heads."""
         return dict(self._rows("SELECT key, value FROM meta WHERE key NOT GLOB ?", (KEY_PREFIX + "*",)))
+
+    def is_loaded(self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET) -> bool:
+        return self.pages.find_unloaded(part, start, stop) is None
 
     def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
         return [from_row(row) for row in self._rows(_SELECT + where, values)]
@@ -212,13 +241,52 @@ class Catalog:
 
     # --- lookups for readers (SegmentSource) -------------------------------------------------------------------------
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        condition = _READABLE + "AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1"
-        found = self._segments_of(part, condition, (offset, offset))
+        self.pages.require_loaded(part, offset, offset + 1)
+        condition = _READABLE + "AND base >= ? AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1"
+        found = self._segments_of(part, condition, (self._totals.find_lowest_base(_key(part), offset), offset, offset))
         return found[0].remote if found else None
 
     def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        found = self._segments_of(part, _READABLE + "AND base >= ? ORDER BY base LIMIT 1", (offset,))
-        return found[0].remote if found else None
+        found = self.find_first(part, offset, MAX_OFFSET)
+        return found[0] if found else None
+
+    def find_first(
+        self, part: PartitionId, start: int, stop: int, condition: str = "1", values: Sequence[Any] = (), limit: int = 1
+    ) -> list[RemoteSegment]:
+        """Return the first committed segments with a base offset in [start, stop) that meet the SQL *condition*."""
+        unloaded = self.pages.snapshot(part)
+        where = f"{_READABLE} AND base >= ? AND base < ? AND {condition} ORDER BY base LIMIT {limit}"
+        found = [row.remote for row in self._segments_of(part, where, (start, stop, *values))]
+        unloaded.require_loaded(start, found[-1].base + 1 if len(found) == limit else stop)
+        return found
+
+    def find_last(
+        self, part: PartitionId, start: int, stop: int, condition: str = "1", values: Sequence[Any] = (), limit: int = 1
+    ) -> list[RemoteSegment]:
+        """Like `find_first`, but return the last ones, ascending."""
+        unloaded = self.pages.snapshot(part)
+        where = f"{_READABLE} AND base >= ? AND base < ? AND {condition} ORDER BY base DESC LIMIT {limit}"
+        found = [row.remote for row in self._segments_of(part, where, (start, stop, *values))]
+        unloaded.require_loaded(found[-1].base if len(found) == limit else start, stop, backwards=True)
+        return found[::-1]
+
+    def list_blocks(self, part: PartitionId) -> Sequence[Block]:
+        """Return the totals of the partition's segments in ascending blocks, whether they are loaded or not."""
+        return self._totals.list_blocks(_key(part))
+
+    def list_spans(self, part: PartitionId) -> list[Span]:
+        """Return the merged offset ranges of the committed segments, whether they are loaded or not."""
+        return merge_spans(span for block in self.list_blocks(part) for span in block.spans)
+
+    def has_overlaps(self, part: PartitionId) -> bool:
+        """Return whether two committed segments have a common offset."""
+        blocks = [block for block in self.list_blocks(part) if block.spans]
+        reaches_next = (first.end_offset > second.spans[0][0] for first, second in pairwise(blocks))
+        return any(block.has_overlaps for block in blocks) or any(reaches_next)
+
+    def count_segments(self, part: PartitionId) -> int:
+        """Return the number of committed segments, whether they are loaded or not."""
+        return sum(block.committed for block in self.list_blocks(part))
 
     def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
         return [row.remote for row in self.committed(part, start, stop)]
@@ -230,6 +298,8 @@ class Catalog:
     # --- segments ----------------------------------------------------------------------------------------------------
     def segments(self, part: PartitionId, state: CopyState | None = None) -> list[CatalogSegment]:
         """Return the partition's rows in offset order, optionally only those in *state*."""
+        if state in (None, CopyState.COPY_FINISHED):
+            self.pages.require_loaded(part, 0, MAX_OFFSET)
         if self._totals.is_known_empty(_key(part)):
             return []
         if state is None:
@@ -241,22 +311,22 @@ class Catalog:
         where = _UNFINISHED + "AND topic_id = ? AND partition = ? ORDER BY base"
         return self._segments(where, (int(state), *_key(part)))
 
-    def segments_between(self, part: PartitionId, start: int, stop: int = MAX_OFFSET) -> list[CatalogSegment]:
+    def segments_between(
+        self, part: PartitionId, start: int, stop: int = MAX_OFFSET, *, limit: int = -1
+    ) -> list[CatalogSegment]:
         """Return the rows, in any state, whose base offset is in [start, stop), ascending."""
+        unloaded = self.pages.snapshot(part)
+        rows = self._segments_of(part, "AND base >= ? AND base < ? ORDER BY base LIMIT ?", (start, stop, limit))
+        unloaded.require_loaded(start, rows[-1].remote.base + 1 if rows and len(rows) == limit else stop)
+        return rows
+
+    def segments_to_reload(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
+        """Like `segments_between`, but with the rows that a range still has from before it became unloaded."""
         return self._segments_of(part, "AND base >= ? AND base < ? ORDER BY base", (start, stop))
-
-    def digest_segments(self, part: PartitionId, start: int, stop: int) -> bytes:
-        """Return a digest of the ids and key ids of the committed segments whose base offset is in [start, stop)."""
-        return self._range_cache.get(self._query_digest, _key(part), (start, stop))
-
-    def _query_digest(self, key: Key, bases: Span) -> bytes:
-        rows = f"SELECT segment_id, key_id FROM segments {_OF} {_READABLE} AND base >= ? AND base < ? ORDER BY base"  # noqa: S608
-        query = f"SELECT group_concat(hex(segment_id) || coalesce(key_id, '')) FROM ({rows})"  # noqa: S608
-        identities = self._rows(query, (*key, *bases))[0][0] or ""
-        return hashlib.sha256(identities.encode()).digest()
 
     def committed_exactly(self, part: PartitionId, base: int, next_base: int) -> list[CatalogSegment]:
         """Return the committed segments whose offset range is [base, next_base)."""
+        self.pages.require_loaded(part, base, base + 1)
         return self._segments_of(part, _READABLE + "AND base = ? AND next_base = ?", (base, next_base))
 
     def committed(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
@@ -264,26 +334,46 @@ class Catalog:
         return self._segments(_OVERLAPPING + "ORDER BY base", self._bind_overlapping(part, start, stop))
 
     def _bind_overlapping(self, part: PartitionId, start: int, stop: int) -> Sequence[Any]:
+        self.pages.require_loaded(part, start, stop)
         return *_key(part), self._totals.find_lowest_base(_key(part), start), stop, start
 
     def views(self, part: PartitionId, *, below: int = MAX_OFFSET) -> list[SegmentView]:
         """Return summaries of the committed segments, ascending. This is ten times cheaper than reading full rows."""
+        self.pages.require_loaded(part, 0, below)
         if self._totals.is_known_empty(_key(part)):
             return []
         query = _VIEWS + _OF + _READABLE + "AND base < ? ORDER BY base"
         return [_view(row) for row in self._rows(query, (*_key(part), below))]
 
+    def iter_views(self, part: PartitionId, start: int = 0) -> Iterator[SegmentView]:
+        """Yield the committed segments that end above *start*, by base offset and the longer one first.
+
+        Each block is read when it is reached, and may raise NotLoaded.
+        """
+        query = _VIEWS + _OVERLAPPING + "ORDER BY base, next_base DESC"
+        for block in self.list_blocks(part):
+            if block.end_offset > start:
+                self.pages.require_loaded(part, block.start, block.stop)
+                yield from map(_view, self._rows(query, (*_key(part), block.start, block.stop, start)))
+
     def oldest_above(self, part: PartitionId, offset: int) -> SegmentView | None:
         """Return the first committed segment that ends above *offset*."""
-        where = _OF + _READABLE + "AND next_base > ? ORDER BY base, next_base DESC LIMIT 1"
-        rows = self._rows(_VIEWS + where, (*_key(part), offset))
+        unloaded, first = self.pages.snapshot(part), self._totals.find_lowest_base(_key(part), offset)
+        where = _OVERLAPPING + "ORDER BY base, next_base DESC LIMIT 1"
+        rows = self._rows(_VIEWS + where, (*_key(part), first, MAX_OFFSET, offset))
+        unloaded.require_loaded(offset, max(offset, rows[0][0]) + 1 if rows else MAX_OFFSET)
         return _view(rows[0]) if rows else None
 
     def bytes_above(self, part: PartitionId, offset: int) -> int:
         """Return the total size of the committed segments that end above *offset*. Overlaps count twice."""
-        query = f"SELECT coalesce(sum(size_bytes), 0) FROM segments {_OF} {_READABLE} AND next_base > ?"  # noqa: S608
-        ((size_bytes,),) = self._rows(query, (*_key(part), offset))
-        return int(size_bytes)
+        query, size_bytes = f"SELECT coalesce(sum(size_bytes), 0) FROM segments {_OVERLAPPING}", 0  # noqa: S608
+        for block in self.list_blocks(part):
+            if block.spans and block.spans[0][0] >= offset:
+                size_bytes += block.committed_bytes
+            elif block.end_offset > offset:
+                self.pages.require_loaded(part, block.start, block.stop)
+                size_bytes += self._rows(query, (*_key(part), block.start, block.stop, offset))[0][0]
+        return size_bytes
 
     def ids_in(self, part: PartitionId, start: int, stop: int) -> set[Uuid]:
         """Return the ids of the committed segments that overlap [start, stop)."""
@@ -291,29 +381,43 @@ class Catalog:
         return {Uuid(raw) for (raw,) in self._rows(query, self._bind_overlapping(part, start, stop))}
 
     def find_committed(self, segment_ids: Set[Uuid]) -> set[Uuid]:
-        """Return those of *segment_ids* that are committed. Each ten thousand of them cost a scan of all rows."""
-        raw_ids, found = [segment_id.raw for segment_id in segment_ids], set[Uuid]()
-        for start in range(0, len(raw_ids), _MAX_VARIABLES):
-            batch = raw_ids[start : start + _MAX_VARIABLES]
-            query = f"SELECT segment_id FROM segments WHERE segment_id IN ({', '.join('?' * len(batch))}) {_READABLE}"  # noqa: S608
-            found.update(Uuid(raw) for (raw,) in self._rows(query, batch))
-        return found
+        """Return those of *segment_ids* that are loaded and committed."""
+        return {row.remote.segment_id for row in self.find_by_ids(segment_ids)}
+
+    def find_by_ids(self, segment_ids: Iterable[Uuid]) -> Iterator[CatalogSegment]:
+        """Yield the loaded, committed segments with these ids. Each ten thousand of them cost a scan of all rows."""
+        for batch in batched((segment_id.raw for segment_id in segment_ids), _MAX_VARIABLES, strict=False):
+            yield from self._segments(f"WHERE segment_id IN ({', '.join('?' * len(batch))}) {_READABLE}", batch)
 
     def in_state(self, state: CopyState) -> list[CatalogSegment]:
+        if state is CopyState.COPY_FINISHED:
+            self.pages.require_all_loaded()
         where = "WHERE state = ? " if state is CopyState.COPY_FINISHED else _UNFINISHED
         return self._segments(where + "ORDER BY topic_id, partition, base", (int(state),))
 
     def segment(self, part: PartitionId, base: int, segment_id: Uuid) -> CatalogSegment | None:
-        found = self._segments(_OF_SEGMENT, (*_key(part), base, segment_id.raw))
+        unloaded = self.pages.snapshot(part)
+        if not (found := self._segments(_OF_SEGMENT, (*_key(part), base, segment_id.raw))):
+            unloaded.require_loaded(base, base + 1)
         return found[0] if found else None
 
     def last(self, part: PartitionId) -> CatalogSegment | None:
         """Return the committed segment with the highest base offset, even if retention has released it for deletion."""
+        unloaded = self.pages.snapshot(part)
         found = self._segments_of(part, _READABLE + "ORDER BY base DESC LIMIT 1")
+        unloaded.require_loaded(found[0].remote.base if found else 0, MAX_OFFSET, backwards=True)
         return found[0] if found else None
 
+    def list_key_ids(self) -> list[str]:
+        """Return the key ids of `key_uses`, without reading all rows."""
+        where = f"WHERE key_id > ? AND state <> {int(CopyState.DELETE_STARTED)}"
+        query, found = f"SELECT key_id FROM segments INDEXED BY segments_key {where} ORDER BY key_id LIMIT 1", [""]  # noqa: S608
+        while rows := self._rows(query, found[-1:]):
+            found.append(rows[0][0])
+        return found[1:]
+
     def key_uses(self) -> dict[str, tuple[int, int]]:
-        """Return the number of segments and their `.log` bytes for each key id, excluding those being deleted."""
+        """Return the number of loaded segments and their `.log` bytes for each key id, except those being deleted."""
         query = (
             "SELECT key_id, count(*), coalesce(sum(stored_bytes), 0) FROM segments"  # noqa: S608
             f" WHERE key_id IS NOT NULL AND state <> {int(CopyState.DELETE_STARTED)} GROUP BY key_id"
@@ -321,21 +425,18 @@ class Catalog:
         return {key_id: (segments, size_bytes) for key_id, segments, size_bytes in self._rows(query)}
 
     def stored_by_topic(self) -> list[tuple[str, int, int]]:
-        """Return (topic, segments, bytes) for each topic that has objects in the bucket."""
-        query = (
-            "SELECT topic, count(*), sum(coalesce(stored_bytes, size_bytes) + indexes_bytes + manifest_bytes)"  # noqa: S608
-            f" FROM segments WHERE state <> {int(CopyState.COPY_STARTED)} AND size_bytes > 0 GROUP BY topic"
-        )
-        return sorted(self._rows(query))
+        """Return (topic, segments, bytes) for each topic that has objects in the bucket.
 
-    def list_contiguous_ranges(self) -> dict[PartitionId, Span]:
-        """Return the offsets of each partition whose committed segments follow each other without a hole."""
-        query = (
-            "SELECT topic_id, partition, min(base), max(next_base) FROM segments WHERE state = ? "
-            "GROUP BY topic_id, partition HAVING sum(next_base - base) = max(next_base) - min(base)"
-        )
-        rows = self._rows(query, (int(CopyState.COPY_FINISHED),))
-        return {PartitionId(Uuid(topic_id), number): (start, stop) for topic_id, number, start, stop in rows}
+        The segments that are not loaded count with their original size.
+        """
+        blocks: dict[str, list[Block]] = {}
+        for row in self.partitions():
+            blocks.setdefault(row.topic, []).extend(item for item in self.list_blocks(row.part) if item.stored_segments)
+        return [
+            (topic, sum(block.stored_segments for block in found), sum(block.stored_bytes for block in found))
+            for topic, found in sorted(blocks.items())
+            if found
+        ]
 
     def list_archived_ends(self) -> dict[PartitionId, tuple[str, int]]:
         """Return the topic name and the end of the last segment with objects, for each partition that has one."""
@@ -364,6 +465,7 @@ class Catalog:
 
     def partitions_with_other_keys(self, key_id: str) -> list[PartitionId]:
         """Return the partitions that have a committed segment that is encrypted with a key other than *key_id*."""
+        self.pages.require_all_loaded()
         where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}"
         query = f"SELECT DISTINCT topic_id, partition FROM segments {where}"  # noqa: S608
         return sorted(PartitionId(Uuid(raw), number) for raw, number in self._rows(query, (key_id,)))
@@ -396,14 +498,14 @@ class Catalog:
 
     def mark_copy_finished(self, *segments: CatalogSegment) -> None:
         """Record the segments as committed (COPY_FINISHED), and advance the remote end offset past them."""
-        with self._commit() as db:
+        with self._commit(rows=len(segments)) as db:
             _finish_copies(db, segments)
 
     def mark_delete_started(self, *segments: CatalogSegment, due_ms: int | None = None) -> None:
         """Record the segments as DELETE_STARTED. Their objects are kept until *due_ms*, by the bucket's clock."""
         if not segments:
             return
-        with self._commit() as db:
+        with self._commit(rows=len(segments)) as db:
             _start_deletes(db, segments, due_ms)
 
     def replace_segments(
@@ -411,10 +513,22 @@ class Catalog:
     ) -> None:
         """Mark these as DELETE_STARTED, DELETE_FINISHED and COPY_FINISHED at once, so that no reader sees a gap."""
         if hidden or removed or added:
-            with self._commit() as db:
+            with self._commit(rows=len(hidden) + len(removed) + len(added)) as db:
                 _start_deletes(db, hidden, None)
                 _finish_deletes(db, removed)
                 _finish_copies(db, added)
+
+    def store_page(
+        self, part: PartitionId, page: Page, added: Sequence[CatalogSegment], removed: Sequence[CatalogSegment] = ()
+    ) -> bool:
+        """Complete the load of an unloaded page. Return False, and change nothing, if it is no longer unloaded."""
+
+        def write(db: sqlite3.Connection) -> None:
+            db.executemany(_DELETE_SEGMENT, (_segment_key(row.remote) for row in removed))
+            db.executemany(_INSERT, map(to_row, added))
+            _mark_head_dirty(db, part)
+
+        return self.pages.finish_load(part, page, write)
 
     def discard_unsent(self, segment: CatalogSegment) -> None:
         """Remove the COPY_STARTED row of an upload that stored nothing."""
@@ -423,7 +537,7 @@ class Catalog:
 
     def mark_delete_finished(self, *segments: CatalogSegment) -> None:
         """Remove the rows of deleted segments. All their objects must be confirmed deleted."""
-        with self._commit() as db:
+        with self._commit(rows=len(segments)) as db:
             _finish_deletes(db, segments)
 
     def accept_gaps(self, part: PartitionId, spans: Sequence[Span], segments: Sequence[CatalogSegment]) -> None:
@@ -441,16 +555,19 @@ class Catalog:
     def release(self, part: PartitionId, log_start: int, now_ms: int) -> int:
         """Mark the segments below *log_start* as released, which starts their delete delay. Return how many.
 
-        The deletion is final unless `expiries.begin` has announced it.
+        The deletion is final unless `expiries.begin` has announced it. Those that are not loaded yet are left out.
         """
-        where = _OF + _READABLE + "AND base <= ? AND next_base <= ? AND released_ms IS NULL"
-        values = (*_key(part), log_start, log_start)
-        if (expiry := self.expiries.get(part)) is not None:
-            if log_start > expiry.stop:
-                self.expiries.finalize(part, log_start, now_ms)
-            elif rows := self._segments(where, values):
+        expiry = self.expiries.get(part)
+        if expiry is not None and log_start > expiry.stop:
+            self.expiries.finalize(part, log_start, now_ms)
+        where, released = _OF + _READABLE + "AND base >= ? AND base < ? AND next_base <= ? AND released_ms IS NULL", 0
+        for block in self.list_blocks(part):
+            if block.live_start is None or block.live_start >= log_start:
+                continue
+            values = (*_key(part), block.start, min(block.stop, log_start), log_start)
+            if expiry is not None and log_start <= expiry.stop and (rows := self._segments(where, values)):
                 self.expiries.add_released(part, rows)
-        released = self._update("segments", "released_ms = ?", (now_ms,), where, values)
+            released += self._update("segments", "released_ms = ?", (now_ms,), where, values)
         if released:  # a head that is being written may have the log start offset, but not these deadlines
             self._update("partitions", "head_dirty = 1", (), _OF + "AND head_dirty != 1", _key(part))
         return released
@@ -485,10 +602,16 @@ class Catalog:
             f"WHERE topic_id IN ({_TOMBSTONED}) AND NOT EXISTS"  # noqa: S608
             " (SELECT 1 FROM segments WHERE topic_id = partitions.topic_id AND partition = partitions.partition)"
         )
-        return [_partition(row) for row in self._rows(_PARTITIONS + where)]
+        unloaded = set(self.pages.list_partitions())
+        return [row for row in map(_partition, self._rows(_PARTITIONS + where)) if row.part not in unloaded]
 
-    def released_before(self, part: PartitionId, limit_ms: int) -> list[CatalogSegment]:
-        return self._segments_of(part, _NOT_KEPT + "AND released_ms <= ? ORDER BY base", (limit_ms,))
+    def released_before(
+        self, part: PartitionId, limit_ms: int, *, start: int = 0, limit: int = -1
+    ) -> list[CatalogSegment]:
+        """Return the segments from base offset *start* on that were released by *limit_ms*, unless they are kept."""
+        stop = max((block.stop for block in self.list_blocks(part) if block.live < block.committed), default=0)
+        where = _NOT_KEPT + "AND base >= ? AND base < ? AND released_ms <= ? ORDER BY base LIMIT ?"
+        return self._segments_of(part, where, (start, stop, limit_ms, limit))
 
     # --- partitions --------------------------------------------------------------------------------------------------
     def partitions(self) -> list[CatalogPartition]:
@@ -557,7 +680,7 @@ class Catalog:
         """Return the dropped ranges, except for uploads that seemed to fail and were committed after all."""
         if not (gaps := self.dropped.of(part)):
             return ()
-        return subtract_committed(gaps, [(segment.base, segment.next_base) for segment in self.views(part)])
+        return subtract_committed(gaps, self.list_spans(part))
 
     def is_known_gap(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether all of [start, stop) is accepted as lost or was dropped, so that readers may skip it."""
@@ -574,6 +697,7 @@ class Catalog:
 
     def drop_partition(self, *parts: PartitionId) -> None:
         for part in parts:
+            self.pages.set_unloaded(part, ())
             self.gaps.drop(part)
             self.purged.drop(part)
             self.never_uploaded.drop(part)
@@ -590,7 +714,8 @@ class Catalog:
 
     def reset_partition(self, part: PartitionId) -> None:
         """Remove the partition so that it can be reloaded. The rows of unresolved uploads are kept."""
-        with self._commit() as db:
+        self.pages.set_unloaded(part, ())  # first, so that a load in progress adds nothing
+        with self._commit(rows=self.count_segments(part)) as db:
             db.execute(f"DELETE FROM segments {_OF} AND state <> {int(CopyState.COPY_STARTED)}", _key(part))  # noqa: S608
         self.drop_partition(part)
 
@@ -602,7 +727,7 @@ class Catalog:
     def remote_partition(self, part: PartitionId) -> RemotePartition:
         """Summarize the partition. Released segments and those being deleted count only in `deleting_bytes`."""
         row = self.partition(part)
-        blocks = self._totals.list_blocks(_key(part))
+        blocks = self.list_blocks(part)
         last = self._rows(f"SELECT epochs FROM segments {_OF} {_READABLE} ORDER BY base DESC LIMIT 1", _key(part))  # noqa: S608
         epochs = parse_epochs(last[0][0]) if last else ()
         return RemotePartition(
@@ -671,17 +796,23 @@ class Catalog:
 
 
 def _finish_copies(db: sqlite3.Connection, segments: Sequence[CatalogSegment]) -> None:
+    ends: dict[tuple[PartitionId, str], int] = {}
     for segment in segments:
+        remote = segment.remote
         _check_transition(db, segment, CopyState.COPY_FINISHED)
-        _insert(db, replace(segment, state=CopyState.COPY_FINISHED, due_ms=None))
-        _advance_copied_to(db, segment.remote.part, segment.remote.topic, segment.remote.next_base)
+        is_current = segment.state is CopyState.COPY_FINISHED and segment.due_ms is None
+        _insert(db, segment if is_current else replace(segment, state=CopyState.COPY_FINISHED, due_ms=None))
+        ends[remote.part, remote.topic] = max(remote.next_base, ends.get((remote.part, remote.topic), 0))
+    for (part, topic), end in ends.items():
+        _advance_copied_to(db, part, topic, end)
 
 
 def _start_deletes(db: sqlite3.Connection, segments: Sequence[CatalogSegment], due_ms: int | None) -> None:
     for segment in segments:
         _check_transition(db, segment, CopyState.DELETE_STARTED)
         _insert(db, replace(segment, state=CopyState.DELETE_STARTED, due_ms=due_ms, is_kept=False))
-        _mark_head_dirty(db, segment.remote.part)
+    for part in {segment.remote.part for segment in segments}:
+        _mark_head_dirty(db, part)
 
 
 def _finish_deletes(db: sqlite3.Connection, segments: Sequence[CatalogSegment]) -> None:
@@ -706,7 +837,7 @@ def _segment_key(segment: RemoteSegment) -> tuple[bytes, int, int, bytes]:
 
 
 def _insert(db: sqlite3.Connection, segment: CatalogSegment) -> None:
-    db.execute(f"INSERT OR REPLACE INTO segments ({COLUMNS}) VALUES ({_MARKS})", to_row(segment))  # noqa: S608
+    db.execute(_INSERT, to_row(segment))
 
 
 def _check_transition(db: sqlite3.Connection, segment: CatalogSegment, new: CopyState) -> None:

@@ -29,9 +29,16 @@ class SqliteGroupCommitter:
     company therefore commits at once. Those that join a transaction run in a savepoint.
     """
 
-    def __init__(self, db: sqlite3.Connection, path: Path, on_end: Callable[[], None] = lambda: None) -> None:
-        """*on_end* is called after each commit or rollback, before its writers return."""
+    def __init__(
+        self,
+        db: sqlite3.Connection,
+        path: Path,
+        on_end: Callable[[], None] = lambda: None,
+        before_commit: Callable[[], None] = lambda: None,
+    ) -> None:
+        """*on_end* is called after each commit or rollback, before its writers return. *before_commit* may write."""
         self._db = db
+        self._before_commit = before_commit
         self._on_end = on_end
         self._path = path
         self._lock = threading.Lock()
@@ -42,13 +49,18 @@ class SqliteGroupCommitter:
         """The ids of the threads that wait for the lock."""
 
     @contextmanager
-    def write(self, *, durable: bool = True) -> Iterator[sqlite3.Connection]:
+    def write(self, *, durable: bool = True, is_bulk: bool = False) -> Iterator[sqlite3.Connection]:
         """Run the block atomically, and return once its changes are committed.
 
-        Unless they are *durable*, a power failure before the next durable write may undo them.
+        Unless they are *durable*, a power failure before the next durable write may undo them. A write that
+        *is_bulk* gets a transaction of its own, because a savepoint makes each of its statements slower.
         An exception in the block undoes only its own changes. Raises the errors of `translate_errors`.
         """
-        with self._turn(durable) as transaction, translate_errors(self._path), self._undo_on_error(transaction):
+        with (
+            self._turn(durable, is_bulk) as transaction,
+            translate_errors(self._path),
+            self._undo_on_error(transaction),
+        ):
             yield self._db
         transaction.ended.wait()
         if transaction.error is not None:
@@ -61,11 +73,11 @@ class SqliteGroupCommitter:
             self._db.close()
 
     @contextmanager
-    def _turn(self, durable: bool) -> Iterator[_Transaction]:
+    def _turn(self, durable: bool, is_bulk: bool) -> Iterator[_Transaction]:
         """Hold the lock and join the open transaction. Afterwards commit it, unless a waiting writer will."""
         self._acquire()
         try:
-            if durable and self._open is not None and not self._open.durable:
+            if is_bulk or (durable and self._open is not None and not self._open.durable):
                 self._end()
             if self._open is None:
                 self._open = self._begin(durable)
@@ -77,7 +89,7 @@ class SqliteGroupCommitter:
             self._end()
             raise
         else:
-            if not self._waiting or self._open.writers >= MAX_WRITERS:
+            if is_bulk or not self._waiting or self._open.writers >= MAX_WRITERS:
                 self._end()
         finally:
             self._lock.release()
@@ -115,7 +127,8 @@ class SqliteGroupCommitter:
             elif self._db.in_transaction:
                 self._undo_writer()
             raise
-        # The savepoint is not released: COMMIT does that, and ROLLBACK TO finds the latest one of its name.
+        if not is_first:
+            self._db.execute("RELEASE writer")  # each open savepoint slows down all later statements
 
     def _undo_writer(self) -> None:
         try:
@@ -131,6 +144,7 @@ class SqliteGroupCommitter:
         try:
             if transaction.error is None:
                 with translate_errors(self._path):
+                    self._before_commit()
                     self._db.execute("COMMIT")
         except BaseException as error:  # noqa: BLE001 - each writer raises it
             transaction.error = error

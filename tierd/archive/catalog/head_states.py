@@ -17,7 +17,7 @@ _OF = "WHERE topic_id = ? AND partition = ?"
 
 
 class Commit(Protocol):
-    def __call__(self, *, durable: bool = True) -> AbstractContextManager[sqlite3.Connection]: ...
+    def __call__(self, *, durable: bool = True, rows: int = 0) -> AbstractContextManager[sqlite3.Connection]: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,6 @@ from enum import StrEnum
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.object_keys import ObjectKind
@@ -65,11 +64,10 @@ class LostSegments:
         """Segments whose content failed a check. A listing with correct sizes does not clear them."""
         stored = json.loads(catalog.get(_KEY) or "{}")
         kinds = json.loads(catalog.get(_KINDS) or "{}")
-        for row in catalog.in_state(CopyState.COPY_FINISHED) if stored else ():
+        for row in catalog.find_by_ids(map(Uuid.parse, stored)):
             segment_id = str(row.remote.segment_id)
-            if (why := stored.get(segment_id)) is not None:
-                kind = FaultKind(kinds[segment_id]) if segment_id in kinds else _infer_old_kind(row, why)
-                self._add(row, Fault(kind, why))
+            kind = FaultKind(kinds[segment_id]) if segment_id in kinds else _infer_old_kind(row, stored[segment_id])
+            self._add(row, Fault(kind, stored[segment_id]))
 
     def of(self, part: PartitionId) -> list[LostSegment]:
         """Return the partition's lost segments in offset order."""

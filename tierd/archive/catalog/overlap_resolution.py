@@ -50,6 +50,10 @@ only rule 2 has excluded, if it ends within the head's offsets and has none that
 (`_may_fill_hole`). Rule 5 adds an expired segment whose objects have been put back, if the head's record of the expiry
 shows that it has the right records.
 
+A new owner lists only the end of a partition before it writes the head, and marks the head's other pages. Its head then
+decides nothing about their offsets: an intact segment that the previous owner had uploaded in place of a faulty one
+still replaces it (`_is_unseen_repair`).
+
 A partition without a head or claim, as Aiven's tiered storage plugin writes it, has no owner. Rules 1 to 5 then have
 nothing to go by, and Kafka's own rule applies instead (epoch_history.py).
 
@@ -91,6 +95,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.expiry import Expiry
+from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, with_fitted_expiry
 from tierd.remote.segment.manifest import EpochStart
 
@@ -161,6 +166,8 @@ class OverlapCriteria:
     Only then may an unlisted segment fill a hole."""
     expiry: Expiry | None = None
     """The offsets that retention has deleted, with the leader epochs that their records had."""
+    unlisted_pages: Sequence[Page] = ()
+    """The pages whose offsets the head's writer has not listed."""
 
     @classmethod
     def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid] = ()) -> OverlapCriteria:
@@ -179,6 +186,7 @@ class OverlapCriteria:
             log_start=head.log_start,
             copied_to=head.copied_to,
             expiry=head.expiry,
+            unlisted_pages=[page for page in head.pages if page.listed_epoch is not None],
         )
 
 
@@ -251,6 +259,9 @@ def _select_by_rules(segments: Sequence[CatalogSegment], criteria: OverlapCriter
     for segment in candidates:
         if not _is_excluded(segment, criteria):
             _insert_unless_overlapping(selected, segment)
+
+    if criteria.unlisted_pages and criteria.faulty:
+        selected = _with_unseen_repairs(selected, candidates, criteria)
 
     if criteria.has_all_claims:
         for segment in candidates:
@@ -348,6 +359,30 @@ def _may_fill_hole(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
     if not ends_within_head or has_erased_offsets or touches_accepted_gap or is_faulty:
         return False
     return not extends_into_later_run(segment, criteria)
+
+
+def _with_unseen_repairs(
+    selected: Sequence[CatalogSegment], candidates: Iterable[CatalogSegment], criteria: OverlapCriteria
+) -> list[CatalogSegment]:
+    faulty = [segment for segment in selected if segment.remote.segment_id in criteria.faulty]
+    repaired = _list_intact(selected, criteria)
+    repairs = [
+        segment for segment in _list_intact(candidates, criteria) if _is_unseen_repair(segment, faulty, criteria)
+    ]
+    for segment in (*repairs, *faulty):
+        _insert_unless_overlapping(repaired, segment)
+    return repaired
+
+
+def _is_unseen_repair(segment: CatalogSegment, faulty: Sequence[CatalogSegment], criteria: OverlapCriteria) -> bool:
+    """Return whether *segment* has records of the *faulty* ones, and is omitted only because nobody has listed it."""
+    base, stop = _span(segment)
+    page = next((page for page in criteria.unlisted_pages if page.start <= base and stop <= page.stop), None)
+    if page is None or segment.owner_epoch is None or segment.owner_epoch < (page.listed_epoch or 0):
+        return False
+    replaced = [other for other in faulty if overlap(segment, other)]
+    has_same_records = not find_unique_offsets(segment, replaced, 0, follows_elections=False)
+    return has_same_records and not extends_into_later_run(segment, criteria) and not is_erased(segment, criteria)
 
 
 def is_erased(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:

@@ -14,9 +14,12 @@ Loading must never supersede a good segment merely because an input is missing. 
                                         catalog already had are returned as superseded.
     There is no head and no claim       Kafka's leader epochs. A writer refuses the partition if becoming its owner
                                         would change the records that readers get.
+
+A load can leave out older pages of the head (`read_head_end`), and `load_page` adds each of them later.
 """
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+import logging
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
@@ -32,16 +35,21 @@ from tierd.archive.catalog.overlap_resolution import (
     select_segments,
 )
 from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import ListedSegment, load_row, rows_from_head
-from tierd.base.errors import StartRefused
+from tierd.archive.catalog.segment_loader import ListedSegment, group_segments, load_row, rows_from_head
+from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, covers
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
 from tierd.remote.metadata.expiry import Expiry
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.head_pages import Page
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, read_page
+from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +70,13 @@ class LoadedPartition:
 
 
 @dataclass(frozen=True, slots=True)
+class LoadedPage:
+    superseded: tuple[CatalogSegment, ...]
+    """The partition's owner schedules these for deletion."""
+    faulty: tuple[FaultySegment, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class _CatalogRows:
     """The segments of a partition that the catalog had before the load."""
 
@@ -73,8 +88,8 @@ class _CatalogRows:
     """The uploads without a recorded outcome. They are evaluated like new segments."""
 
     @classmethod
-    def read(cls, catalog: Catalog, part: PartitionId) -> _CatalogRows:
-        rows = catalog.segments(part)
+    def read(cls, catalog: Catalog, part: PartitionId, bases: Iterable[Span]) -> _CatalogRows:
+        rows = [row for span in bases for row in catalog.segments_to_reload(part, *span)]
         return cls(
             finished=[row for row in rows if row.state is CopyState.COPY_FINISHED],
             known_ids={row.remote.segment_id for row in rows if row.state is not CopyState.COPY_STARTED},
@@ -106,11 +121,13 @@ class PartitionLoader:
         *,
         faults: Mapping[Uuid, Fault] | None = None,
         is_head_corrupt: bool = False,
+        unloaded: Sequence[Page] = (),
     ) -> LoadedPartition:
         """Add the partition's new segments to the catalog and resolve overlaps.
 
         *runs* comes from all claims. *faults* are the known faults, if this catalog was the last writer. Otherwise
-        *listed* must be the complete listing. *is_head_corrupt* means that the head cannot be parsed.
+        *listed* must be the complete listing, except for the offsets of the *unloaded* pages, whose entries *head*
+        omits too. *is_head_corrupt* means that the head cannot be parsed.
         Raises StartRefused, before it adds a segment, if a head would change what readers of the partition see.
         """
         is_last_writer = faults is not None
@@ -119,9 +136,10 @@ class PartitionLoader:
         if not is_last_writer:
             self._forget_abandoned(part, listed)
 
-        existing = _CatalogRows.read(self.catalog, part)
+        skipped = _list_spans(unloaded) if faults is None else self._list_unchanged(part, faults)
+        existing = _CatalogRows.read(self.catalog, part, uncovered(skipped, 0, ALL_OFFSETS))
         new = self._load_new_rows(part, listed, head, existing.known_ids)
-        candidates = [*existing.finished, *new]
+        candidates, intruding = _split_intruding([*existing.finished, *new], skipped)
         if faults is None:
             listed_objects = (info for segment in listed for info in segment.objects.values())
             faults = find_faults(candidates, listed_objects)
@@ -140,12 +158,97 @@ class PartitionLoader:
         deleted_ids = _find_deleted_entries(new, head)
         authoritative = tuple(row for row in selection.authoritative if row.remote.segment_id not in deleted_ids)
         added = [row for row in authoritative if row.remote.segment_id not in existing.known_ids]
+        if unloaded:  # before the rows, which must never seem to be all that the partition has
+            self.catalog.pages.set_unloaded(part, _merge_pages(self.catalog.pages.snapshot(part).pages, unloaded))
         self._store(part, listed, head, added)
+        if not is_last_writer:
+            self.catalog.pages.set_unloaded(part, unloaded)
 
-        superseded = [row for row in selection.superseded if row.remote.segment_id not in deleted_ids]
+        superseded = [row for row in (*selection.superseded, *intruding) if row.remote.segment_id not in deleted_ids]
         if is_head_corrupt:
             superseded = [row for row in superseded if existing.has(row.remote.segment_id)]
         return LoadedPartition(authoritative, tuple(superseded), _list_faulty(authoritative, faults, head))
+
+    def load_page(
+        self,
+        partition: CatalogPartition,
+        page: Page,
+        objects: Sequence[ObjectInfo],
+        runs: Sequence[RunStart],
+        *,
+        node: int | None,
+        on_corrupt: Callable[[str], None],
+    ) -> LoadedPage | None:
+        """Load an unloaded page, given the listed *objects* at its offsets. Return None if it is no longer unloaded.
+
+        *node* is the watched broker, in watch mode. If the page is corrupt, *on_corrupt* receives the error, and the
+        manifests are used instead.
+        """
+        store, keys, catalog, part = self.bucket.store, self.bucket.keys, self.catalog, partition.part
+        head = self._describe_as_head(catalog.partition(part) or partition, page, node)
+        is_corrupt = False
+        try:
+            head = replace(head, entries=read_page(store, keys, head, page))
+        except NewerFormat:
+            raise
+        except CorruptFile as corrupt:
+            log.error("a page of a head is corrupt; loading its offsets from the manifests: %s", corrupt)
+            is_corrupt = True
+            on_corrupt(str(corrupt))
+        listed = group_segments(keys, objects)
+        self._forget_abandoned(part, listed)
+
+        existing = _CatalogRows.read(catalog, part, _list_spans([page]))
+        new = self._load_new_rows(part, listed, head, existing.known_ids)
+        candidates, intruding = _split_intruding([*existing.finished, *new], [(page.stop, ALL_OFFSETS)])
+        faults = find_faults(candidates, objects)
+        criteria = OverlapCriteria.of(head, runs, faults)
+        if is_corrupt:
+            criteria = _without_head(replace(criteria, head_epoch=None), existing, is_head_corrupt=True)
+        selection = select_segments(candidates, criteria)
+
+        deleted_ids = _find_deleted_entries(new, head)
+        authoritative = [row for row in selection.authoritative if row.remote.segment_id not in deleted_ids]
+        added = [row for row in authoritative if row.remote.segment_id not in existing.known_ids]
+        superseded = [row for row in (*selection.superseded, *intruding) if row.remote.segment_id not in deleted_ids]
+        if not catalog.store_page(
+            part, page, added, [row for row in superseded if existing.has(row.remote.segment_id)]
+        ):
+            return None
+        catalog.pages.record_unchanged(part, [] if is_corrupt else [(page, head.entries)])
+        if (row := catalog.partition(part)) is not None and (row.log_start or 0) > page.start:
+            catalog.release(part, row.log_start or 0, self.now_ms())
+        if is_corrupt:
+            superseded = [row for row in superseded if existing.has(row.remote.segment_id)]
+        return LoadedPage(tuple(superseded), _list_faulty(authoritative, faults, head))
+
+    def _describe_as_head(self, row: CatalogPartition, page: Page, node: int | None) -> Head:
+        """Return what a head with only *page* would record now. No run is later than its writer, the owner."""
+        part = row.part
+        return Head(
+            topic=row.topic,
+            topic_id=part.topic_id,
+            partition=part.partition,
+            epoch=ALL_OFFSETS,
+            node=node,
+            incarnation=page.page_id,
+            updated_ms=0,
+            log_start=row.log_start or 0,
+            gaps=tuple(Gap(start=start, stop=stop, reason="") for start, stop in self.catalog.gaps.spans(part)),
+            erased_to=self.catalog.erased.of(part),
+            pages=(page,),
+        )
+
+    def _list_unchanged(self, part: PartitionId, faults: Mapping[Uuid, Fault]) -> list[Span]:
+        """Return the offsets that a load by the last writer need not look at. It lists only the partition's end."""
+        catalog = self.catalog
+        unloaded = _list_spans(catalog.pages.snapshot(part).pages)
+        last = catalog.last(part)
+        if last is None or faults or catalog.has_overlaps(part):
+            return unloaded
+        start = min(row.remote.base for row in (last, *catalog.segments(part, CopyState.COPY_STARTED)))
+        first = catalog.oldest_above(part, start)
+        return [(0, start if first is None else min(start, first.base)), *unloaded]
 
     def _forget_abandoned(self, part: PartitionId, listed: Sequence[ListedSegment]) -> None:
         """Cancel the deletion of each failed upload whose manifest has arrived since: another owner may rely on it.
@@ -244,6 +347,28 @@ class PartitionLoader:
                 self.catalog.expiries.keep(part, max(head.kept_from, expiry.start), head.log_start)
         if head.copied_to is not None:
             self.catalog.set_copied_to(part, head.copied_to)
+
+
+def _list_spans(pages: Iterable[Page]) -> list[Span]:
+    return [(page.start, page.stop) for page in pages]
+
+
+def _merge_pages(old: Iterable[Page], new: Sequence[Page]) -> list[Page]:
+    """Return *new*, and those of *old* that have other offsets."""
+    spans = _list_spans(new)
+    return [*(page for page in old if not intersect(spans, page.start, page.stop)), *new]
+
+
+def _split_intruding(
+    rows: Iterable[CatalogSegment], skipped: Sequence[Span]
+) -> tuple[list[CatalogSegment], list[CatalogSegment]]:
+    """Return the candidates, and the rows that extend into *skipped* offsets, which other segments have."""
+    candidates: list[CatalogSegment] = []
+    intruding: list[CatalogSegment] = []
+    skipped = merge_spans(skipped)
+    for row in rows:
+        (intruding if intersect(skipped, row.remote.base, row.remote.next_base) else candidates).append(row)
+    return candidates, intruding
 
 
 def _with_catalog_as_head(criteria: OverlapCriteria, existing: _CatalogRows) -> OverlapCriteria:

@@ -51,6 +51,21 @@ class SegmentRangeCache:
             result: T | None = None if is_changing else self._results.get(key, {}).get((query, bases))
         return result
 
+    def list_changing(self) -> list[tuple[Key, Span]]:
+        """Return the base offsets that the open transaction may have changed."""
+        with self._lock:
+            return list(self._changing.items())
+
+    def mark_changing(self, key: Key, bases: Span) -> None:
+        """Report a change that no trigger sees. Call this inside its transaction."""
+        self._on_change(*key, bases[0])
+        self._on_change(*key, bases[1] - 1)
+
+    def discard(self, key: Key) -> None:
+        """Discard all results for a partition, including those of the queries in progress."""
+        with self._lock:
+            self._results.pop(key, None)
+
     def on_transaction_end(self) -> None:
         """Call this after each commit or rollback, before the next transaction begins."""
         with self._lock:

@@ -53,6 +53,40 @@ ADOPTED = """
 ALTER TABLE topics ADD COLUMN adopted INTEGER;
 """
 
+
+def _forget_range(table: str, row: str, condition: str = "") -> str:
+    """Return a statement that deletes the row of *table* whose range has the base offset of a segment's *row*."""
+    of_partition = f"topic_id = {row}.topic_id AND partition = {row}.partition"
+    start = f"SELECT max(start) FROM {table} WHERE {of_partition} AND start <= {row}.base"  # noqa: S608
+    return f"DELETE FROM {table} WHERE {of_partition} AND start = ({start}) AND stop > {row}.base {condition};"  # noqa: S608
+
+
+RANGES = f"""
+CREATE TABLE blocks (
+    topic_id BLOB NOT NULL, partition INTEGER NOT NULL, start INTEGER NOT NULL, stop INTEGER NOT NULL,
+    totals TEXT NOT NULL,
+    PRIMARY KEY (topic_id, partition, start)
+) WITHOUT ROWID;
+
+CREATE TABLE pages (
+    topic_id BLOB NOT NULL, partition INTEGER NOT NULL, start INTEGER NOT NULL, stop INTEGER NOT NULL,
+    is_loaded INTEGER NOT NULL, page_id BLOB NOT NULL, reference TEXT,
+    PRIMARY KEY (topic_id, partition, start)
+) WITHOUT ROWID;
+
+CREATE TRIGGER segment_added AFTER INSERT ON segments BEGIN
+    {_forget_range("blocks", "NEW")} {_forget_range("pages", "NEW", "AND is_loaded")}
+END;
+CREATE TRIGGER segment_removed AFTER DELETE ON segments BEGIN
+    {_forget_range("blocks", "OLD")} {_forget_range("pages", "OLD", "AND is_loaded")}
+END;
+CREATE TRIGGER segment_updated AFTER UPDATE ON segments BEGIN {_forget_range("blocks", "OLD")} END;
+CREATE TRIGGER segment_rewrapped AFTER UPDATE OF key_id ON segments BEGIN
+    {_forget_range("pages", "OLD", "AND is_loaded")}
+END;
+"""
+"""What is known of whole ranges of a partition: see segment_totals.py and unloaded_pages.py."""
+
 OPTIONAL_COLUMNS = (
     OptionalColumn("segments", "smallest_timestamp_ms", "INTEGER"),
     OptionalColumn("segments", "manifest_etag", "TEXT"),

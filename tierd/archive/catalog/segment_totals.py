@@ -1,75 +1,162 @@
-"""Sums a partition's segments in blocks, and reads only the blocks that have changed."""
+"""Summarizes a partition's segments in blocks, so that no query of the catalog reads all rows of a long partition.
 
-from collections.abc import Callable, Sequence
-from itertools import pairwise
-from typing import Any, NamedTuple
+A full block is stored in the table `blocks`, from which a trigger removes it when one of its segments changes. The
+other rows are summed when they are needed. A page that is not loaded counts as a block, with the totals in its head.
+"""
+
+import json
+import sqlite3
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, Self
 
 from tierd.archive.catalog.range_cache import Key, SegmentRangeCache
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.base.offset_ranges import Span
+from tierd.archive.catalog.unloaded_pages import CatalogPages
+from tierd.base.clock import END_OF_TIME_MS
+from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import ALL_OFFSETS
 
-_BLOCK_ROWS = 1_000
-_LIVE = f"state = {int(CopyState.COPY_FINISHED)} AND released_ms IS NULL"
-_DELETING = f"state <> {int(CopyState.COPY_STARTED)} AND NOT ({_LIVE}) AND is_kept IS NULL"
-_IN_BLOCK = "FROM segments WHERE topic_id = ? AND partition = ? AND base >= ? AND base < ?"
-_TOTALS = (
-    f"SELECT count(*), coalesce(max(next_base), 0), min(CASE WHEN {_LIVE} THEN base END),"
-    f" coalesce(sum(CASE WHEN {_LIVE} THEN size_bytes END), 0),"
-    f" coalesce(sum(CASE WHEN {_DELETING} THEN size_bytes END), 0) {_IN_BLOCK}"
-)
+_BLOCK_ROWS = 500
+_ALL_BASES = (0, ALL_OFFSETS)
+_OF = "WHERE topic_id = ? AND partition = ?"
+_IN_BLOCK = f"FROM segments {_OF} AND base >= ? AND base < ?"
+_COMMITTED = f"state = {int(CopyState.COPY_FINISHED)}"
+_STORED = f"state <> {int(CopyState.COPY_STARTED)}"
+_LIVE = f"{_COMMITTED} AND released_ms IS NULL"
+HAS_RECORDS = f"{_COMMITTED} AND size_bytes > 0"
+IS_UNDATED = "coalesce(largest_timestamp_ms, 0) = 0"
+HAS_TXN_INDEX = "layout NOT LIKE '%null]'"
+_TOTALS = f"""SELECT count(*), count(*) FILTER (WHERE {_COMMITTED}),
+    coalesce(sum(size_bytes) FILTER (WHERE {_COMMITTED}), 0),
+    count(*) FILTER (WHERE {_LIVE}), min(base) FILTER (WHERE {_LIVE}),
+    coalesce(sum(size_bytes) FILTER (WHERE {_LIVE}), 0),
+    coalesce(sum(size_bytes) FILTER (WHERE {_STORED} AND NOT ({_LIVE}) AND is_kept IS NULL), 0),
+    count(*) FILTER (WHERE {_STORED} AND size_bytes > 0),
+    coalesce(sum(coalesce(stored_bytes, size_bytes) + indexes_bytes + manifest_bytes)
+        FILTER (WHERE {_STORED} AND size_bytes > 0), 0),
+    max(largest_timestamp_ms) FILTER (WHERE {HAS_RECORDS}),
+    max(append_ms) FILTER (WHERE {HAS_RECORDS} AND {IS_UNDATED}),
+    count(*) FILTER (WHERE {_COMMITTED} AND {HAS_TXN_INDEX}) > 0,
+    json_group_array(base) FILTER (WHERE {_COMMITTED}), json_group_array(next_base) FILTER (WHERE {_COMMITTED})
+    {_IN_BLOCK}"""
+
+type Query = Callable[[str, Sequence[Any]], list[tuple[Any, ...]]]
 
 
-class BlockTotals(NamedTuple):
-    """A segment is *live* if it is committed and not released for deletion."""
+class Block(NamedTuple):
+    """The totals of the rows whose base offset is in [start, stop). The order of the fields is stored.
 
+    A segment is *live* if it is committed and not released for deletion.
+    """
+
+    start: int
+    stop: int
+    spans: tuple[Span, ...]
+    """The merged offset ranges of the committed segments."""
+    has_overlaps: bool
     rows: int
-    end_offset: int
+    committed: int
+    committed_bytes: int
+    live: int
     live_start: int | None
     live_bytes: int
     deleting_bytes: int
+    stored_segments: int
+    """The segments that have objects in the bucket. `stored_bytes` is the size of those."""
+    stored_bytes: int
+    largest_timestamp_ms: int | None
+    undated_append_ms: int | None
+    """The latest append time of a segment whose batch headers have no timestamp, or None if there is no such one."""
+    has_txn_index: bool
+
+    @property
+    def end_offset(self) -> int:
+        return self.spans[-1][1] if self.spans else 0
+
+    @classmethod
+    def query(cls, query: Query, key: Key, bases: Span) -> Self:
+        *totals, starts, stops = query(_TOTALS, (*key, *bases))[0]
+        starts, stops = json.loads(starts), json.loads(stops)
+        is_contiguous = bool(starts) and starts[1:] == stops[:-1]
+        spans = [(starts[0], stops[-1])] if is_contiguous else merge_spans(zip(starts, stops, strict=True))
+        has_overlaps = sum(stops) - sum(starts) != sum(stop - start for start, stop in spans)
+        return cls(*bases, tuple(spans), has_overlaps, *totals)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        start, stop, spans, *totals = json.loads(text)
+        return cls(start, stop, tuple(map(tuple, spans)), *totals)
+
+    @classmethod
+    def of_page(cls, page: Page) -> Self:
+        """Describe a page that is not loaded. It may have whatever its totals do not rule out."""
+        totals = page.totals
+        assert totals is not None
+        is_dated = totals.bounded_segments == totals.segments and bool(totals.smallest_timestamp_ms)
+        return cls(
+            start=page.start,
+            stop=page.stop,
+            spans=((page.start, page.stop),),
+            has_overlaps=False,
+            rows=page.entries,
+            committed=page.entries,
+            committed_bytes=totals.size_bytes,
+            live=page.entries,
+            live_start=page.start,
+            live_bytes=totals.size_bytes,
+            deleting_bytes=0,
+            stored_segments=totals.segments,
+            stored_bytes=totals.size_bytes,
+            largest_timestamp_ms=totals.largest_timestamp_ms,
+            undated_append_ms=None if is_dated else totals.append_ms or END_OF_TIME_MS,
+            has_txn_index=True,
+        )
 
 
 class SegmentTotals:
-    """The totals of each partition's segments, summed in blocks.
+    """The blocks of each partition. Thread-safe. Their boundaries affect only the speed."""
 
-    Thread-safe. The blocks always cover all base offsets, so their boundaries affect only the speed.
-    """
-
-    def __init__(self, query: Callable[[str, Sequence[Any]], list[tuple[Any, ...]]], cache: SegmentRangeCache) -> None:
+    def __init__(self, query: Query, cache: SegmentRangeCache, pages: CatalogPages) -> None:
         self._query = query
         self._cache = cache
-        self._boundaries: dict[Key, Sequence[int]] = {}
-        """The base offsets between the blocks of each long partition."""
+        self._pages = pages
 
-    def list_blocks(self, key: Key) -> list[BlockTotals]:
-        """Return the totals of the partition's blocks, ascending."""
-        blocks = {bases: self._cache.get(self._sum, key, bases) for bases in self._list_ranges(key)}
-        if any(totals.rows > 2 * _BLOCK_ROWS for totals in blocks.values()):
-            starts = {start for bases, totals in blocks.items() for start in self._split(key, bases, totals.rows)}
-            self._boundaries[key] = sorted(starts)[1:]
-        return list(blocks.values())
+    def list_blocks(self, key: Key) -> Sequence[Block]:
+        """Return blocks that together have all rows of the partition, ascending."""
+        return self._cache.get(self._read_blocks, key, _ALL_BASES)
 
     def is_known_empty(self, key: Key) -> bool:
         """Return whether `list_blocks` has found no row in any state, and none was added since. This runs no query."""
-        totals = self._cache.peek(self._sum, key, (0, ALL_OFFSETS))
-        return totals is not None and not totals.rows
+        blocks = self._cache.peek(self._read_blocks, key, _ALL_BASES)
+        return blocks is not None and not any(block.rows for block in blocks)
 
     def find_lowest_base(self, key: Key, offset: int) -> int:
-        """Return a lower bound for the base offsets of the segments that end above *offset*."""
-        *older, newest = self._list_ranges(key)
-        return next((bases for bases in older if self._cache.get(self._sum, key, bases).end_offset > offset), newest)[0]
+        """Return a lower bound for the base offsets of the committed segments that end above *offset*."""
+        blocks = self.list_blocks(key)
+        return next((block for block in blocks if block.end_offset > offset), blocks[-1]).start
 
-    def _list_ranges(self, key: Key) -> list[Span]:
-        return list(pairwise((0, *self._boundaries.get(key, ()), ALL_OFFSETS)))
+    def _read_blocks(self, key: Key, bases: Span) -> Sequence[Block]:
+        # The pages are read first, so that one that is being loaded is not counted twice.
+        blocks = [Block.of_page(page) for page in self._pages.list_unloaded(key)]
+        unloaded = merge_spans(block[:2] for block in blocks)
+        stored = (Block.parse(text) for (text,) in self._query(f"SELECT totals FROM blocks {_OF}", key))  # noqa: S608
+        blocks += [block for block in stored if uncovered(unloaded, block.start, block.stop) == [block[:2]]]
+        others = uncovered((block[:2] for block in blocks), *bases)
+        return sorted([*blocks, *(Block.query(self._query, key, span) for span in others)])
 
-    def _sum(self, key: Key, bases: Span) -> BlockTotals:
-        return BlockTotals(*self._query(_TOTALS, (*key, *bases))[0])
 
-    def _split(self, key: Key, bases: Span, rows: int) -> list[int]:
-        """Return the starts of the blocks that replace one block: none if it is empty, and several if it is long."""
-        if rows <= 2 * _BLOCK_ROWS:
-            return [bases[0]] if rows else []
-        return [
-            base for (base,) in self._query(f"SELECT base {_IN_BLOCK} ORDER BY base", (*key, *bases))[::_BLOCK_ROWS]
-        ]
+def store_full_blocks(db: sqlite3.Connection, changed: Iterable[tuple[Key, Span]]) -> None:
+    """Store the blocks that are full after the segments with the *changed* base offsets have been written."""
+
+    def query(sql: str, values: Sequence[Any]) -> list[tuple[Any, ...]]:
+        return db.execute(sql, values).fetchall()
+
+    find_last = f"SELECT base {_IN_BLOCK} ORDER BY base LIMIT 1 OFFSET {_BLOCK_ROWS - 1}"
+    taken = f"SELECT start, stop FROM blocks {_OF} UNION ALL SELECT start, stop FROM pages {_OF} AND NOT is_loaded"  # noqa: S608
+    for key, (first, end) in changed:
+        for start, stop in uncovered(query(taken, (*key, *key)), *_ALL_BASES):
+            while start < end and first < stop and (last := query(find_last, (*key, start, stop))):
+                block = Block.query(query, key, (start, last[0][0] + 1))
+                db.execute("INSERT INTO blocks VALUES (?, ?, ?, ?, ?)", (*key, start, block.stop, json.dumps(block)))
+                start = block.stop

@@ -55,15 +55,15 @@ def read_uploaded_partition(catalog: Catalog, losses: LostSegments, part: Partit
 
 def _iter_open_holes(catalog: Catalog, part: PartitionId, log_start: int) -> Iterator[Span]:
     for start, stop in catalog.holes.spans(part):
-        repaired = ((segment.base, segment.next_base) for segment in catalog.in_range(part, start, stop))
-        yield from uncovered([*repaired, *list_accepted_gaps(catalog, part)], max(start, log_start), stop)
+        yield from uncovered(
+            [*catalog.list_spans(part), *list_accepted_gaps(catalog, part)], max(start, log_start), stop
+        )
 
 
 def read_scanned_partition(catalog: Catalog, part: PartitionId) -> RemotePartition:
     """Return the remote state of a partition from the catalog of a bucket scan, which has only readable segments."""
     remote = catalog.remote_partition(part)
-    readable = ((segment.base, segment.next_base) for segment in catalog.views(part))
-    lost = uncovered(readable, remote.log_start or 0, remote.copied_to or 0)
+    lost = uncovered(catalog.list_spans(part), remote.log_start or 0, remote.copied_to or 0)
     return replace(remote, lost=tuple(lost), purged=catalog.purged.spans(part))
 
 

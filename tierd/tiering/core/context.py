@@ -22,6 +22,7 @@ from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.core.outage_detector import OutageDetector
+from tierd.tiering.core.owned_pages import OwnedPages
 from tierd.tiering.core.ownership import ClaimStatus, Ownership
 from tierd.tiering.core.partition_views import PartitionViews
 from tierd.tiering.core.pending_purges import PendingPurges
@@ -58,6 +59,7 @@ class TiererContext:
     purges: PendingPurges = field(init=False)
     claim_status: ClaimStatus = field(init=False)
     ownership: Ownership = field(init=False)
+    pages: OwnedPages = field(init=False)
     refusals: RefusedDeletes = field(init=False)
     unverified: UnverifiedRecorder = field(init=False)
     paused: Pause | None = field(init=False)
@@ -86,6 +88,7 @@ class TiererContext:
         self.purges = PendingPurges(self.catalog, self.views, is_mirror=self.options.mirror is not None)
         self.claim_status = ClaimStatus(self.failures, lambda claim: self.local.claim_changed(claim))
         self.ownership = create_ownership(self)
+        self.pages = OwnedPages(self)
         self.refusals = RefusedDeletes(self.catalog)
         self.failures.add_source(self.refusals.failures)
         self.unverified = UnverifiedRecorder(self.bucket, self.catalog, self.clock)

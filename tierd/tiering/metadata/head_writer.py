@@ -5,7 +5,7 @@ Its contents come from the catalog, the local database of remote segments. Block
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.archive.catalog.overlap_resolution import limit_to_own_run, list_run_starts
@@ -16,17 +16,16 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, intersect, merge_spans, subtract, uncovered
-from tierd.remote.errors import ClaimLost, PreconditionFailed, RequestRefused
+from tierd.remote.errors import ClaimLost, RequestRefused
 from tierd.remote.key_length_limit import is_limit_error
 from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
 from tierd.remote.metadata.expiry import Expiry
-from tierd.remote.metadata.head_pages import find_extended_page
+from tierd.remote.metadata.head_pages import Page, find_extended_page, group_by_page
 from tierd.remote.metadata.heads import (
     ALL_OFFSETS,
     Gap,
     Head,
     StoredHead,
-    replace_head,
     update_head,
 )
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
@@ -34,7 +33,6 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.delete_deadlines import pending_deletes
 from tierd.tiering.metadata.replaced_pages import ReplacedPages
-from tierd.tiering.metadata.written_pages import PageDigests, digest_pages, find_unchanged_pages
 from tierd.tiering.startup.log_divergence import local_epochs
 
 _UNKNOWN_REASON = "accepted; the reason was lost because the head was corrupt"
@@ -51,7 +49,6 @@ class HeadWriter:
         self._on_corrupt = on_corrupt
         self._known: dict[PartitionId, StoredHead | None] = {}
         """The head that each partition is expected to have, or None if it has none. The write's condition checks it."""
-        self._page_digests: dict[PartitionId, PageDigests] = {}
         self.replaced_pages = ReplacedPages(context)
 
     def remember(self, part: PartitionId, stored: StoredHead | None, local_start: int | None = None) -> None:
@@ -66,7 +63,6 @@ class HeadWriter:
 
     def forget(self, part: PartitionId) -> None:
         self._known.pop(part, None)
-        self._page_digests.pop(part, None)
 
     def write(self, part: PartitionId, updated_ms: int, accepted: Sequence[Gap] = ()) -> Head | None:
         """Write the head, with *accepted* added to its gaps. Return it, or None if the partition needs none.
@@ -97,37 +93,48 @@ class HeadWriter:
 
     def _store(self, part: PartitionId, topic: str, gaps: Sequence[Gap], updated_ms: int) -> StoredHead:
         """Write the head. The result omits the entries of the pages that were kept unchanged."""
-        catalog, bucket = self._context.catalog, self._context.bucket
+        context, bucket = self._context, self._context.bucket
         is_absent = part in self._known and self._known[part] is None
-        known, digests = self._known.pop(part, None), self._page_digests.pop(part, {})
+        known = self._known.pop(part, None)
+        recorded = cache(partial(context.catalog.pages.list_recorded_ids, part))
+        if part in context.corrupt_heads:  # reading all of the head finds the corrupt page, so that it is replaced
+            known, recorded = None, cache(set)
         build = partial(self._build_head, part, topic, gaps, updated_ms)
-        stored, kept = None, {} if known is None else find_unchanged_pages(catalog, part, known.head.pages, digests)
-        if known is not None and kept:
-            new = build(known.head, kept.values())
-            if (extended := find_extended_page(new.entries, known.head.pages)) in kept:
-                del kept[extended]
-                new = build(known.head, kept.values())
-            try:
-                stored = replace_head(bucket.store, bucket.keys, known, new, kept)
-            except PreconditionFailed:
-                known, kept = None, {}
-        stored = stored or update_head(
+        stored = update_head(
             bucket.store,
             bucket.keys,
-            build,
+            lambda old: context.pages.read(partial(self._build_with_kept_pages, part, build, old)),
             topic=topic,
             topic_id=part.topic_id,
             partition=part.partition,
             known=known,
             is_absent=is_absent,
             on_rotten=partial(self._on_corrupt_head, TopicPartition(topic, part.partition), part),
+            omits=lambda page: page.page_id in recorded(),
         )
         if known is not None:
             self.replaced_pages.add(known.head, stored.head)
-        if stored.head.pages:
-            built = digest_pages(stored.head.entries, [page for page in stored.head.pages if page not in kept])
-            self._page_digests[part] = {**built, **{page: digests[page] for page in kept}}
+        built = [page for page in stored.head.pages if page not in stored.head.omitted_pages]
+        context.catalog.pages.record_unchanged(part, group_by_page(stored.head.entries, built).items())
         return stored
+
+    def _build_with_kept_pages(
+        self, part: PartitionId, build: Callable[[Head | None, Sequence[Page]], Head], old: Head | None
+    ) -> Head:
+        """Build a head that keeps the pages of *old* which are unchanged or not loaded. Raises NotLoaded."""
+        if old is None or not old.pages:
+            return build(old, ())
+        pages = self._context.catalog.pages
+        unloaded, recorded = {page: page for page in pages.snapshot(part).pages}, pages.list_recorded_ids(part)
+        kept = [
+            unloaded.get(page) or replace(page, listed_epoch=None)
+            for page in old.pages
+            if page.page_id in recorded and (page.totals or page in unloaded)
+        ]
+        new = build(old, kept)
+        if (extended := find_extended_page(new.entries, old.pages)) in kept:
+            return build(old, [page for page in kept if page != extended])
+        return new
 
     def _list_accepted_locally(self, part: PartitionId, copied_to: int) -> Iterator[Gap]:
         """Yield the acceptances of the local log that the uploads have reached, and that the bucket lacks."""
@@ -161,9 +168,9 @@ class HeadWriter:
         new_gaps: Sequence[Gap],
         updated_ms: int,
         old: Head | None,
-        omitted: Iterable[Span] = (),
+        kept: Sequence[Page],
     ) -> Head:
-        """Build the head from the catalog, without the segments that start in the ranges *omitted*.
+        """Build the head from the catalog, without the entries of the pages *kept*.
 
         Existing gaps and a higher log start offset in the bucket are preserved.
         """
@@ -172,7 +179,7 @@ class HeadWriter:
         row = context.catalog.partition(part)
         rows = [
             segment
-            for span in uncovered(omitted, 0, MAX_OFFSET)
+            for span in uncovered(((page.start, page.stop) for page in kept), 0, MAX_OFFSET)
             for segment in context.catalog.segments_between(part, *span)
             if segment.state is CopyState.COPY_FINISHED
         ]
@@ -207,6 +214,7 @@ class HeadWriter:
             erased_epoch=old.erased_epoch if old else None,
             erased_all=erased_to == ALL_OFFSETS,
             entries=tuple(to_head_entry(segment) for segment in rows),
+            omitted_pages=tuple(kept),
         )
         return context.ownership.prepare_head(part, old, new)
 

@@ -217,12 +217,15 @@ class MetadataPublisher:
             gaps.extend(head.gaps if head else ())
 
         async with self._lock(part):
+            was_corrupt = part in context.corrupt_heads
             if only_dirty and not context.stopping and context.ownership.owns(part) and not self._is_dirty(part):
                 return True
             if not await self._run_write(write, part, partial(context.partition_failed, Operation.HEAD, part=part)):
                 return False
         context.failures.succeeded(Operation.HEAD, part)
-        if context.corrupt_heads.pop(part, None) is not None:
+        # A page that was found corrupt during the write has left the head dirty.
+        if part in context.corrupt_heads and (was_corrupt or not self._is_dirty(part)):
+            del context.corrupt_heads[part]
             log.warning("rewrote a corrupt head", extra={"partition": context.views.name_of(part)})
             context.notify_broker(part)
         if gaps:

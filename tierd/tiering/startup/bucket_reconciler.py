@@ -751,18 +751,13 @@ def _knows_partitions(
 
 def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:
     """Return whether the catalog lacks uploaded offsets that no gap explains. The bucket may have their segments."""
-    contiguous = catalog.list_contiguous_ranges()
     rows = {row.part: row for row in catalog.partitions()}
     for view in views:
         if (row := rows.get(view.id)) is None:
             continue
         expected = max(view.log_start, row.log_start or 0), row.copied_to or 0
-        if view.id in contiguous:
-            segments = [contiguous[view.id]]
-        else:
-            segments = [(segment.base, segment.next_base) for segment in catalog.views(view.id)]
         gaps = (*list_accepted_gaps(catalog, view.id), *catalog.never_uploaded.spans(view.id), *view.lost)
-        if uncovered([*segments, *gaps], *expected):
+        if uncovered([*catalog.list_spans(view.id), *gaps], *expected):
             return True
     return False
 

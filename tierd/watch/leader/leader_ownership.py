@@ -129,7 +129,7 @@ class LeaderOwnership(Ownership):
     def is_current_leader(self, topic: str, part: PartitionId, epoch: int) -> bool:
         """Check the head, which a new leader writes before anything else."""
         bucket = self.context.bucket
-        stored = read_head(bucket.store, bucket.keys, topic, part.topic_id, part.partition)
+        stored = read_head(bucket.store, bucket.keys, topic, part.topic_id, part.partition, omits=lambda page: True)
         return stored is not None and (stored.head.epoch, stored.head.node) == (epoch, self.context.node)
 
     def is_log_reconciled(self, view: PartitionView) -> bool:

@@ -18,6 +18,8 @@ _SMALL_VALUES = {
     "archive.inventory.segment_list.KEPT_SEGMENTS": (2, 6),
     "archive.inventory.segment_list._FIRST_WINDOW_SEGMENTS": (1, 3),
     "archive.inventory.segment_list._MAX_BRIDGED_SEGMENTS": (0, 1),
+    "archive.inventory.segment_table._BLOCK_ROWS": (1, 3),
+    "archive.listing.partition_windows.WINDOW_SEGMENTS": (1, 2, 5),
     "archive.listing.request_plan.PAGE_SEGMENTS": (2, 5),
     "archive.key_index.excluded_ranges._SEEK_BYTES": (1,),
     "archive.records.batch_builder._SMALL_BYTES": ({0: 1}, {0: 90}, {0: 4_096}),

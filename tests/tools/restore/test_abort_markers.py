@@ -129,7 +129,7 @@ def test_gaps_hide_only_the_records_whose_transaction_they_cut(tmp_path: Path, s
 def test_lost_last_segment_leaves_no_open_transaction(tmp_path: Path) -> None:
     restoring = for_kafka(tmp_path, interleaved(), (0, 3), (3, 9))
     plan = restoring.plan()
-    replaced(restoring.bucket.store.plain, next(plan.partitions).segments[1].log_key, flip)
+    replaced(restoring.bucket.store.plain, next(plan.partitions).prefixes[1].segment.log_key, flip)
     (restored,) = restoring.run(plan)
     assert markers_in(restoring.target / "t-0") == [(9, 2), (10, 1)]
     assert [(lost.start, lost.stop) for lost in restored.lost] == [(3, 9)]

@@ -2,10 +2,12 @@
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import count, islice, takewhile
+from typing import Self
 
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.epoch_history import epochs_from_manifests, missing_ranges
@@ -23,10 +25,15 @@ from tierd.archive.inventory.deleted_records import (
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.archive.inventory.partition_scanner import PartitionScanner
-from tierd.archive.inventory.scan_depth import ScanDepth
+from tierd.archive.inventory.scan_depth import FOR_LISTING, ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.segment_list import OlderSegments, SegmentList, SegmentWindow, TimeFilter
+from tierd.archive.inventory.segment_table import SegmentTable
+from tierd.archive.inventory.spill_file import SpillFile
+from tierd.archive.listing.packed_sequence import BlockStore
+from tierd.archive.listing.request_plan import PAGE_SEGMENTS
 from tierd.archive.listing.unverified_ranges import describe_unverified
+from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
@@ -48,6 +55,8 @@ log = logging.getLogger(__name__)
 
 _MAX_NOTICE_LISTINGS = 4
 """A scan of more topic names lists the notices of the whole bucket."""
+_TABLES_IN_FLIGHT = 16
+"""Each takes about 4 MB while its partition is listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +102,9 @@ class ArchiveContents:
         self.live = {topic.name: topic for topic in topics.values()}
         self._live_ids = frozenset(topics)
         self._lists: dict[PartitionId, SegmentList] = {}
+        self._tables: dict[PartitionId, SegmentTable] = {}
+        spill = SpillFile(inventory.catalog.directory)
+        self._blocks = BlockStore(lambda raw: spill.put(raw).read)
         self._unverified: dict[str | None, Mapping[str, Sequence[UnverifiedRange]]] = {}
         """The results of each listing, of one name or of all, by topic name."""
         self.now_ms = inventory.bucket.store.now_ms() or SystemClock().now_ms()
@@ -106,6 +118,57 @@ class ArchiveContents:
                 is_taken = file.topic in self.live or file.topic in self.recoverable
                 name = f"{file.topic}.{file.topic_id}" if is_taken else file.topic
                 self.recoverable[name] = replace(topic, name=name)
+
+    @classmethod
+    def scan_for_tables(cls, inventory: BucketInventory, *, include_deleted: bool, options: ScanOptions) -> Self:
+        """Scan the bucket for a caller of `load_tables`. It finds the same damaged metadata as a complete scan.
+
+        All pages are read now, because the writer may have replaced them by the time that their partition is listed.
+        """
+        contents = cls(inventory, include_deleted=include_deleted, depth=FOR_LISTING, options=options)
+        try:
+            with stoppable_group(inventory.bucket) as (_, group):
+                blocks = (block for head in inventory.heads.values() for block in head.blocks if block.page is not None)
+                list(group.imap_unordered(lambda block: len(block.read_lines()), blocks, _TABLES_IN_FLIGHT))
+        except CorruptFile:
+            return cls(inventory, include_deleted=include_deleted, options=options)
+        for part in islice(inventory.heads, 1):
+            inventory.runs_of(part)(-1)  # reads all claims
+        return contents
+
+    def load_tables(
+        self, topics: Iterable[ArchivedTopic], report: Callable[[int, int], None]
+    ) -> Mapping[PartitionId, SegmentTable]:
+        """Return the rows that a complete scan would give each partition of *topics*, and perhaps those of others.
+
+        *report* receives from any thread the number of segments that have been listed, and an estimate of all.
+        """
+        lazy = []
+        for topic, number in ((item, n) for item in topics for n in range(len(item.partitions))):
+            if (part := PartitionId(topic.topic_id, number)) in self._tables:
+                continue
+            found = self.partition(topic, number)
+            if self.inventory.listed_from(part):
+                lazy.append((part, self.segment_list(topic, number, found).read_all(found.view.log_start)))
+            else:
+                self._tables[part] = SegmentTable(self._blocks, found.rows)
+        total, counter, is_stopped = sum(self.inventory.heads[part].entry_count for part, _ in lazy), count(1), False
+
+        def follow(rows: Iterable[CatalogSegment]) -> Iterator[CatalogSegment]:
+            for row in takewhile(lambda _: not is_stopped, rows):
+                if not (done := next(counter)) % PAGE_SEGMENTS:
+                    report(min(done, total), total)
+                yield row
+
+        def load(part: PartitionId, rows: Iterable[CatalogSegment]) -> tuple[PartitionId, SegmentTable]:
+            return part, SegmentTable(self._blocks, follow(rows))
+
+        with stoppable_group(self.inventory.bucket) as (_, group):
+            try:
+                self._tables.update(group.imap_unordered(lambda item: load(*item), lazy, _TABLES_IN_FLIGHT))
+            finally:
+                is_stopped = True  # after an error, the group waits for tasks whose results are discarded
+        return self._tables
 
     @property
     def readable(self) -> dict[str, ArchivedTopic]:

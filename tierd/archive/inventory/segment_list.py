@@ -5,17 +5,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
+from operator import itemgetter
 from typing import NamedTuple, Self
 from weakref import WeakSet
 
 from tierd.archive.catalog.epoch_history import epoch_at, missing_ranges
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_loader import group_segments, rows_from_head
+from tierd.archive.catalog.segment_loader import ListedSegment, group_segments, load_row, rows_from_head
 from tierd.archive.inventory.head_summary import EntryBlock, HeadSummary
 from tierd.archive.inventory.partition_scanner import PartitionScanner, RunsAfter
 from tierd.archive.listing.known_segments import list_bases
+from tierd.archive.listing.partition_windows import split_into_windows
 from tierd.archive.listing.request_plan import PAGE_SEGMENTS
 from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import CorruptFile
@@ -120,6 +122,30 @@ class OlderSegments:
                 return SegmentWindow.of((begin, end), rows, self.head, bucket.keys)
             margin = 8 * margin or 2
 
+    def read_all(self, stop: int) -> Iterator[CatalogSegment]:
+        """Yield the readable segments that start below *stop*, from one listing of the partition's folder."""
+        head, store, keys = self.head, self.scanner.bucket.store, self.scanner.bucket.keys
+        folder = keys.partition_folder(head.topic, head.topic_id, head.partition)
+        entries = (entry for block in head.blocks for entry in block.read_entries())
+        for window in split_into_windows(keys, folder, entries, store.list(folder), self._add_spans, itemgetter(0)):
+            listed = [item for _, item in window if isinstance(item, ListedSegment)]
+            named = head.with_entries(tuple(item for _, item in window if isinstance(item, HeadEntry)))
+            yield from (
+                row for row in self.scanner.find_readable(listed, named, self.runs_after) if row.remote.base < stop
+            )
+
+    def _add_spans(
+        self, entries: Sequence[HeadEntry], listed: Sequence[ListedSegment]
+    ) -> Iterator[tuple[Span, HeadEntry | ListedSegment]]:
+        """Only its manifest shows where a segment without an entry ends."""
+        bucket, spans = self.scanner.bucket, {entry.segment_id: (entry.base, entry.next_base) for entry in entries}
+        yield from ((spans[entry.segment_id], entry) for entry in entries)
+        unnamed = [item for item in listed if item.name.segment_id not in spans]
+        with bucket.transfers.group() as group:
+            rows = filter(None, group.imap(lambda item: load_row(bucket.store, bucket.keys, item, {}), unnamed))
+            spans |= {row.remote.segment_id: (row.remote.base, row.remote.next_base) for row in rows}
+        yield from ((spans[item.name.segment_id], item) for item in listed if item.name.segment_id in spans)
+
     def _cut_head(self, start: int, stop: int, margin: int) -> tuple[Head, bool, bool]:
         """Return a head with the entries around [start, stop), and whether they include the first and the last one."""
         before = [*islice(self.head.read_backwards(start + 1), margin + 1)]
@@ -182,6 +208,14 @@ class SegmentList:
                 if first < row.remote.next_base and previous < row.remote.base < end:
                     previous = row.remote.base
                     yield row
+
+    def read_all(self, start: int) -> Iterator[CatalogSegment]:
+        """Like `rows` from *start* on, but with fewer requests, and with bounded memory whatever is missing.
+
+        Raises CorruptFile for a page.
+        """
+        older = () if self._older is None else self._older.read_all(self.tail.start)
+        return (row for row in chain(older, self.tail.rows) if row.remote.next_base > start)
 
     def bases_before(self, offset: int, count: int) -> list[int]:
         """Return the base offsets of up to *count* segments that start below *offset*, descending."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from tierd.archive.segments.local_files import read_txn_index
 from tierd.base.errors import CorruptFile
 from tierd.base.files import path_exists
-from tierd.base.offset_ranges import uncovered
+from tierd.base.offset_ranges import Span, uncovered
 from tierd.remote.errors import NotFound
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import Suffix, segment_file
@@ -30,7 +30,7 @@ class DroppedTransaction:
 def predict_dropped(bucket: Bucket, plan: PartitionRestorePlan) -> tuple[DroppedTransaction, ...]:
     """Return what a restore of *plan* would drop if all its segments are intact. Raises RemoteUnavailable."""
     prefixes, found = plan.prefixes, list[tuple[int, int]]()
-    ends = [at for at, (before, after) in enumerate(pairwise(prefixes)) if before.stop < after.base]
+    ends = [len(prefixes.before(stop)) - 1 for _, stop in prefixes.spans[:-1]]
     if prefixes and (plan.is_cut or plan.open_from is not None):
         ends.append(len(prefixes) - 1)
     for at in ends:
@@ -38,7 +38,7 @@ def predict_dropped(bucket: Bucket, plan: PartitionRestorePlan) -> tuple[Dropped
             found += open_transactions(producers_after(bucket, prefixes, at).entries())
         except NotFound, CorruptFile:
             continue  # the restore will report the segment as lost
-    return _describe(found, prefixes, plan.log_end)
+    return _describe(found, prefixes.spans, plan.log_end)
 
 
 def read_dropped(
@@ -54,7 +54,7 @@ def read_dropped(
             # Old versions of Aiven's plugin stored no snapshots.
             index = read_txn_index(folder / segment_file(before.base, Suffix.TXN_INDEX))
             found += [(entry.first_offset, entry.producer_id) for entry in index if entry.marker_offset >= before.stop]
-    return _describe(found, prefixes, log_end)
+    return _describe(found, ((prefix.base, prefix.stop) for prefix in prefixes), log_end)
 
 
 def read_last_snapshot(folder: Path, offsets: Sequence[int]) -> list[ProducerEntry]:
@@ -66,13 +66,13 @@ def read_last_snapshot(folder: Path, offsets: Sequence[int]) -> list[ProducerEnt
 
 
 def _describe(
-    found: Iterable[tuple[int, int]], prefixes: Sequence[SegmentPrefix], log_end: int
+    found: Iterable[tuple[int, int]], present: Iterable[Span], log_end: int
 ) -> tuple[DroppedTransaction, ...]:
     """Describe each dropped transaction once, with the first hole after its start.
 
     *found* has first offsets and producer ids, and may repeat them.
     """
-    holes = uncovered(((prefix.base, prefix.stop) for prefix in prefixes), 0, log_end)
+    holes = uncovered(present, 0, log_end)
     return tuple(
         DroppedTransaction(first, producer_id, next((start for start, _ in holes if start > first), None))
         for first, producer_id in sorted(set(found))

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.segments.open_transactions import read_aborted
@@ -37,7 +38,7 @@ def predict_failures(
     try:
         if not path_exists(target.journal_file):  # an interrupted restore needs less than its plan
             segments = (item.segment for part in result.plan.partitions for item in part.prefixes if item.is_whole)
-            local_bytes = count_local_bytes(bucket, segments, target.data_dir)
+            local_bytes = 0 if result.job.wal is None else count_local_bytes(bucket, segments, target.data_dir)
             check_free_space(PosixDisk(), target.data_dir, result.plan.size_bytes - local_bytes)
     except DiskFull as error:
         listener.warn(f"WARNING: the restore would fail: {error}")
@@ -75,18 +76,17 @@ def predict_lost_ranges(
 
 def _check_counts(part: PartitionRestorePlan) -> Iterator[Finding]:
     """Yield what the record counts show. A prefix has at most the records of its whole segment."""
-    for prefix in filter(None, (*part.prefixes, part.emptied)):
-        segment_id = prefix.segment.segment_id
-        if segment_id in part.incomplete:
-            records = part.incomplete[segment_id] if prefix.size_bytes else 0
-            yield from check_record_count((prefix.base, prefix.stop), records, part.evidence, segment_id)
+    emptied = [(part.emptied, 0)] if part.emptied is not None and part.is_emptied_incomplete else []
+    for prefix, records in chain(part.list_incomplete(), emptied):
+        yield from check_record_count((prefix.base, prefix.stop), records, part.evidence, prefix.segment.segment_id)
 
 
 def _find_unknown(bucket: Bucket, part: PartitionRestorePlan) -> Iterator[Span]:
     """Yield the last record of each transaction that an index lists without an outcome."""
-    if not (part.incomplete or part.holes):  # no marker is missing
+    if not (part.holes or part.may_lack_records):  # no marker is missing
         return
-    for segment in (segment for segment in part.segments if segment.layout.transaction is not None):
+    segments = (prefix.segment for _, prefix in part.prefixes.select(lambda block: block.has_transaction_index))
+    for segment in (segment for segment in segments if segment.layout.transaction is not None):
         with suppress(*UNREADABLE):  # a dry run does not check objects
             for entry in read_aborted(bucket, segment):
                 is_restored = part.log_start <= entry.marker_offset < part.log_end

@@ -14,7 +14,7 @@ def check_keys(bucket: Bucket, plan: RestorePlan) -> None:
 
     Raises RemoteUnavailable.
     """
-    by_key = {item.key_id: item for part in plan.partitions for item in part.segments if item.key_id is not None}
+    by_key = {key_id: segment for part in plan.partitions for key_id, segment in part.prefixes.sample_keys().items()}
     if missing := sorted(by_key.keys() - bucket.ring.ids):
         raise KeyMissing(
             f"{plan.url} has segments whose encryption key is not configured: {', '.join(map(repr, missing))}. Pass "

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 from uuid import UUID
 
@@ -58,8 +59,8 @@ from tierd.tools.restore.plan import PartitionRestorePlan
 def find_missing_offsets(directory: Path, plan: PartitionRestorePlan) -> Iterator[Finding]:
     """Scan the segments in *directory* whose record count is too low or unknown. Raises OSError. The restored files are
     read, not the bucket, so that a resumed restore also covers the segments of earlier runs."""
-    for prefix in plan.prefixes:
-        if prefix.segment.segment_id in plan.incomplete and path_exists(directory / file_names.log_file(prefix.base)):
+    for prefix, _ in plan.list_incomplete():
+        if path_exists(directory / file_names.log_file(prefix.base)):
             yield from check_coverage(
                 _measure(directory, prefix, plan.evidence.losses.recorded), plan.evidence, prefix.segment.segment_id
             )
@@ -225,7 +226,7 @@ class PartitionDirectory:
             log_start=min(start, end),
             log_end=end,
             size_bytes=sum(sizes.values()),
-            indexes_bytes=sum(prefix.segment.indexes_bytes for prefix in self.plan.prefixes if sizes.get(prefix.base)),
+            indexes_bytes=sum(prefix.segment.indexes_bytes for prefix in prefixes if sizes[prefix.base]),
             lost=list_lost_ranges(self.plan, holes=holes, findings=missing, unknown=unknown, errors=self.failed),
             warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
             markers=markers,
@@ -241,9 +242,8 @@ class PartitionDirectory:
         write_gap_record(disk, self.final, self.topic_id, lost, self.plan.evidence.losses)
 
     def _list_holes(self, sizes: Mapping[int, int], end: int) -> list[Span]:
-        restored = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
-        restored += filter(None, [self.plan.emptied])
-        present = {prefix.base: prefix.stop for prefix in restored}
+        restored = (prefix for prefix in self.plan.prefixes if prefix.base in sizes)
+        present = {prefix.base: prefix.stop for prefix in chain(restored, filter(None, [self.plan.emptied]))}
         if self.plan.is_resumed_recovery:
             present |= {
                 base: _end(self.final, base) for base in sizes.keys() - present.keys() if base < end and sizes[base]
@@ -253,8 +253,8 @@ class PartitionDirectory:
 
 def _log_sizes(folder: Path) -> dict[int, int]:
     with os.scandir(folder) as entries:
-        files = [(parse_segment_file(entry.name), entry) for entry in entries if entry.name.endswith(Suffix.LOG)]
-    return {file.offset: entry.stat().st_size for file, entry in files if file is not None}
+        files = ((parse_segment_file(entry.name), entry) for entry in entries if entry.name.endswith(Suffix.LOG))
+        return {file.offset: entry.stat().st_size for file, entry in files if file is not None}
 
 
 def _end(folder: Path, base: int) -> int:

@@ -1,6 +1,7 @@
 """Plans a restore: its topics, partitions and segments, selected by the same rules as for any read of the bucket."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -9,6 +10,7 @@ from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_options import ScanOptions
+from tierd.archive.inventory.segment_table import BlockSummary, SegmentTable
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.unverified import select_unverified
@@ -25,11 +27,19 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.download.segment_prefix import SegmentPrefix, prefix_below, whole_segment
+from tierd.tiering.download.segment_prefix import SegmentPrefix, prefix_below
 from tierd.tools.restore.journal import EndFindings, EndOffset, PlannedTopic, RestoreRequest
+from tierd.tools.restore.prefix_list import PrefixList
 from tierd.tools.restore.topic_selection import LeftOut, TopicSelection, select_topics
 
 _ABOUT_ENDS = (NotCoveredKind.ARCHIVE_END, NotCoveredKind.ARCHIVING_STOPPED, NotCoveredKind.EARLY_CUT)
+
+ListingReport = Callable[[int, int], None]
+"""Receives the number of segments that have been listed, and an estimate of all."""
+
+
+def _ignore(_done: int, _total: int) -> None:
+    pass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +53,7 @@ class PartitionRestorePlan:
     log_start: int
     log_end: int
     epochs: tuple[EpochStart, ...]
-    prefixes: tuple[SegmentPrefix, ...]
+    prefixes: PrefixList
     """In offset order. Empty ones have no objects."""
     source_end: int
     """The remote end offset."""
@@ -56,10 +66,6 @@ class PartitionRestorePlan:
     open_from: int | None = None
     """The first offset of the oldest transaction that is still open at the remote end offset."""
     evidence: LossEvidence = field(default_factory=LossEvidence)
-    incomplete: Mapping[Uuid, int | None] = field(default_factory=dict)
-    """The segments in which an offset may have no record, with their record counts if those are known."""
-    compactable: Sequence[CatalogSegment] = ()
-    """All segments, even after a cut, if the partition may have been compacted."""
     emptied: SegmentPrefix | None = None
     """The part of a segment before the cut, if it has no batch. No file is written for it."""
     expired: tuple[int, int] | None = None
@@ -88,13 +94,45 @@ class PartitionRestorePlan:
         return (self.log_start, stop) if self.log_start < stop else None
 
     @property
-    def segments(self) -> tuple[RemoteSegment, ...]:
-        return tuple(prefix.segment for prefix in self.prefixes)
+    def segments(self) -> Iterator[RemoteSegment]:
+        return (prefix.segment for prefix in self.prefixes)
 
     @property
     def size_bytes(self) -> int:
         """The disk space needed for its log and index files."""
-        return sum(prefix.size_bytes + prefix.segment.indexes_bytes for prefix in self.prefixes)
+        return self.prefixes.file_bytes
+
+    @property
+    def may_lack_records(self) -> bool:
+        """Whether an offset may have no record in any segment, even after a cut."""
+        return any(
+            not _is_complete(row, self.evidence) for _, row in self.prefixes.table.select(self._may_lack_records)
+        )
+
+    @property
+    def compactable(self) -> Iterable[CatalogSegment]:
+        """All segments, even after a cut, if the partition may have been compacted."""
+        return self.prefixes.table.rows if self.evidence.compacted_below != 0 and self.may_lack_records else ()
+
+    def list_incomplete(self) -> Iterator[tuple[SegmentPrefix, int | None]]:
+        """Yield the prefixes in whose segment an offset may have no record, with its record count if that is known."""
+        for prefix, row in self.prefixes.select_rows(self._may_lack_records):
+            if not _is_complete(row, self.evidence):
+                yield prefix, row.records if prefix.size_bytes else 0
+
+    @property
+    def is_emptied_incomplete(self) -> bool:
+        """Whether an offset may have no record in the segment of `emptied`."""
+        if self.emptied is None:
+            return False
+        rows = self.prefixes.table.rows
+        return not _is_complete(
+            rows[bisect_left(rows, self.emptied.base, key=lambda row: row.remote.base)], self.evidence
+        )
+
+    def _may_lack_records(self, block: BlockSummary) -> bool:
+        has_loss = intersect(self.evidence.losses.recorded, block.spans[0][0], block.spans[-1][1])
+        return bool(has_loss) or not block.has_all_records
 
     @property
     def purged(self) -> tuple[Gap, ...]:
@@ -108,8 +146,8 @@ class PartitionRestorePlan:
     @property
     def holes(self) -> list[Span]:
         """The offsets of the log that no segment has."""
-        prefixes = filter(None, (*self.prefixes, self.emptied))
-        return uncovered(((prefix.base, prefix.stop) for prefix in prefixes), self.log_start, self.log_end)
+        emptied = [] if self.emptied is None else [(self.emptied.base, self.emptied.stop)]
+        return uncovered([*self.prefixes.spans, *emptied], self.log_start, self.log_end)
 
     @property
     def missing(self) -> tuple[tuple[int, int], ...]:
@@ -131,7 +169,7 @@ class PartitionRestorePlan:
         return replace(
             self,
             log_start=start,
-            prefixes=tuple(item for item in self.prefixes if item.stop > start),
+            prefixes=self.prefixes.after(start),
             evidence=replace(self.evidence, log_start=start),
             consumed=(self.log_start, start),
         )
@@ -139,25 +177,22 @@ class PartitionRestorePlan:
     def start_at(self, offset: int) -> PartitionRestorePlan:
         """Return the plan without the offsets below *offset*, the bucket's new log start offset."""
         start = min(offset, self.log_end)
-        prefixes = tuple(item for item in self.prefixes if item.stop > start)
+        prefixes = self.prefixes.after(start)
         return replace(self, log_start=start, source_start=offset, prefixes=prefixes, expired=(self.log_start, start))
 
     def cut_at(self, offset: int, position: int | None, *, is_lowered: bool) -> PartitionRestorePlan:
         """Return the plan truncated before *offset*, which is at byte *position* of its segment."""
         end = max(offset, self.log_start)
-        prefixes = [item for item in self.prefixes if item.base < end] if offset > self.log_start else []
+        prefixes = self.prefixes.before(end) if offset > self.log_start else self.prefixes[:0]
         emptied = None
-        if prefixes and prefixes[-1].stop > end:
-            last = prefixes.pop()
+        if prefixes and (last := prefixes[-1]).stop > end:
             assert position is not None or not last.size_bytes
             if position:
-                prefixes.append(SegmentPrefix(last.segment, end, position))
+                prefixes = prefixes.shorten_last(end, position)
             else:
-                emptied = SegmentPrefix(last.segment, end, 0)
+                prefixes, emptied = prefixes[:-1], SegmentPrefix(last.segment, end, 0)
         epochs = tuple(item for item in self.epochs if item.start < end)
-        return replace(
-            self, log_end=end, prefixes=tuple(prefixes), epochs=epochs, is_end_lowered=is_lowered, emptied=emptied
-        )
+        return replace(self, log_end=end, prefixes=prefixes, epochs=epochs, is_end_lowered=is_lowered, emptied=emptied)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -256,31 +291,41 @@ class RestorePlan:
         return replace(self, topics=tuple(topics))
 
 
-def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequence[PlannedTopic] = ()) -> RestorePlan:
+def make_plan(
+    inventory: BucketInventory,
+    request: RestoreRequest,
+    planned: Sequence[PlannedTopic] = (),
+    report: ListingReport = _ignore,
+) -> RestorePlan:
     """Plan the restore of the requested topics up to their remote end offsets. *planned* comes from the journal.
 
     Raises UsageError for an unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable,
     KeyMissing, DiskFull.
     """
     contents = scan_archive(inventory, request)
-    return plan_topics(contents, request, select_topics(contents, request, planned), planned)
+    return plan_topics(contents, request, select_topics(contents, request, planned), planned, report)
 
 
 def scan_archive(inventory: BucketInventory, request: RestoreRequest) -> ArchiveContents:
     options = ScanOptions(rebuilds_pages=request.consistent)
-    return ArchiveContents(inventory, include_deleted=request.include_deleted, options=options)
+    return ArchiveContents.scan_for_tables(inventory, include_deleted=request.include_deleted, options=options)
 
 
 def plan_topics(
-    contents: ArchiveContents, request: RestoreRequest, selection: TopicSelection, planned: Sequence[PlannedTopic] = ()
+    contents: ArchiveContents,
+    request: RestoreRequest,
+    selection: TopicSelection,
+    planned: Sequence[PlannedTopic] = (),
+    report: ListingReport = _ignore,
 ) -> RestorePlan:
-    """Like `make_plan`, for topics that were chosen from the complete scan *contents*."""
+    """Like `make_plan`, for topics that were chosen from *contents*, a complete scan or one of `scan_archive`."""
     inventory, resumed = contents.inventory, planned if request.include_deleted else ()
     starts = {PartitionId(item.source, number): start for item in resumed for number, start in enumerate(item.starts)}
+    tables = contents.load_tables(selection.topics, report)
     topics = (
         TopicPlan(
             topic=source,
-            partitions=tuple(_partitions(contents, source, starts)),
+            partitions=tuple(_partitions(contents, source, starts, tables)),
             tombstone=contents.tombstones.get(source.topic_id),
             is_created_by_tierd=source.topic_id in inventory.created_topics,
             is_refetched=contents.is_refetched(source),
@@ -323,31 +368,30 @@ def _broken_manifests(inventory: BucketInventory, topic: ArchivedTopic) -> Itera
 
 
 def _partitions(
-    contents: ArchiveContents, topic: ArchivedTopic, starts: Mapping[PartitionId, int]
+    contents: ArchiveContents,
+    topic: ArchivedTopic,
+    starts: Mapping[PartitionId, int],
+    tables: Mapping[PartitionId, SegmentTable],
 ) -> Iterator[PartitionRestorePlan]:
     for number in range(len(topic.partitions)):
         part, found = PartitionId(topic.topic_id, number), contents.partition(topic, number)
-        view, segments = found.view, tuple(row.remote for row in found.rows)
+        view, table = found.view, tables[part]
         head = contents.inventory.heads.get(part)
         log_start = min(view.log_start, max(starts.get(part, view.log_start), head.erased_to if head else 0))
         yield PartitionRestorePlan(
             source=part,
-            source_topic=segments[0].topic if segments else topic.name,
+            source_topic=table.rows[0].remote.topic if table.rows else topic.name,
             name=TopicPartition(topic.name, number),
             log_start=log_start,
             log_end=view.log_end,
             epochs=view.epochs,
-            prefixes=tuple(_prefixes(contents.inventory.bucket, segments)),
+            prefixes=PrefixList(
+                table, range(len(table.rows)), dict(_shorten_overlapping(contents.inventory.bucket, table))
+            ),
             source_start=topic.partitions[number].log_start,
             source_end=view.log_end,
             open_from=view.open_from,
             evidence=found.evidence,
-            incomplete={
-                row.remote.segment_id: row.records if row.remote.size_bytes else 0
-                for row in found.rows
-                if not _is_complete(row, found.evidence)
-            },
-            compactable=() if found.evidence.compacted_below == 0 else found.rows,
             is_resumed_recovery=part in starts,
             has_vanished=part in contents.inventory.vanished,
             head_gaps=None if head is None else uncovered(head.spans, 0, head.end_offset),
@@ -360,19 +404,15 @@ def _is_complete(row: CatalogSegment, evidence: LossEvidence) -> bool:
     return row.has_all_records and not intersect(evidence.losses.recorded, segment.base, segment.next_base)
 
 
-def _prefixes(bucket: Bucket, segments: Sequence[RemoteSegment]) -> Iterator[SegmentPrefix]:
-    """Yield non-overlapping prefixes of *segments*. Replicas roll their segments at different offsets, so the bucket
-    may have overlapping segments with identical records. The overlap is taken from the later segment."""
-    for before, after in pairwise(segments):
-        if after.base >= before.next_base:
-            yield whole_segment(before)
-            continue
-        try:
-            yield prefix_below(bucket, before, after.base)
-        except NotFound, CorruptFile:  # the download will report the error
-            yield SegmentPrefix(before, after.base, before.size_bytes)
-    if segments:
-        yield whole_segment(segments[-1])
+def _shorten_overlapping(bucket: Bucket, table: SegmentTable) -> Iterator[tuple[int, tuple[int, int]]]:
+    """Yield the items of `PrefixList.shortened`. Replicas roll their segments at different offsets, so the bucket may
+    have overlapping segments with identical records. The overlap is taken from the later segment."""
+    for at, (before, after) in enumerate(pairwise(row.remote for row in table.rows) if table.has_overlaps else ()):
+        if after.base < before.next_base:
+            try:
+                yield at, (after.base, prefix_below(bucket, before, after.base).size_bytes)
+            except NotFound, CorruptFile:  # the download will report the error
+                yield at, (after.base, before.size_bytes)
 
 
 def _may_affect(key: Key | None, request: RestoreRequest, selection: TopicSelection) -> bool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.records.compacted_state import describe_compacted_state, may_lack_values
@@ -118,7 +119,8 @@ class _LogPlanner:
         """The selected logs up to their ends in the bucket, once they are listed."""
 
     def plan_to_requested_ends(self) -> RestorePlan:
-        plan = self._list_logs()
+        with self._listener.show_progress() as report:
+            plan = self._list_logs(report)
         if self.job.asked.cuts or self.job.ends:
             with self._listener.show_progress() as report:
                 plan = self._apply_bounds(plan, report)
@@ -133,19 +135,20 @@ class _LogPlanner:
             # The logs are listed only now, because the planner has read the node reports.
             if self.job.ends:
                 assert self.job.consistent is not None
-                cut = planner.plan(self._apply_bounds(self._list_logs(), report), resumed=self.job.consistent)
+                cut = planner.plan(self._apply_bounds(self._list_logs(report), report), resumed=self.job.consistent)
             elif self.job.asked.live_only:
-                cut = self._plan_live(planner)
+                cut = self._plan_live(planner, report)
             else:
-                cut = planner.plan(self._list_logs())
+                cut = planner.plan(self._list_logs(report))
         self._record_ends(cut.plan)
         self.job = replace(self.job, consistent=cut.time)
         return cut.plan, cut.metadata
 
-    def _list_logs(self) -> RestorePlan:
-        return self._record_topics(make_plan(self._inventory, self.job.asked, self.job.planned))
+    def _list_logs(self, report: Callable[[RestoreProgress], None]) -> RestorePlan:
+        listed = partial(_report_listed, report)
+        return self._record_topics(make_plan(self._inventory, self.job.asked, self.job.planned, listed))
 
-    def _plan_live(self, planner: CutPlanner) -> ConsistentCut:
+    def _plan_live(self, planner: CutPlanner, report: Callable[[RestoreProgress], None]) -> ConsistentCut:
         request = self.job.asked
         contents = scan_archive(self._inventory, request)
         selection = select_topics(contents, request, ())
@@ -155,7 +158,7 @@ class _LogPlanner:
             live = use_original_names(omit_topics(selection, absent_ids - named_ids), named_ids)
             return self._record_topics(plan_topics(contents, request, live))
 
-        return planner.plan_live(plan_topics(contents, request, selection), omit)
+        return planner.plan_live(plan_topics(contents, request, selection, (), partial(_report_listed, report)), omit)
 
     def _record_topics(self, plan: RestorePlan) -> RestorePlan:
         self.uncut = plan
@@ -171,6 +174,10 @@ class _LogPlanner:
 
     def _record_ends(self, plan: RestorePlan) -> None:
         self.job = replace(self.job, ends=plan.ends, end_findings=plan.end_findings)
+
+
+def _report_listed(report: Callable[[RestoreProgress], None], done: int, total: int) -> None:
+    report(RestoreProgress(done, total, 0, 0, "listed"))
 
 
 def _plan_consistent(

@@ -4,6 +4,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
@@ -33,6 +34,8 @@ log = logging.getLogger(__name__)
 _NO_BROKER_EPOCH = -1
 _SLACK_BYTES = 64 * 1024 * 1024
 """Allowance for checkpoints, directories and partly filled blocks, which the plan does not count."""
+_FINISH_BYTES_PER_SEGMENT = 2_048
+"""Finishing a partition keeps all of its segments in memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +51,19 @@ class RestoreProgress:
 @dataclass(slots=True)
 class _PartitionJob:
     folder: PartitionDirectory
-    steps: list[int | None]
-    """The indexes of the prefixes to download, or a single None if there is none."""
-    steps_done: int = 0
+    missing: list[range] = field(default_factory=list)
+    """The indexes of the prefixes to download."""
+    steps_left: int = 0
+
+    def add(self, at: int) -> None:
+        continued = self.missing.pop().start if self.missing and self.missing[-1].stop == at else at
+        self.missing.append(range(continued, at + 1))
+        self.steps_left += 1
+
+    @property
+    def steps(self) -> Iterable[int | None]:
+        """The indexes to download, or a single None if there is none."""
+        return chain.from_iterable(self.missing) if self.missing else [None]
 
 
 @dataclass(slots=True)
@@ -99,12 +112,14 @@ class Restorer:
             if path_exists(folder.final) and not is_finished:
                 self.disk.replace(folder.final, folder.path)
                 self.disk.fsync_dir(self.root)
-            missing = {} if is_finished else _find_unrestored(folder.plan, folder.path)
-            jobs.append(_PartitionJob(folder, [*missing] if missing else [None]))
-            self._segments += len(missing)
-            self._bytes += sum(segment.size_bytes for segment in missing.values())
-            needed += sum(segment.size_bytes + segment.indexes_bytes for segment in missing.values())
-            needed -= count_local_bytes(self.bucket, missing.values(), self.root)
+            jobs.append(job := _PartitionJob(folder))
+            for at, segment in () if is_finished else _find_unrestored(folder.plan, folder.path):
+                job.add(at)
+                self._bytes += segment.size_bytes
+                needed += (
+                    segment.size_bytes + segment.indexes_bytes - count_local_bytes(self.bucket, [segment], self.root)
+                )
+            self._segments += job.steps_left
         check_free_space(self.disk, self.root, needed)
         return jobs
 
@@ -116,8 +131,8 @@ class Restorer:
             if (error := self._fetch(folder, at)) is not None:
                 folder.failed[folder.plan.prefixes[at].base] = error
         with self._lock:
-            job.steps_done += 1
-            is_last = job.steps_done == len(job.steps)
+            job.steps_left -= 1
+            is_last = job.steps_left <= 0
         return self._finish(folder) if is_last else None
 
     def _fetch(self, folder: PartitionDirectory, at: int) -> str | None:
@@ -154,6 +169,10 @@ class Restorer:
     def _finish(self, folder: PartitionDirectory) -> RestoredPartition:
         if folder.failed and not folder.plan.undeleted:
             folder = self._without_expired(folder)
+        with self.bucket.transfers.memory.reserve(_FINISH_BYTES_PER_SEGMENT * len(folder.plan.prefixes)):
+            return self._finish_directory(folder)
+
+    def _finish_directory(self, folder: PartitionDirectory) -> RestoredPartition:
         if not path_exists(folder.final):
             if not path_exists(folder.path):
                 self.disk.mkdir(folder.path)
@@ -211,9 +230,8 @@ def list_remaining_segments(root: Path | None, plan: RestorePlan, journal: Resto
         return
     for folder in _list_folders(root, plan, journal):
         if not _is_finished(folder):
-            yield from _find_unrestored(
-                folder.plan, folder.final if path_exists(folder.final) else folder.path
-            ).values()
+            path = folder.final if path_exists(folder.final) else folder.path
+            yield from (segment for _, segment in _find_unrestored(folder.plan, path))
 
 
 def _list_folders(root: Path, plan: RestorePlan, journal: RestoreJournal) -> Iterator[PartitionDirectory]:
@@ -237,10 +255,12 @@ def _is_finished(folder: PartitionDirectory) -> bool:
     return not (folder.lacks_segments() or folder.lacks_markers())
 
 
-def _find_unrestored(plan: PartitionRestorePlan, path: Path) -> dict[int, RemoteSegment]:
-    """Return the segments that the directory *path* lacks, by their index in `prefixes`."""
+def _find_unrestored(plan: PartitionRestorePlan, path: Path) -> Iterator[tuple[int, RemoteSegment]]:
+    """Yield the segments that the directory *path* lacks, each with its index in `prefixes`."""
     is_started = path_exists(path)
-    return {at: item.segment for at, item in enumerate(plan.prefixes) if not (is_started and is_restored(path, item))}
+    for at, prefix in enumerate(plan.prefixes):
+        if not (is_started and is_restored(path, prefix)):
+            yield at, prefix.segment
 
 
 def count_local_bytes(bucket: Bucket, segments: Iterable[RemoteSegment], root: Path) -> int:

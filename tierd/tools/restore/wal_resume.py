@@ -50,7 +50,7 @@ def _has_lost_offsets(plan: PartitionRestorePlan, earlier: LogTail) -> bool:
 
 
 def _describe_tail(plan: PartitionRestorePlan, start: int) -> LogTail:
-    segments = tuple((item.base, item.stop) for item in plan.prefixes if item.stop > start)
+    segments = tuple((item.base, item.stop) for item in plan.prefixes.after(start))
     return LogTail(
         source=plan.source.topic_id, partition=plan.source.partition, start=start, stop=plan.log_end, segments=segments
     )

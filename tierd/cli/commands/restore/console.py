@@ -28,4 +28,4 @@ class ConsoleListener:
     @contextmanager
     def show_progress(self) -> Iterator[Callable[[RestoreProgress], None]]:
         with progress_bar("restore") as update:
-            yield lambda progress: update(asdict(progress))
+            yield lambda progress: update(asdict(progress) | {"bytes": progress.bytes or None})

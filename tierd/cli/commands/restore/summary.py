@@ -179,7 +179,7 @@ def _planned_row(partition: PartitionRestorePlan) -> dict[str, Any]:
         "source_start": partition.source_start,
         "source_end": partition.source_end,
         "torn": partition.is_end_lowered,
-        "segments": len(partition.segments),
+        "segments": len(partition.prefixes),
         "bytes": partition.size_bytes,
         "missing": partition.missing,
         "consumed": partition.consumed,
@@ -201,7 +201,7 @@ def _row(restored: RestoredPartition) -> dict[str, Any]:
 
 def _print_planned_partitions(result: RestoreResult) -> None:
     for partition in result.plan.partitions:
-        contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
+        contents = f"{counted(len(partition.prefixes), 'segment')}, {size(partition.size_bytes)}"
         reason = ", ending earlier in order not to split a transaction" if partition.is_end_lowered else ""
         cut = f"{reason}; the last offset in the bucket is {partition.source_end - 1}" if partition.is_cut else ""
         click.echo(f"{partition.name}: {format_offsets(partition.log_start, partition.log_end)}, {contents}{cut}")

@@ -302,7 +302,7 @@ def test_only_segments_near_the_time_are_read(tmp_path: Path) -> None:
 def test_corrupt_segment_near_the_time_is_refused(tmp_path: Path) -> None:
     bucket = minutely_logs(3)
     (plan, _) = RestoreHarness(bucket, tmp_path).plan().partitions
-    replaced(bucket.store, plan.segments[1].log_key, flip)
+    replaced(bucket.store, plan.prefixes[1].segment.log_key, flip)
     with pytest.raises(CutPointUnreadable, match="cannot find a consistent end of one-0"):
         find_cut(bucket, tmp_path, START_MS + 2 * MINUTE_MS)
 

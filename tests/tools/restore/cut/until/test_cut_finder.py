@@ -251,7 +251,7 @@ def test_cut_that_moves_back_into_a_corrupt_segment_is_refused(tmp_path: Path) -
         part.data(1)
         part.data(2, producer=(5, 0))
     restoring = RestoreHarness(bucket := bucket_of([(one, [(0, 2)]), (two, [(0, 2)])]), tmp_path)
-    replaced(bucket.store, next(restoring.plan().partitions).segments[0].log_key, flip)
+    replaced(bucket.store, next(restoring.plan().partitions).prefixes[0].segment.log_key, flip)
     with pytest.raises(CutPointUnreadable, match="cannot find the restore point of one-0"):
         restoring.plan(until_ms=1_000)
 

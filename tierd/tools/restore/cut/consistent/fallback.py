@@ -170,7 +170,7 @@ def _list_absent_spans(partition: PartitionRestorePlan, expected_end: int, lost_
     produced. Another copy may have them, or a head that explains them.
     """
     start = 0 if partition.head_gaps is None else partition.source_start
-    present = ((prefix.base, prefix.stop) for prefix in partition.prefixes)
+    present = partition.prefixes.spans
     explained = merge_spans(
         [*present, *partition.evidence.losses.recorded, *subtract(partition.head_gaps or (), lost_in_wal)]
     )

@@ -43,13 +43,15 @@ class LogScanner:
         prefixes = log.prefixes
         if not prefixes:
             return
-        dated_later = [index for index, prefix in enumerate(prefixes) if _largest_timestamp_ms(prefix) >= log.until_ms]
+        dated_later = {
+            index: prefix.segment.append_ms
+            for index, prefix in prefixes.select_since(log.until_ms)
+            if _largest_timestamp_ms(prefix) >= log.until_ms
+        }
         # Timestamps in the future do not make a segment later, but its markers must be checked.
         recent_ms = log.until_ms - MAX_DELAY_MS
-        self._visit(
-            log, [index for index in dated_later if recent_ms <= prefixes[index].segment.append_ms < log.until_ms]
-        )
-        later = [index for index in dated_later if prefixes[index].segment.append_ms >= log.until_ms]
+        self._visit(log, [index for index, append_ms in dated_later.items() if recent_ms <= append_ms < log.until_ms])
+        later = [index for index, append_ms in dated_later.items() if append_ms >= log.until_ms]
         first_unread = self._read_until_late_marker(log, later)
         log.unfinished = self._find_unfinished(log, first_unread)
         self._visit(log, {max(0, log.index_of(txn.first)) for txn in log.unfinished})
@@ -88,7 +90,7 @@ class LogScanner:
 
     def read_markers_since(self, log: ScannedLog, since_ms: int) -> None:
         """Read the segments that may have markers between *since_ms* and the cut."""
-        before = enumerate(log.prefixes[: log.index_of(log.broker_cut) + 1])
+        before = log.prefixes[: log.index_of(log.broker_cut) + 1].select_since(since_ms)
         self._visit(
             log, [index for index, prefix in before if since_ms <= self._last_batch_ms(prefix) < self._until_ms]
         )

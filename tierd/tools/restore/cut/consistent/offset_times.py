@@ -32,11 +32,11 @@ def _find_snapshot_time(history: EndOffsetHistory, plan: PartitionRestorePlan, o
 
 def _find_marker_time(bucket: Bucket, plan: PartitionRestorePlan, offset: int) -> int | None:
     """Return the time of the last marker that the producer state before *offset* shows, if that is readable."""
-    earlier = [index for index, prefix in enumerate(plan.prefixes) if prefix.size_bytes and prefix.stop <= offset]
-    if not earlier:
+    earlier = range(len(plan.prefixes) - len(plan.prefixes.after(offset)))
+    if (last := next((index for index in reversed(earlier) if plan.prefixes[index].size_bytes), None)) is None:
         return None
     try:
-        producers = producers_after(bucket, plan.prefixes, earlier[-1]).entries()
+        producers = producers_after(bucket, plan.prefixes, last).entries()
     except NotFound, CorruptFile:
         return None
     marker_ms = TransactionScan(plan.source).load(producers).last_marker_ms

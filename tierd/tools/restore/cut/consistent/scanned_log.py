@@ -11,14 +11,14 @@ Three offsets answer where the log ended at the time:
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId
-from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tools.restore.cut.consistent.segment_timeline import EndPoint, SegmentTimeline, Window
 from tierd.tools.restore.cut.transaction_scan import MAX_DELAY_MS, Transaction
 from tierd.tools.restore.plan import PartitionRestorePlan
+from tierd.tools.restore.prefix_list import PrefixList
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class ScannedLog:
         return self.plan.source
 
     @property
-    def prefixes(self) -> Sequence[SegmentPrefix]:
+    def prefixes(self) -> PrefixList:
         return self.plan.prefixes
 
     @property
@@ -75,7 +75,7 @@ class ScannedLog:
         start = max([self.window.start, *(timeline.last_proven + 1 for timeline in self.timelines.values())])
         stop = min(self.window.stop, self.broker_cut)
         indexes = []
-        for index, prefix in enumerate(self.prefixes):
+        for index, prefix in self.prefixes.select_since(self.until_ms):
             if not prefix.size_bytes or prefix.segment.append_ms < self.until_ms:
                 continue  # it has no record from after the time
             if max(start, prefix.base) >= min(stop, prefix.stop):

@@ -7,10 +7,12 @@ the marker of a transaction that another partition keeps, and earlier ones may h
 
 import logging
 from bisect import bisect_right
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import compress, islice
+from itertools import compress, islice, takewhile
 
+from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.not_covered import NotCovered, describe_early_cut
 from tierd.archive.segments.append_time import latest_plausible_ms
 from tierd.archive.segments.open_transactions import read_producers
@@ -23,6 +25,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.storage.log.hidden_timestamps import NEARBY_SEGMENTS
 from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tiering.remote_reads.timestamp_lookup import remote_checks
 from tierd.tools.restore.cut.transaction_scan import (
@@ -37,6 +40,7 @@ from tierd.tools.restore.cut.transaction_scan import (
 from tierd.tools.restore.cut.until.target_scan import CutTarget, TargetScan
 from tierd.tools.restore.cut.until.transaction_boundaries import find_earliest_end_ms, lower_to_boundaries
 from tierd.tools.restore.plan import PartitionRestorePlan
+from tierd.tools.restore.prefix_list import PrefixList
 from tierd.tools.restore.restorer import RestoreProgress
 
 log = logging.getLogger(__name__)
@@ -59,7 +63,7 @@ class _PartitionState:
     """The transactions that are open at the remote end offset, if the cut is after the last segment."""
 
     @property
-    def prefixes(self) -> Sequence[SegmentPrefix]:
+    def prefixes(self) -> PrefixList:
         return self.plan.prefixes
 
     @property
@@ -159,6 +163,8 @@ class UntilCutFinder:
         return cuts == before
 
     def _find_initial_cut(self, state: _PartitionState) -> None:
+        if state.bound == _NO_TARGET:
+            return
         found = self._find_cut(state, _suspects(state))
         if state.bound.until_ms is not None and any(scan.has_hidden_timestamps for scan in state.scans.values()):
             # the manifests' timestamps are unreliable
@@ -176,8 +182,7 @@ class UntilCutFinder:
 
     def _find_cut(self, state: _PartitionState, suspects: Container[int]) -> int | None:
         """Scan the segments that may reach the target, and those whose base offset is in *suspects*, until one does."""
-        reaching = (at for at, prefix in enumerate(state.prefixes) if _may_reach(prefix, state.bound))
-        earlier = enumerate(state.prefixes[: next(reaching, None)])
+        earlier = takewhile(lambda item: not _may_reach(item[1], state.bound), enumerate(state.prefixes))
         unread = [at for at, prefix in earlier if prefix.base in suspects and at not in state.scans]
         with self.bucket.transfers.group(max_running=self.threads) as group:
             for at, _ in zip(unread, group.imap(lambda at: self._scan(state, at, False), unread), strict=True):
@@ -284,7 +289,10 @@ class UntilCutFinder:
         if not split:
             return []
         since_ms = min(split.values()) - SPREAD_MS
-        times = {at: item.segment.largest_timestamp_ms for at, item in enumerate(state.prefixes[: state.cut_index + 1])}
+        times = {
+            at: item.segment.largest_timestamp_ms
+            for at, item in state.prefixes[: state.cut_index + 1].select_since(since_ms)
+        }
         unread = {at: ms for at, ms in times.items() if ms is not None and ms >= since_ms and at not in state.scans}
 
         def is_needed(at: int) -> bool:
@@ -313,8 +321,15 @@ def _suspects(state: _PartitionState) -> set[int]:
     until_ms = state.bound.until_ms
     if until_ms is None:
         return set()
+    # Of the segments that have a largest timestamp, only those near the first that reaches the time can be suspects.
+    undated, nearest = list[RemoteSegment](), deque[RemoteSegment](maxlen=NEARBY_SEGMENTS + 1)
+    for segment in (segment for segment in state.plan.segments if segment.size_bytes):
+        (nearest if segment.largest_timestamp_ms else undated).append(segment)
+        if segment.largest_timestamp_ms is not None and segment.largest_timestamp_ms >= until_ms:
+            break
+    segments = sorted([*undated, *nearest], key=lambda segment: segment.base)
     # A restore has no deadline, so it does not rule out segments by their append time.
-    return set(remote_checks((replace(prefix.segment, append_ms=until_ms) for prefix in state.prefixes), until_ms))
+    return set(remote_checks((replace(segment, append_ms=until_ms) for segment in segments), until_ms))
 
 
 def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
@@ -337,7 +352,7 @@ def _find_early_cut(state: _PartitionState) -> NotCovered | None:
     scan = next((scan for scan in state.scans.values() if scan.cut == state.requested), None)
     if scan is None or scan.decider is None:
         return None
-    later = (prefix.segment for prefix in state.prefixes if prefix.base > state.requested)
+    later = (prefix.segment for prefix in state.prefixes.after(state.requested) if prefix.base > state.requested)
     stops = (segment.next_base for segment in later if scan.is_left_behind(segment.smallest_timestamp_ms or -1))
     if (stop := max(stops, default=scan.older_stop)) is None:
         return None
@@ -345,7 +360,8 @@ def _find_early_cut(state: _PartitionState) -> NotCovered | None:
 
 
 def _has_misdated(state: _PartitionState) -> bool:
-    until_ms, whole = state.bound.until_ms, (item.segment for item in state.prefixes[: state.cut_index])
-    if until_ms is not None and any((segment.largest_timestamp_ms or -1) >= until_ms for segment in whole):
-        return True
+    if (until_ms := state.bound.until_ms) is not None:
+        whole = state.prefixes[: state.cut_index].select_since(until_ms)
+        if any((prefix.segment.largest_timestamp_ms or -1) >= until_ms for _, prefix in whole):
+            return True
     return any(scan.has_misdated for at, scan in state.scans.items() if state.prefixes[at].base < state.cut)

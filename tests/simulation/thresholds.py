@@ -36,6 +36,7 @@ _SMALL_VALUES = {
     "archive.records.time_merge._MEMORY_BYTES": (1, 2_000),
     "archive.records.transactions._INDEXES_AHEAD": (1,),
     "archive.segments.log_stream.RANGE_BYTES": (100, 500),
+    "archive.verify.packed_segments._PLAIN_SEGMENTS": (0, 3),
     "storage.log.mirror_appender._MIN_PRUNED_ENTRIES": (0, 1),
     "storage.segment.log_reader._MAX_SPANS": (1, 2),
     "storage.segment.log_reader._WINDOW_BYTES": (100, 300),

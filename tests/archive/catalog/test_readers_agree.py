@@ -1,6 +1,7 @@
 """`verify`, `cat`, `restore` and `rebuild` find the same records in any partition with competing segments."""
 
 from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -12,14 +13,17 @@ from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import VerifyHarness
-from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.partition_scanner import PartitionScanner
+from tierd.archive.inventory.segment_list import OlderSegments
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.verify.findings import Verdict
 from tierd.archive.verify.listing import list_bucket, read_partition
 from tierd.archive.verify.partition_check import check_partition
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.heads import Gap
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
@@ -101,8 +105,8 @@ def rebuild(bucket, root):
 
 
 def verify(bucket):
-    listing = read_partition(bucket, PartitionKey("t", PART.topic_id, 0), list_bucket(bucket).claims)
-    check = check_partition(listing)
+    windows = read_partition(bucket, PartitionKey("t", PART.topic_id, 0), list_bucket(bucket).claims)
+    check = check_partition(KEYS, windows)
     (report,) = VerifyHarness(bucket)().checkpoint.reports
     failed = {n for found in report.ranges if found.verdict is Verdict.FAILURE for n in range(found.start, found.stop)}
     return stored_batches(bucket, [segment.row for segment in check.authoritative], check.log_start), failed, check
@@ -122,3 +126,24 @@ def test_all_readers_see_the_same_records(tmp_path, writer, seed):
     accepted = {offset for gap in check.losses.gaps for offset in range(gap.start, gap.stop)}
     assert failed == set(range(check.log_start, check.copied_to)) - {offset for offset, _ in verified} - accepted
     assert writer != "plugin" or all(epoch != 2 for _, epoch in verified)
+
+
+@pytest.mark.parametrize("writer", ["plugin", "own", "watch"])
+def test_windows_give_the_result_of_the_whole_partition(monkeypatch, writer):
+    def check(bucket):
+        windows = read_partition(bucket, PartitionKey("t", PART.topic_id, 0), list_bucket(bucket).claims)
+        found = check_partition(KEYS, windows)
+        return list(found.authoritative), replace(found, authoritative=None, findings=sorted(found.findings, key=repr))
+
+    for seed in range(25):
+        log = CompetingSegments(bucket := Bucket(MemoryStore(FakeClock()), KEYS, "memory:"), seed)
+        build_plugin(log) if writer == "plugin" else build_owned(log, is_watch_mode=writer == "watch")
+        whole = check(bucket)
+        with monkeypatch.context() as patched, closing(Catalog.open(IN_MEMORY)) as catalog:
+            patched.setattr("tierd.archive.listing.partition_windows.WINDOW_SEGMENTS", 1 + seed % 2)
+            patched.setattr("tierd.archive.verify.packed_segments._PLAIN_SEGMENTS", 0)
+            assert check(bucket) == whole, seed
+            (inventory := BucketInventory(bucket, catalog)).scan()
+            if (head := inventory.heads.get(PART)) is not None:
+                older = OlderSegments(PartitionScanner(bucket, catalog), head, inventory.runs_of(PART))
+                assert list(older.read_all(ALL_OFFSETS)) == catalog.segments(PART, CopyState.COPY_FINISHED), seed

@@ -2,6 +2,7 @@
 
 import os
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -65,6 +66,10 @@ def listing(*segments: SegmentToVerify, head: Head | None = None, runs: tuple[Ru
     return PartitionToVerify(part=PART, topic="t", head=head, segments=segments, runs=runs)
 
 
+def check_whole(listing: PartitionToVerify, *arguments: Any) -> PartitionCheck:
+    return check_partition(KEYS, [listing], *arguments)
+
+
 def verdicts(check: PartitionCheck) -> list[tuple[Verdict, int, int]]:
     return [(item.verdict, item.start, item.stop) for item in check.findings]
 
@@ -116,7 +121,7 @@ def test_samples_of_successive_passes_partition_all_segments(percent: float, tur
 
 def test_intact_partition_has_no_findings() -> None:
     entries = segment(1, 0, 10), segment(2, 10, 20, size_bytes=0), segment(3, 20, 30)
-    check = check_partition(listing(*map(listed, entries), head=head(*entries, copied_to=30)))
+    check = check_whole(listing(*map(listed, entries), head=head(*entries, copied_to=30)))
     assert verdicts(check) == []
     assert [item.base for item in check.authoritative] == [0, 10, 20]
     assert (check.log_start, check.copied_to) == (0, 30)
@@ -125,7 +130,7 @@ def test_intact_partition_has_no_findings() -> None:
 @pytest.mark.parametrize("kind", ObjectKind)
 def test_missing_object_is_named_in_the_finding(kind: ObjectKind) -> None:
     entries = segment(1, 0, 10), segment(2, 10, 20)
-    check = check_partition(
+    check = check_whole(
         listing(listed(entries[0], kind), listed(entries[1]), head=head(*entries, log_start=4, copied_to=20))
     )
     assert verdicts(check) == [(FAILURE, 4, 10)]
@@ -134,21 +139,21 @@ def test_missing_object_is_named_in_the_finding(kind: ObjectKind) -> None:
 
 def test_gaps_before_between_and_after_segments_are_failures() -> None:
     entries = segment(1, 5, 10), segment(2, 20, 30)
-    check = check_partition(listing(*map(listed, entries), head=head(*entries, log_start=2, copied_to=40)))
+    check = check_whole(listing(*map(listed, entries), head=head(*entries, log_start=2, copied_to=40)))
     assert verdicts(check) == [(FAILURE, 2, 5), (FAILURE, 10, 20), (FAILURE, 30, 40)]
 
 
 def test_gap_before_a_segment_that_the_head_lacks_is_a_warning() -> None:
     """It may be an empty range left by compaction, which only the head records."""
     first, new = segment(1, 0, 10), segment(2, 20, 30)
-    check = check_partition(listing(listed(first), listed(new, named=False), head=head(first, copied_to=10)))
+    check = check_whole(listing(listed(first), listed(new, named=False), head=head(first, copied_to=10)))
     assert verdicts(check) == [(WARNING, 10, 20)]
 
 
 def test_recorded_loss_before_a_segment_that_the_head_lacks_is_a_failure() -> None:
     first, new = segment(1, 0, 10), segment(2, 20, 30)
     with_loss = replace(head(first, copied_to=10), lost=((10, 15),))
-    check = check_partition(listing(listed(first), listed(new, named=False), head=with_loss))
+    check = check_whole(listing(listed(first), listed(new, named=False), head=with_loss))
     assert verdicts(check) == [(FAILURE, 10, 15), (WARNING, 15, 20)]
 
 
@@ -156,21 +161,19 @@ def test_gap_before_an_unlisted_segment_is_a_failure_in_watch_mode() -> None:
     """A leader uploads past the offsets that it lacks, and may never write the head again."""
     first, new = segment(1, 0, 10), segment(2, 20, 30)
     watched = replace(head(first, copied_to=10), node=1)
-    assert verdicts(check_partition(listing(listed(first), listed(new, named=False), head=watched))) == [
-        (FAILURE, 10, 20)
-    ]
+    assert verdicts(check_whole(listing(listed(first), listed(new, named=False), head=watched))) == [(FAILURE, 10, 20)]
 
 
 def test_without_a_head_the_log_starts_at_the_first_segment() -> None:
-    check = check_partition(listing(listed(segment(1, 5, 10), named=False), listed(segment(2, 12, 20), named=False)))
+    check = check_whole(listing(listed(segment(1, 5, 10), named=False), listed(segment(2, 12, 20), named=False)))
     assert verdicts(check) == [(FAILURE, 10, 12)]
     assert (check.log_start, check.copied_to) == (5, 20)
-    assert verdicts(check_partition(listing())) == []
+    assert verdicts(check_whole(listing())) == []
 
 
 def test_segments_below_the_log_start_are_not_checked() -> None:
     entries = segment(1, 0, 10), segment(2, 10, 20)
-    check = check_partition(
+    check = check_whole(
         listing(listed(entries[0], ObjectKind.LOG), listed(entries[1]), head=head(*entries, log_start=10))
     )
     assert verdicts(check) == []
@@ -180,7 +183,7 @@ def test_segments_below_the_log_start_are_not_checked() -> None:
 def test_segment_superseded_by_a_later_claim_is_not_authoritative() -> None:
     old, new = segment(1, 10, 30, (1, 10)), segment(2, 10, 20, (2, 10))
     runs = (RunStart(1, 0), RunStart(2, 10))
-    check = check_partition(
+    check = check_whole(
         listing(listed(segment(3, 0, 10, (1, 0))), listed(old, named=False), listed(new, named=False), runs=runs)
     )
     assert verdicts(check) == [(WARNING, 10, 30)]
@@ -189,61 +192,57 @@ def test_segment_superseded_by_a_later_claim_is_not_authoritative() -> None:
 
 def test_uploaded_replacement_supersedes_a_damaged_segment() -> None:
     broken, again = segment(1, 0, 10), segment(2, 0, 10)
-    check = check_partition(listing(listed(broken, ObjectKind.LOG), listed(again, named=False), head=head(broken)))
+    check = check_whole(listing(listed(broken, ObjectKind.LOG), listed(again, named=False), head=head(broken)))
     assert verdicts(check) == []
     assert [item.name.segment_id for item in check.authoritative] == [uuid(2)]
 
 
 @pytest.mark.parametrize("epochs", [((3, 0), (2, 5)), ((2, 4), (3, 2)), ((2, 0), (3, 10))])
 def test_epochs_within_a_segment_must_ascend(epochs: tuple[tuple[int, int], ...]) -> None:
-    assert verdicts(check_partition(listing(listed(segment(1, 0, 10, *epochs))))) == [(FAILURE, 0, 10)]
+    assert verdicts(check_whole(listing(listed(segment(1, 0, 10, *epochs))))) == [(FAILURE, 0, 10)]
 
 
 def test_epochs_must_not_decrease_between_segments() -> None:
-    good = check_partition(
-        listing(listed(segment(1, 0, 10, (2, 0), (4, 5))), listed(segment(2, 10, 20, (4, 10), (5, 12))))
-    )
+    good = check_whole(listing(listed(segment(1, 0, 10, (2, 0), (4, 5))), listed(segment(2, 10, 20, (4, 10), (5, 12)))))
     assert verdicts(good) == []
     entries = segment(1, 0, 10, (2, 0), (4, 5)), segment(2, 10, 20, (3, 10))
-    bad = check_partition(listing(*map(listed, entries), head=head(*entries)))
+    bad = check_whole(listing(*map(listed, entries), head=head(*entries)))
     assert verdicts(bad) == [(FAILURE, 10, 20)]
-    without_head = check_partition(listing(*map(listed, entries)))  # the election of epoch 4 discarded the second
+    without_head = check_whole(listing(*map(listed, entries)))  # the election of epoch 4 discarded the second
     assert (verdicts(without_head), without_head.copied_to) == ([], 10)
 
 
 def test_corrupt_manifest_is_a_failure_unless_another_segment_covers_it() -> None:
     unread = (CorruptManifest(10, "no manifest"),)
     alone = replace(listing(listed(segment(1, 0, 10)), listed(segment(2, 20, 30))), corrupt_manifests=unread)
-    assert verdicts(check_partition(alone)) == [(FAILURE, 10, 20), (FAILURE, 10, 20)]
+    assert verdicts(check_whole(alone)) == [(FAILURE, 10, 20), (FAILURE, 10, 20)]
     covered = replace(listing(listed(segment(1, 0, 20))), corrupt_manifests=unread)
-    assert verdicts(check_partition(covered)) == [(WARNING, 10, 20)]
+    assert verdicts(check_whole(covered)) == [(WARNING, 10, 20)]
     last = replace(listing(listed(segment(1, 0, 10))), corrupt_manifests=unread)
-    assert verdicts(check_partition(last)) == [(FAILURE, 10, 11)]
+    assert verdicts(check_whole(last)) == [(FAILURE, 10, 11)]
 
 
 def test_corrupt_head_fails_the_whole_partition() -> None:
-    check = check_partition(replace(listing(listed(segment(1, 0, 10))), head_problem="p/x.json: byte 0: not JSON"))
+    check = check_whole(replace(listing(listed(segment(1, 0, 10))), head_problem="p/x.json: byte 0: not JSON"))
     assert verdicts(check) == [(FAILURE, 0, 10)]
 
 
 def test_findings_caused_by_a_concurrent_writer_are_not_confirmed() -> None:
     entries = segment(1, 0, 10), segment(2, 10, 20)
-    first = check_partition(
+    first = check_whole(
         listing(listed(entries[0], ObjectKind.LOG), listed(entries[1]), head=head(*entries, copied_to=30))
     )
     assert verdicts(first) == [(FAILURE, 0, 10), (FAILURE, 20, 30)]
-    released = check_partition(listing(listed(entries[1]), head=head(entries[1], log_start=10, copied_to=40)))
+    released = check_whole(listing(listed(entries[1]), head=head(entries[1], log_start=10, copied_to=40)))
     assert [item.reason for item in confirmed_findings(first, released)] == ["no segment has these offsets"]
-    assert confirmed_findings(check_partition(listing(listed(entries[0]))), released) == ()
+    assert confirmed_findings(check_whole(listing(listed(entries[0]))), released) == ()
 
 
 def test_failure_is_confirmed_if_only_its_reason_changes():
     """The head is rewritten between the checks, and no longer lists the segment whose data is missing."""
     lost, intact = segment(1, 0, 10), segment(2, 10, 20)
-    first = check_partition(
-        listing(listed(lost, ObjectKind.LOG), listed(intact), head=head(lost, intact, copied_to=20))
-    )
-    second = check_partition(listing(listed(intact), head=head(intact, log_start=0, copied_to=20)))
+    first = check_whole(listing(listed(lost, ObjectKind.LOG), listed(intact), head=head(lost, intact, copied_to=20)))
+    second = check_whole(listing(listed(intact), head=head(intact, log_start=0, copied_to=20)))
     assert first.findings[0].reason != second.findings[0].reason
     assert [(item.verdict, item.start, item.stop) for item in confirmed_findings(first, second)] == [(FAILURE, 0, 10)]
 
@@ -269,5 +268,5 @@ def test_only_an_unfinished_pass_with_the_same_parameters_is_resumed() -> None:
 
 @pytest.mark.parametrize(("ended_at", "expected"), [(0, []), (7, [(Verdict.WARNING, 0, 7)])])
 def test_last_offsets_of_a_deleted_topic_are_a_warning_until_they_are_uploaded_or_lost(ended_at, expected):
-    check = check_partition(listing(head=replace(head(copied_to=0), ended_at=ended_at)))
+    check = check_whole(listing(head=replace(head(copied_to=0), ended_at=ended_at)))
     assert [(found.verdict, found.start, found.stop) for found in check.findings] == expected

@@ -1,7 +1,7 @@
 """Reads the metadata that verification needs: heads, claims, topic files, listings and manifests. Blocking."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,10 +13,10 @@ from tierd.archive.catalog.segment_loader import (
     ListedSegment,
     entry_of_manifest,
     group_segments,
-    list_segments,
     row_from_head,
 )
 from tierd.archive.listing.folders import PartitionKey, group_by_partition, has_objects, list_partitions, list_topics
+from tierd.archive.listing.partition_windows import split_into_windows
 from tierd.archive.listing.reported_coverage import ReportedCoverage, read_coverage_report
 from tierd.archive.listing.request_plan import MAX_LISTED_SEGMENTS, is_small_topic
 from tierd.archive.listing.unverified_ranges import find_unverified_ranges
@@ -25,15 +25,18 @@ from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.segments.segment_cache import read_manifest
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.verify.metadata_check import Unchecked, check_commit_history, list_checks, metadata_folders
-from tierd.archive.verify.partition_check import CorruptManifest, PartitionToVerify, SegmentToVerify
+from tierd.archive.verify.packed_segments import create_entry_list
+from tierd.archive.verify.partition_check import CorruptManifest, PartitionToVerify
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 from tierd.archive.wal.presence import expects_wal, has_wal_keys
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span
 from tierd.remote.errors import AccessRefused, NotFound
 from tierd.remote.metadata.archive_id import Archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
 from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES, HeadEntry
-from tierd.remote.metadata.heads import Head, read_head
+from tierd.remote.metadata.heads import Head, load_head_as, read_page
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.metadata.node_reports import NodeReport
 from tierd.remote.metadata.notices import Notice
@@ -257,22 +260,73 @@ def read_partition(
     claims: Sequence[OwnerClaim],
     prelisted: Sequence[ObjectInfo] | None = None,
     max_running: int | None = None,
-) -> PartitionToVerify:
-    """Read a partition's head, its listing, and the manifests that the head lacks. Raises RemoteUnavailable.
+) -> Iterator[PartitionToVerify]:
+    """Read a partition's head, its listing, and the manifests that the head lacks, and yield at least one window.
 
-    *prelisted* is older than the head, so it is used only if it has all objects of the head's segments.
+    *prelisted* is older than the head, so it is used only if it has all objects of the head's segments. Raises
+    RemoteUnavailable.
     """
-    store, keys = bucket.store, bucket.keys
-    head, problem, runs = None, None, list_run_starts(claims, key.part)
+    keys, folder, runs = bucket.keys, key.folder(bucket.keys), list_run_starts(claims, key.part)
+    stored, problem = None, None
     try:
-        stored = read_head(store, keys, key.topic, key.topic_id, key.partition)
-        head = None if stored is None else limit_to_own_run(stored.head, runs)
+        stored, _ = load_head_as(
+            bucket.store, keys.head(key.topic, key.topic_id, key.partition), partial(_add_pages, bucket)
+        )
     except CorruptFile as error:
         problem = str(error)
-    listed = None if prelisted is None else group_segments(keys, prelisted)
-    if listed is None or head is None or not _has_all_objects(listed, head):
-        listed = list_segments(store, keys, key.folder(keys))
-    entries = {entry.segment_id: entry for entry in head.entries} if head is not None else {}
+    head, entries = (None, ()) if stored is None else (limit_to_own_run(stored[0], runs), stored[1])
+    objects: Iterable[ObjectInfo]
+    if prelisted is not None and head is not None and _has_all_objects(group_segments(keys, prelisted), entries):
+        objects = prelisted
+    else:
+        objects = bucket.store.list(folder)
+    describe = partial(_describe_segments, bucket, key, max_running)
+    windows: Iterable[Sequence[SegmentToVerify | CorruptManifest]]
+    if head is None and not runs:  # without an owner, the leader epochs of all segments decide together
+        windows = [[*describe((), group_segments(keys, objects))]]
+    else:
+        windows = split_into_windows(keys, folder, entries, objects, describe, _span_of)
+    for found in windows:
+        segments = tuple(segment for segment in found if isinstance(segment, SegmentToVerify))
+        window = PartitionToVerify(
+            part=key.part,
+            topic=key.topic,
+            head=head and replace(head, entries=tuple(item.entry for item in segments if item.entry is not None)),
+            head_problem=problem,
+            segments=segments,
+            corrupt_manifests=tuple(manifest for manifest in found if isinstance(manifest, CorruptManifest)),
+            runs=runs,
+        )
+        newest = None if head is not None else find_history_segment(window.rows, window.criteria)
+        yield window if newest is None else replace(window, epochs=read_epoch_checkpoint(bucket, newest.remote))
+
+
+def _add_pages(bucket: Bucket, head: Head) -> tuple[Head, Sequence[HeadEntry]]:
+    """Return a stored head and all of its entries. Raises CorruptFile."""
+    entries = create_entry_list()
+    for page in head.pages:
+        entries.add_block(read_page(bucket.store, bucket.keys, head, page))
+    entries.add_block(head.entries)
+    return head, entries
+
+
+def _has_all_objects(listed: Sequence[ListedSegment], entries: Iterable[HeadEntry]) -> bool:
+    committed = {item.name.segment_id for item in listed if item.committed}
+    return all(entry.segment_id in committed for entry in entries if entry.size_bytes)
+
+
+def _span_of(item: SegmentToVerify | CorruptManifest) -> Span:
+    return item.base, item.next_base if isinstance(item, SegmentToVerify) else item.base + 1
+
+
+def _describe_segments(
+    bucket: Bucket,
+    key: PartitionKey,
+    max_running: int | None,
+    named: Sequence[HeadEntry],
+    listed: Sequence[ListedSegment],
+) -> Iterator[SegmentToVerify | CorruptManifest]:
+    entries = {entry.segment_id: entry for entry in named}
     with bucket.transfers.group(max_running=max_running) as group:
         unnamed = [item for item in listed if item.name.segment_id not in entries]
         described = group.imap(lambda item: _describe_segment(bucket, item.name, item.objects, None), unnamed)
@@ -286,22 +340,7 @@ def read_partition(
     for entry in entries.values():  # in the head, but without any object
         name = SegmentName(key.topic, key.topic_id, key.partition, entry.base, entry.segment_id)
         found.append(_describe_segment(bucket, name, {}, entry))
-    listing = PartitionToVerify(
-        part=key.part,
-        topic=key.topic,
-        head=head,
-        head_problem=problem,
-        segments=tuple(segment for segment in found if isinstance(segment, SegmentToVerify)),
-        corrupt_manifests=tuple(manifest for manifest in found if isinstance(manifest, CorruptManifest)),
-        runs=runs,
-    )
-    newest = None if head is not None else find_history_segment(listing.rows, listing.criteria)
-    return listing if newest is None else replace(listing, epochs=read_epoch_checkpoint(bucket, newest.remote))
-
-
-def _has_all_objects(listed: Sequence[ListedSegment], head: Head) -> bool:
-    committed = {item.name.segment_id for item in listed if item.committed}
-    return all(entry.segment_id in committed for entry in head.entries if entry.size_bytes)
+    return filter(None, found)
 
 
 def _describe_segment(

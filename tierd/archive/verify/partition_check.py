@@ -1,11 +1,11 @@
 """Checks a partition's listing, head, claims and manifests for missing objects, gaps and epoch errors. No I/O."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from tierd.archive.catalog.epoch_history import last_epoch
-from tierd.archive.catalog.lost_segments import find_fault
 from tierd.archive.catalog.overlap_resolution import (
     OverlapCriteria,
     RunStart,
@@ -17,61 +17,28 @@ from tierd.archive.catalog.overlap_resolution import (
 )
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.verify.findings import Finding, Verdict
+from tierd.archive.verify.packed_segments import PackedSegments
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span, intersect, uncovered
-from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.loss_map import LossMap
-from tierd.remote.object_keys import ObjectKind, SegmentName
-from tierd.remote.segment.manifest import EpochStart, Manifest
-from tierd.remote.segment.user_metadata import SegmentExtras
-from tierd.remote.store import ObjectInfo
+from tierd.remote.object_keys import Keys
+from tierd.remote.segment.manifest import EpochStart
+
+__all__ = [
+    "LOST_IN_SOURCE",
+    "CorruptManifest",
+    "PartitionCheck",
+    "PartitionToVerify",
+    "SegmentToVerify",
+    "check_partition",
+    "confirmed_findings",
+]
 
 LOST_IN_SOURCE = "these offsets were already missing from the source log when it was copied"
 _NO_SEGMENT = "no segment has these offsets"
 _MAY_BE_EMPTY = f"{_NO_SEGMENT}; they may be an empty range that the head does not record yet"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SegmentToVerify:
-    """A segment that is known from the head or a manifest, with its listed objects."""
-
-    name: SegmentName
-    stem: str
-    row: CatalogSegment
-    objects: Mapping[ObjectKind, ObjectInfo]
-    entry: HeadEntry | None = None
-    """The head's entry, or None if the head does not list the segment."""
-    manifest: tuple[Manifest, SegmentExtras] | None = None
-    """The manifest, if it has already been read because the head does not list the segment."""
-
-    @property
-    def base(self) -> int:
-        return self.row.remote.base
-
-    @property
-    def next_base(self) -> int:
-        return self.row.remote.next_base
-
-    @property
-    def empty(self) -> bool:
-        """Whether this is an offset range without records, which has no objects."""
-        return self.entry is not None and self.entry.size_bytes == 0
-
-    @property
-    def records(self) -> int | None:
-        """The number of records that the uploader counted; None if it is not recorded."""
-        return 0 if self.empty else self.row.records
-
-    @property
-    def is_faulty(self) -> bool:
-        """Whether an object is missing or has the wrong size."""
-        sizes = {info.key: info.size for info in self.objects.values()}
-        return not self.empty and find_fault(self.row, sizes) is not None
-
-    def missing_object_reason(self) -> str | None:
-        absent = [kind for kind in ObjectKind if kind not in self.objects]
-        return None if self.empty or not absent else f"{self.stem}{absent[0]} is missing"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +49,10 @@ class CorruptManifest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionToVerify:
-    """What the bucket has of one partition, according to its metadata object (the head) and its listing."""
+    """What the bucket has of one partition, according to its metadata object (the head) and its listing.
+
+    It is one window of a long partition (partition_windows.py). The head then has only the window's entries.
+    """
 
     part: PartitionId
     topic: str
@@ -112,51 +82,134 @@ class PartitionToVerify:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionCheck:
-    authoritative: tuple[SegmentToVerify, ...]
+    authoritative: PackedSegments
     """The segments to check: in offset order, and not entirely below the log start offset unless they are kept."""
+    spans: Sequence[Span]
+    """Their merged offsets, without those that precede the log start offset in its segment."""
     findings: tuple[Finding, ...]
     losses: LossMap
     log_start: int | None
     copied_to: int | None
+    head: Head | None
+    """Without its entries."""
+    has_head: bool
+    """Whether it exists, even if it does not parse."""
+    has_segments: bool
+    """Whether there is any, even one that is not authoritative."""
 
 
 def check_partition(
-    listing: PartitionToVerify, committed: Span | None = None, reported_end: int | None = None
+    keys: Keys, windows: Iterable[PartitionToVerify], committed: Span | None = None, reported_end: int | None = None
 ) -> PartitionCheck:
     """Select the authoritative segments by the same rule as readers, and check them as a sequence.
 
     *committed* is the offset range that the owner's catalog listed before the bucket was read. *reported_end* is from
     a daemon's report. It applies only without a head, because a truncation in Kafka lowers the head's end first.
     """
-    head = listing.head
-    by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
-    criteria = listing.criteria
-    selection = select_segments(listing.rows, criteria, listing.epochs)
-    rows, start = selection.authoritative, selection.log_start
-    if head is None and committed is not None:
-        start = committed[0] if start is None else min(start, committed[0])
-    segments = tuple(by_id[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)
-    kept = _select_kept([by_id[row.remote.segment_id] for row in rows], head)
-    ends = [selection.copied_to, committed[1] if committed else None]
-    if head is None and segments:
-        ends.append(reported_end)
-    copied_to = max((end for end in ends if end is not None), default=None)
-    # If the leader epochs select the segments, invalid ones hide a segment from readers.
-    discarded = [] if criteria.has_owner else [by_id[row.remote.segment_id] for row in selection.superseded]
-    findings = (
-        *_check_objects(kept, 0),
-        *_check_objects(segments, start or 0),
-        *_check_gaps(segments, start, copied_to, listing.losses, may_be_empty=head is not None and head.node is None),
-        *_lost_after(listing.losses, copied_to or start or 0),
-        *_check_final_offsets(head, max(copied_to or 0, start or 0)),
-        *_check_epochs_within((*segments, *discarded)),
-        *_check_epochs_between(segments),
-        *_check_superseded(selection, criteria),
-        *_check_unparsable(listing, segments, copied_to),
-    )
-    return PartitionCheck(
-        authoritative=(*kept, *segments), findings=findings, losses=listing.losses, log_start=start, copied_to=copied_to
-    )
+    checker = _WindowChecker(PackedSegments(keys), committed)
+    for window in windows:
+        checker.add(window)
+    return checker.finish(window, reported_end)
+
+
+@dataclass(slots=True)
+class _WindowChecker:
+    """Checks the ascending windows of a partition, and keeps what concerns the partition as a whole."""
+
+    authoritative: PackedSegments
+    committed: Span | None
+    start: int | None = None
+    selected_end: int | None = None
+    has_segments: bool = False
+    spans: list[Span] = field(default_factory=list)
+    runs: list[tuple[int, int, bool]] = field(default_factory=list)
+    """The contiguous ranges of the segments that are not just kept, and whether the head lists the first of each."""
+    last_with_epochs: SegmentToVerify | None = None
+    corrupt_manifests: list[CorruptManifest] = field(default_factory=list)
+    missing_objects: list[Finding] = field(default_factory=list)
+    wrong_epochs: list[Finding] = field(default_factory=list)
+    superseded: list[tuple[Finding, bool]] = field(default_factory=list)
+
+    def add(self, window: PartitionToVerify) -> None:
+        by_id = {segment.row.remote.segment_id: segment for segment in window.segments}
+        criteria = window.criteria
+        selection = select_segments(window.rows, criteria, window.epochs)
+        committed_start = self.committed[0] if self.committed is not None and window.head is None else None
+        self.start = start = min(_known(self.start, selection.log_start, committed_start), default=None)
+        self.selected_end = max(_known(self.selected_end, selection.copied_to), default=None)
+        selected = [by_id[row.remote.segment_id] for row in selection.authoritative]
+        segments = [item for item in selected if start is None or item.next_base > start]
+        kept = _select_kept(selected, window.head)
+        # If the leader epochs select the segments, invalid ones hide a segment from readers.
+        discarded = [] if criteria.has_owner else [by_id[row.remote.segment_id] for row in selection.superseded]
+        with_epochs = [item for item in (self.last_with_epochs, *segments) if item and item.row.remote.epochs]
+        self.missing_objects += (*_check_objects(kept, 0), *_check_objects(segments, start or 0))
+        self.wrong_epochs += (*_check_epochs_within((*segments, *discarded)), *_check_epochs_between(with_epochs))
+        self.superseded += _check_superseded(selection, criteria)
+        self.corrupt_manifests += window.corrupt_manifests
+        self.last_with_epochs = with_epochs[-1] if with_epochs else None
+        self.has_segments |= bool(window.segments)
+        self._add_segments(kept, segments)
+
+    def _add_segments(self, kept: Sequence[SegmentToVerify], segments: Sequence[SegmentToVerify]) -> None:
+        self.authoritative.add_block([*kept, *segments])
+        self.spans += merge_spans((item.base, item.next_base) for item in kept)
+        self.spans += merge_spans((max(item.base, self.start or 0), item.next_base) for item in segments)
+        for item in segments:
+            if self.runs and item.base <= self.runs[-1][1]:
+                base, stop, is_in_head = self.runs[-1]
+                self.runs[-1] = base, max(stop, item.next_base), is_in_head
+            else:
+                self.runs.append((item.base, item.next_base, item.entry is not None))
+
+    def finish(self, last: PartitionToVerify, reported_end: int | None) -> PartitionCheck:
+        head, losses, start = last.head, last.losses, self.start
+        reported_end = reported_end if head is None and self.runs else None
+        copied_to = max(_known(self.selected_end, self.committed and self.committed[1], reported_end), default=None)
+        findings = (
+            *self.missing_objects,
+            *_check_gaps(self.runs, start, copied_to, losses, may_be_empty=head is not None and head.node is None),
+            *_lost_after(losses, copied_to or start or 0),
+            *_check_final_offsets(head, max(copied_to or 0, start or 0)),
+            *self.wrong_epochs,
+            *self._limit_superseded(),
+            *self._check_unparsable(last, copied_to),
+        )
+        return PartitionCheck(
+            authoritative=self.authoritative,
+            spans=merge_spans(self.spans),
+            findings=findings,
+            losses=losses,
+            log_start=start,
+            copied_to=copied_to,
+            head=head and replace(head, entries=()),
+            has_head=head is not None or last.head_problem is not None,
+            has_segments=self.has_segments,
+        )
+
+    def _limit_superseded(self) -> Iterator[Finding]:
+        """Unless a run has reused them, the offsets after the end of a late upload are still to be uploaded again."""
+        for finding, is_pending in self.superseded:
+            if finding.start < (stop := min(finding.stop, self.selected_end or 0) if is_pending else finding.stop):
+                yield replace(finding, stop=stop)
+
+    def _check_unparsable(self, last: PartitionToVerify, copied_to: int | None) -> Iterator[Finding]:
+        """Report a corrupt head and corrupt manifests. The latter are warnings if other segments have their offsets."""
+        bases, spans = self.authoritative.bases, [(base, stop) for base, stop, _ in self.runs]
+        for segment in self.corrupt_manifests:
+            if last.head is not None and segment.base < last.head.log_start:
+                continue  # only the head can show that it has expired
+            covered, later = covers(spans, segment.base, segment.base + 1), bisect_right(bases, segment.base)
+            stop = bases[later] if later < len(bases) else max(copied_to or 0, segment.base + 1)
+            yield Finding(Verdict.WARNING if covered else Verdict.FAILURE, segment.base, stop, segment.reason)
+        if last.head_problem is not None:
+            first, end = (spans[0][0], spans[-1][1]) if spans else (0, 1)
+            reason = f"{last.head_problem}; the log start offset and accepted gaps are recorded only in this object"
+            yield Finding(Verdict.FAILURE, first, end, reason)
+
+
+def _known(*offsets: int | None) -> list[int]:
+    return [offset for offset in offsets if offset is not None]
 
 
 def _select_kept(segments: Sequence[SegmentToVerify], head: Head | None) -> list[SegmentToVerify]:
@@ -172,7 +225,7 @@ def _check_objects(segments: Sequence[SegmentToVerify], start: int) -> Iterator[
 
 
 def _check_gaps(
-    segments: Sequence[SegmentToVerify], start: int | None, stop: int | None, losses: LossMap, *, may_be_empty: bool
+    runs: Sequence[tuple[int, int, bool]], start: int | None, stop: int | None, losses: LossMap, *, may_be_empty: bool
 ) -> Iterator[Finding]:
     """Report offsets that no segment covers. Only the head records empty ranges. If it does not list the following
     segment yet, the range may still turn out to be empty, so it is only a warning. Not so if it is recorded as lost, or
@@ -180,8 +233,7 @@ def _check_gaps(
     if start is None or stop is None:
         return
     at = start
-    ranges = [(segment.base, segment.next_base, segment.entry is not None) for segment in segments]
-    for base, next_base, is_in_head in [*ranges, (stop, stop, True)]:
+    for base, next_base, is_in_head in [*runs, (stop, stop, True)]:
         if base > at:
             is_certain = is_in_head or not may_be_empty
             lost = [(at, base)] if is_certain else intersect(losses.never_uploaded, at, base)
@@ -216,17 +268,19 @@ def _check_epochs_within(segments: Sequence[SegmentToVerify]) -> Iterator[Findin
             yield Finding(Verdict.FAILURE, segment.base, segment.next_base, reason)
 
 
-def _check_epochs_between(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:
-    known = [segment for segment in segments if segment.row.remote.epochs]
-    for before, after in pairwise(known):
+def _check_epochs_between(with_epochs: Sequence[SegmentToVerify]) -> Iterator[Finding]:
+    for before, after in pairwise(with_epochs):
         first, last = after.row.remote.epochs[0].epoch, before.row.remote.epochs[-1].epoch
         if first < last and not overlap(before.row, after.row):
             reason = f"{after.stem}: starts with leader epoch {first}, but the previous segment ends with {last}"
             yield Finding(Verdict.FAILURE, after.base, after.next_base, reason)
 
 
-def _check_superseded(selection: SegmentSelection, criteria: OverlapCriteria) -> Iterator[Finding]:
-    """Warn about the records that only a superseded segment has. Duplicates of readable records are not reported."""
+def _check_superseded(selection: SegmentSelection, criteria: OverlapCriteria) -> Iterator[tuple[Finding, bool]]:
+    """Warn about the records that only a superseded segment has. Duplicates of readable records are not reported.
+
+    Each finding comes with whether the segment is a late upload whose offsets no run has reused.
+    """
     if not criteria.has_owner:
         return  # Kafka's elections have discarded them
     readable, log_start = selection.readable, criteria.log_start or 0
@@ -239,33 +293,12 @@ def _check_superseded(selection: SegmentSelection, criteria: OverlapCriteria) ->
             cause = f"the head of epoch {criteria.head_epoch} does not list it"
         else:
             cause = "it overlaps another segment"
-        # Unless a run has reused them, the offsets after the end of a late upload are still to be uploaded again.
         is_pending = run is None and row.owner_epoch is not None
-        stop = (selection.copied_to or 0) if is_pending else row.remote.next_base
         reason = (
             f"{row.remote.log_key} has records up to leader epoch {last_epoch(row)} that readers do not get, because "
             f"{cause}. To read them, copy the segment's three objects to an empty prefix, and run `tierd cat` there"
         )
-        for begin, end in spans:
-            if begin < stop:
-                yield Finding(Verdict.WARNING, begin, min(end, stop), reason)
-
-
-def _check_unparsable(
-    listing: PartitionToVerify, segments: Sequence[SegmentToVerify], copied_to: int | None
-) -> Iterator[Finding]:
-    """Report a corrupt head and corrupt manifests. The latter are warnings if other segments have their offsets."""
-    for segment in listing.corrupt_manifests:
-        if listing.head is not None and segment.base < listing.head.log_start:
-            continue  # only the head can show that it has expired
-        covered = any(other.base <= segment.base < other.next_base for other in segments)
-        later = [other.base for other in segments if other.base > segment.base]
-        stop = min(later, default=max(copied_to or 0, segment.base + 1))
-        yield Finding(Verdict.WARNING if covered else Verdict.FAILURE, segment.base, stop, segment.reason)
-    if listing.head_problem is not None:
-        first, last = (segments[0].base, segments[-1].next_base) if segments else (0, 1)
-        reason = f"{listing.head_problem}; the log start offset and accepted gaps are recorded only in this object"
-        yield Finding(Verdict.FAILURE, first, last, reason)
+        yield from ((Finding(Verdict.WARNING, *span, reason), is_pending) for span in spans)
 
 
 def confirmed_findings(first: PartitionCheck, second: PartitionCheck) -> tuple[Finding, ...]:

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.archive.verify.listing import BucketListing
-from tierd.archive.verify.partition_check import SegmentToVerify
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 
 _MAY_LACK_TOMBSTONES = "an earlier release mirrored these offsets, and did not record whether it missed tombstones"
 

@@ -10,8 +10,8 @@ from tierd.archive.segments.segment_objects import IndexKind, SegmentObjects, in
 from tierd.archive.verify.content_check import ExpectedSegment, check_content
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.archive.verify.missing_offsets import Coverage, LossEvidence, check_coverage, check_record_count
-from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.request_budget import Cost
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span
 from tierd.remote.errors import KeyMismatch, KeyMissing, NotFound, ObjectArchived, RequestRefused

@@ -1,14 +1,14 @@
 """Checks that readers get the right outcome for the transactions that continue past a segment. Blocking."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.segments.open_transactions import (
     Decision,
     SegmentLookup,
     follow_transactions,
-    look_up_in,
     read_aborted,
     read_producers,
 )
@@ -76,7 +76,6 @@ def _is_faulty(decision: Decision) -> bool:
 class TransactionCheck:
     """Follows the transactions of one partition across its segments. Thread-safe."""
 
-    segments: Sequence[RemoteSegment]
     partition: PartitionCheck
     may_disagree: bool
     """Whether the segments may be from different replicas, or from different passes of the cleaner."""
@@ -85,16 +84,8 @@ class TransactionCheck:
 
     @classmethod
     def of(cls, partition: PartitionCheck, evidence: LossEvidence) -> TransactionCheck:
-        rows = [segment.row for segment in partition.authoritative]
-        lacks_records = any(row.records is not None and not row.has_all_records for row in rows)
-        epochs = {entry.epoch for row in rows for entry in row.remote.epochs}
-        may_disagree = lacks_records or bool(evidence.compacted_below) or len(epochs) > 1
-        return cls(
-            [row.remote for row in rows],
-            partition,
-            may_disagree,
-            () if evidence.compacted_below else evidence.losses.recorded,
-        )
+        may_disagree = bool(evidence.compacted_below) or _may_disagree(item.row for item in partition.authoritative)
+        return cls(partition, may_disagree, () if evidence.compacted_below else evidence.losses.recorded)
 
     def estimate_cost(self, segment: RemoteSegment) -> Cost:
         """Return the cost of `run` if no transaction is open after *segment*."""
@@ -103,7 +94,7 @@ class TransactionCheck:
 
     def run(self, bucket: Bucket, segment: RemoteSegment) -> list[Finding]:
         """Makes requests only if the segments may disagree, or a gap follows. Raises RemoteUnavailable."""
-        covering, end = look_up_in(self.segments), segment.next_base
+        covering, end = self.partition.authoritative.find_covering, segment.next_base
         while (later := covering(end)) is not None and not later.size_bytes:
             end = later.next_base
         precedes_gap = later is None and end < (self.partition.copied_to or 0)
@@ -138,6 +129,15 @@ class TransactionCheck:
         if decision.is_indexed or decision.outcome is not TransactionOutcome.UNKNOWN:
             return None
         return next((start for start, _ in self.lost if start > last_offset), None)
+
+
+def _may_disagree(rows: Iterable[CatalogSegment]) -> bool:
+    epochs: set[int] = set()
+    for row in rows:
+        epochs.update(entry.epoch for entry in row.remote.epochs)
+        if len(epochs) > 1 or (row.records is not None and not row.has_all_records):
+            return True
+    return False
 
 
 def _describe(decision: Decision) -> str:

@@ -4,9 +4,10 @@ Results are recorded in the order of partitions and offsets, so a single cursor 
 """
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.listing.request_plan import MAX_LISTED_SEGMENTS
@@ -18,16 +19,11 @@ from tierd.archive.verify.findings import Finding, FindingKind, Verdict, is_in_s
 from tierd.archive.verify.listing import BucketListing, list_bucket, read_partition
 from tierd.archive.verify.local_state import LocalState
 from tierd.archive.verify.missing_offsets import LossEvidence
-from tierd.archive.verify.partition_check import (
-    PartitionCheck,
-    PartitionToVerify,
-    SegmentToVerify,
-    check_partition,
-    confirmed_findings,
-)
+from tierd.archive.verify.partition_check import PartitionCheck, check_partition, confirmed_findings
 from tierd.archive.verify.request_budget import Budget, Cost, CountedStore
 from tierd.archive.verify.routine_compaction import RoutineCompaction
 from tierd.archive.verify.segment_check import check_count, check_segment, estimate_cost
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 from tierd.archive.verify.topic_file_check import check_topic_files
 from tierd.archive.verify.transaction_check import TransactionCheck
 from tierd.archive.verify.wal_check import WalCheck, WalFindings, add_wal_ranges
@@ -38,6 +34,7 @@ from tierd.base.errors import (
     TopicNotArchived,
 )
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import intersect
 from tierd.base.text import printable
 from tierd.config.topic_names import find_unmatched, matches_any
 from tierd.remote.status.unverified import UnverifiedRange
@@ -107,6 +104,20 @@ class _PartitionProgress:
     offset: int = 0
     looked_into: int = 0
     findings: list[Finding] = field(default_factory=list)
+
+    def add(self, findings: Iterable[Finding]) -> None:
+        """Compaction has a finding in most segments of its topic. Those are joined, so the checkpoint stays small."""
+        for new in findings:
+            last = self.findings[-1] if self.findings and new.kind is FindingKind.COMPACTED else None
+            if last and (last.kind, last.verdict, last.reason, last.stop) == (
+                new.kind,
+                new.verdict,
+                new.reason,
+                new.start,
+            ):
+                self.findings[-1] = replace(new, start=last.start)
+            else:
+                self.findings.append(new)
 
     def cursor(self) -> Cursor:
         return Cursor(
@@ -241,12 +252,12 @@ class Verifier:
                 self._position = _PartitionProgress(key)
                 return False
             try:
-                partition = self._read_partition(key) if listed is None else listed.result()
+                check = self._check_partition(key) if listed is None else listed.result()
             except RemoteUnavailable:
                 self._record_all()
                 raise
             progress = resumed if resumed is not None and resumed.key == key else _PartitionProgress(key)
-            if not self._start_partition(group, progress, partition):
+            if not self._start_partition(group, progress, check):
                 self._record_all()
                 return False
         self._record_all()
@@ -277,9 +288,9 @@ class Verifier:
 
     def _list_ahead(
         self, group: TaskGroup, keys: Sequence[PartitionKey]
-    ) -> Iterator[tuple[PartitionKey, Future[PartitionToVerify] | None]]:
-        """Yield each of *keys*, with its listing if that was started ahead."""
-        ahead: deque[Future[PartitionToVerify]] = deque()
+    ) -> Iterator[tuple[PartitionKey, Future[PartitionCheck] | None]]:
+        """Yield each of *keys*, with its check if that was started ahead."""
+        ahead: deque[Future[PartitionCheck]] = deque()
         weights = [self._listing.estimated_segments.get(key, _HEADLESS_SEGMENTS) for key in keys]
         segments = 0
         for number, key in enumerate(keys):
@@ -288,14 +299,10 @@ class Verifier:
                 cost = self._store.cost.plus(self._reserved).plus(_LISTING_COST_PER_SEGMENT.times(more))
                 if more > _MAX_SEGMENTS_AHEAD or not self._budget.allows(cost):
                     break
-                ahead.append(group.submit(self._read_partition, keys[at]))
+                ahead.append(group.submit(self._check_partition, keys[at]))
                 segments = more
             segments -= weights[number] if ahead else 0
             yield key, ahead.popleft() if ahead else None
-
-    def _read_partition(self, key: PartitionKey, *, again: bool = False) -> PartitionToVerify:
-        prelisted = None if again else self._listing.prelisted.get(key)
-        return read_partition(self._bucket, key, self._listing.claims, prelisted, self._threads)
 
     def _ensure_sample(self, group: TaskGroup) -> None:
         """Check one segment if the sample selected none. Successive passes choose different partitions or segments."""
@@ -306,7 +313,7 @@ class Verifier:
         for number in range(len(keys)):
             turn, first = divmod(self._checkpoint.turn, len(keys))
             key = keys[(first + number) % len(keys)]
-            self._start_partition(group, _PartitionProgress(key), self._read_partition(key), forced_turn=turn)
+            self._start_partition(group, _PartitionProgress(key), self._check_partition(key), forced_turn=turn)
             self._record_all()
             if self._admitted:
                 return
@@ -315,27 +322,24 @@ class Verifier:
         self,
         group: TaskGroup,
         progress: _PartitionProgress,
-        partition: PartitionToVerify,
+        check: PartitionCheck,
         forced_turn: int | None = None,
     ) -> bool:
         """Queue a partition's steps. Return False if the budget ran out. *forced_turn* replaces the sample."""
         key, listing, deep = progress.key, self._listing, self._checkpoint.deep
-        check = self._check_partition(key, partition)
-        has_head = partition.head is not None or partition.head_problem is not None
-        if listing.archive is not None and check.authoritative and not has_head:
+        if listing.archive is not None and check.authoritative and not check.has_head:
             head_key = self._bucket.keys.head(key.topic, key.topic_id, key.partition)
             self._missing_heads[key] = f"{key}: {head_key} is missing; a loss at either end of the log may go unnoticed"
-        if partition.head is not None and partition.head.ended_at is not None:
+        if check.head is not None and check.head.ended_at is not None:
             self._ended_topics.add(key.topic_id)
         file = listing.files.get(key.topic_id)
-        evidence = LossEvidence.of(partition.head, {} if file is None else file.config)
+        evidence = LossEvidence.of(check.head, {} if file is None else file.config)
         transactions = TransactionCheck.of(check, evidence) if deep else None
-        todo = [item for item in check.authoritative if item.base >= progress.offset]
-        self._total += len(todo)
-        sample = self._sample(todo, forced_turn)
+        self._total += check.authoritative.count_from(progress.offset)
+        is_sampled = self._choose_sample(check, forced_turn)
         is_complete = True
-        for segment in todo:
-            if segment.name.segment_id not in sample:
+        for segment in check.authoritative.read_from(progress.offset):
+            if not is_sampled(segment):
                 self._queue(group, _SegmentStep(progress, segment, check_count(segment, evidence)))
             elif is_complete := self._fits(cost := _estimate(segment, transactions)):
                 self._admitted, self._running = self._admitted + 1, self._running + 1
@@ -347,11 +351,14 @@ class Verifier:
         self._queue(group, _ReportStep(progress, check, is_complete))
         return is_complete
 
-    def _check_partition(self, key: PartitionKey, partition: PartitionToVerify) -> PartitionCheck:
-        committed = self._local.committed.get(key)
-        check = check_partition(partition, committed, self._listing.reported_ends.get(key.part))
-        findings = [*check.findings, *self._local.check_log_start(key, partition.head)]
-        if key in self._listing.vanished and committed is None and partition.head is None and not partition.segments:
+    def _check_partition(self, key: PartitionKey, *, again: bool = False) -> PartitionCheck:
+        """Read and check the partition's metadata. Any thread may call this."""
+        listing, committed = self._listing, self._local.committed.get(key)
+        prelisted = None if again else listing.prelisted.get(key)
+        windows = read_partition(self._bucket, key, listing.claims, prelisted, self._threads)
+        check = check_partition(self._bucket.keys, windows, committed, listing.reported_ends.get(key.part))
+        findings = [*check.findings, *self._local.check_log_start(key, check.head)]
+        if key in listing.vanished and committed is None and check.head is None and not check.has_segments:
             findings.append(_report_vanished(self._listing.vanished[key]))
         findings += _mark_unverified(self._unverified.get(key.part, ()), check)
         return replace(check, findings=tuple(findings))
@@ -372,14 +379,14 @@ class Verifier:
             max_ranges=self._threads,
         )
 
-    def _sample(self, segments: Sequence[SegmentToVerify], forced_turn: int | None) -> Set[Uuid]:
-        """The ids of the segments whose objects are to be checked."""
-        complete = (segment for segment in segments if not segment.empty and segment.missing_object_reason() is None)
-        ids = [segment.name.segment_id for segment in complete]
-        if forced_turn is not None:
-            return {ids[forced_turn % len(ids)]} if ids else set()
-        percent, turn = self._checkpoint.percent, self._checkpoint.turn
-        return {segment_id for segment_id in ids if is_in_sample(segment_id, percent, turn)}
+    def _choose_sample(self, check: PartitionCheck, forced_turn: int | None) -> Callable[[SegmentToVerify], bool]:
+        """Return the test of whether a segment's objects are to be checked."""
+        if forced_turn is None:
+            percent, turn = self._checkpoint.percent, self._checkpoint.turn
+            return lambda segment: is_in_sample(segment.name.segment_id, percent, turn) and _has_objects(segment)
+        count = sum(map(_has_objects, check.authoritative))
+        chosen = next(islice(filter(_has_objects, check.authoritative), forced_turn % max(1, count), None), None)
+        return lambda segment: chosen is not None and segment.name == chosen.name
 
     def _fits(self, cost: Cost) -> bool:
         """Return whether the budget allows *cost*. The first segment always fits, so every run makes progress.
@@ -418,7 +425,7 @@ class Verifier:
             progress.looked_into += not any(finding.kind is FindingKind.NOT_CHECKED for finding in findings)
         else:
             findings = step.result
-        progress.findings += self._compaction.excuse(step.segment, findings)
+        progress.add(self._compaction.excuse(step.segment, findings))
         progress.offset = step.segment.next_base
         self._done += 1
         self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, str(progress.key)))
@@ -430,16 +437,10 @@ class Verifier:
         progress, check = step.partition, step.check
         key, structure, findings = progress.key, check.findings, progress.findings
         if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
-            recheck = self._check_partition(key, self._read_partition(key, again=True))
+            recheck = self._check_partition(key, again=True)
             structure = confirmed_findings(check, recheck)
-            remaining_ids = {item.name.segment_id for item in recheck.authoritative}
-            findings = [item for item in findings if item.segment_id in remaining_ids]
-            check = recheck
-        start = check.log_start or 0
-        checked = [item for item in check.authoritative if step.is_complete or item.next_base <= progress.offset]
-        checked_ranges = [
-            (start if item.base < start < item.next_base else item.base, item.next_base) for item in checked
-        ]
+            findings, check = list(_select_remaining(findings, recheck)), recheck
+        checked_ranges = check.spans if step.is_complete else intersect(check.spans, 0, progress.offset)
         return PartitionReport(
             topic=key.topic,
             topic_id=key.topic_id,
@@ -464,6 +465,25 @@ class Verifier:
         self._save(checkpoint)
         self._saved_ms = self._clock.monotonic_ms()
         return checkpoint
+
+
+def _has_objects(segment: SegmentToVerify) -> bool:
+    return not segment.empty and segment.missing_object_reason() is None
+
+
+def _select_remaining(findings: Sequence[Finding], check: PartitionCheck) -> Iterator[Finding]:
+    """Omit the *findings* of the segments that are no longer authoritative. A joined one only loses expired offsets."""
+    ids = {item.segment_id for item in findings}
+    remaining_ids = {
+        item.name.segment_id for item in (check.authoritative if ids else ()) if item.name.segment_id in ids
+    }
+    for item in findings:
+        if item.kind is FindingKind.COMPACTED:
+            yield from (
+                replace(item, start=start, stop=stop) for start, stop in intersect(check.spans, item.start, item.stop)
+            )
+        elif item.segment_id in remaining_ids:
+            yield item
 
 
 def _estimate(segment: SegmentToVerify, transactions: TransactionCheck | None) -> Cost:

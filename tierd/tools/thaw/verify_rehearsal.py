@@ -7,9 +7,9 @@ from tierd.archive.verify.checkpoint import VerifyCheckpoint
 from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.local_state import LocalState
 from tierd.archive.verify.missing_offsets import LossEvidence
-from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.request_budget import Budget, Cost
 from tierd.archive.verify.segment_check import estimate_cost
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 from tierd.archive.verify.verifier import Verifier
 from tierd.base.clock import Clock
 from tierd.remote.object_keys import ObjectKind

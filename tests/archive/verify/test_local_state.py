@@ -7,6 +7,7 @@ import pytest
 from kit.harnesses.verify import replaced, verdicts, with_copy
 from tierd.archive.verify.findings import Verdict
 from tierd.archive.verify.local_state import read_local_state
+from tierd.remote.metadata.head_pages import Page
 
 
 @pytest.mark.parametrize("cause", ["altered head", "retention meanwhile", "later owner", "erasure"])
@@ -21,5 +22,21 @@ def test_log_start_that_the_catalog_contradicts(tmp_path, cause):
             harness.catalog.set_log_start(segments[0].part, start)
         failures = [found[1:] for found in verdicts(verify(local=local)) if found[0] is Verdict.FAILURE]
         assert failures == ([(0, start)] if cause == "altered head" else [])
+
+    with_copy(tmp_path, work)
+
+
+def test_unloaded_segments_are_unknown(tmp_path):
+    def work(harness, verify, segments):
+        def read(*unloaded):
+            pages = [Page(start=s.base, stop=s.next_base, entries=1, page_id=s.segment_id, sha256="") for s in unloaded]
+            harness.catalog.pages.set_unloaded(segments[0].part, pages)
+            return read_local_state(harness.catalog, is_owner=True)
+
+        assert list(read().committed.values()) == [(0, segments[-1].next_base)]
+        assert list(read(segments[1]).committed.values()) == [(0, segments[-1].next_base)]
+        assert list(read(*segments[:2], segments[-1]).committed.values()) == [(segments[2].base, segments[-1].base)]
+        assert not (local := read(*segments)).committed
+        assert verify(local=local).verdict is Verdict.OK
 
     with_copy(tmp_path, work)

@@ -4,15 +4,17 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
-from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.catalog import HELD_EPOCH, MAX_OFFSET, Catalog
 from tierd.archive.catalog.topic_state import TopicState
+from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.listing import BucketListing
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import Head
+
+_LIVE = "released_ms IS NULL AND size_bytes > 0"
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +27,7 @@ class LocalState:
     unwritten: Sequence[TopicState] = ()
     """Topic changes that have not reached the bucket."""
     committed: Mapping[PartitionKey, Span] = field(default_factory=dict)
-    """The offsets from the first to the last committed segment that retention has not released."""
+    """The offsets from the first to the last loaded segment that retention has not released."""
     read_log_start: Callable[[PartitionId, int], int | None] = lambda part, head_epoch: None
     """Calls the function of that name on the catalog as it is now."""
 
@@ -58,11 +60,28 @@ def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
     """
     committed = {}
     for partition in catalog.partitions() if is_owner else ():
-        rows = catalog.segments(partition.part, CopyState.COPY_FINISHED)
-        if live := [row.remote for row in rows if row.released_ms is None and row.remote.size_bytes]:
+        if (live := _find_live_span(catalog, partition.part)) is not None:
             key = PartitionKey(partition.topic, partition.part.topic_id, partition.part.partition)
-            committed[key] = max(live[0].base, partition.log_start or 0), live[-1].next_base
+            committed[key] = max(live[0], partition.log_start or 0), live[1]
     return LocalState(catalog.topics(dirty=True), committed, partial(read_log_start, catalog))
+
+
+def _find_live_span(catalog: Catalog, part: PartitionId) -> Span | None:
+    """Return the offsets from the first to the last live segment. One that is not loaded is unknown, and is skipped."""
+    start, stop = 0, MAX_OFFSET
+    while start < stop:
+        try:
+            first = catalog.find_first(part, start, stop, _LIVE)
+        except NotLoaded as error:
+            start = error.page.stop
+            continue
+        try:
+            last = catalog.find_last(part, start, stop, _LIVE)
+        except NotLoaded as error:
+            stop = error.page.start
+            continue
+        return (first[0].base, last[0].next_base) if first and last else None
+    return None
 
 
 def read_log_start(catalog: Catalog, part: PartitionId, head_epoch: int) -> int | None:

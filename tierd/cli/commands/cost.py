@@ -1,8 +1,9 @@
 """`tierd cost`: bucket usage by topic and operation, priced with the `prices.*` settings."""
 
+import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,8 +15,8 @@ from tierd.base.errors import TierdError
 from tierd.base.files import path_exists
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import NotRunning, send_request
-from tierd.cli.common.options import json_option, location_options
-from tierd.cli.common.output import money, plain_table, print_document, size
+from tierd.cli.common.options import READABLE_PATH, json_option, location_options
+from tierd.cli.common.output import money, plain_table, print_document, progress_bars, size
 from tierd.cli.common.parameter_types import MonthType
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.load import CommandLineOptions, load
@@ -26,6 +27,9 @@ from tierd.status.text import describe_prices
 from tierd.storage.fs.database import DatabaseDamaged
 
 if TYPE_CHECKING:
+    from tierd.remote.store_factory import Bucket
+    from tierd.tiering.admin.class_costs import ClassUsage
+    from tierd.tiering.admin.cost_listing import ListingProgress
     from tierd.tiering.core.bucket_usage import UsageRow
 
 _COLUMNS = ("topic", "requests", "sent", "read", "request cost", "egress cost", "stored", "storage/month")
@@ -38,15 +42,26 @@ _NO_TOPIC = "(no topic)"
 @click.option("--month", metavar="YYYY-MM", type=MonthType(), help="Month, in UTC. Default: the current month.")
 @click.option("--operations", "show_operations", is_flag=True, help="Also show each operation, and exact amounts.")
 @click.option("--no-listing", is_flag=True, help="Do not list the bucket; assume the configured storage class.")
+@click.option(
+    "--resume", metavar="FILE", type=READABLE_PATH, help="Save the listing's progress to FILE, and resume from it."
+)
 @json_option
-def cost(options: CommandLineOptions, month: str | None, show_operations: bool, no_listing: bool, as_json: bool) -> int:
+def cost(
+    options: CommandLineOptions,
+    month: str | None,
+    show_operations: bool,
+    no_listing: bool,
+    resume: Path | None,
+    as_json: bool,
+) -> int:
     """Show a month's bucket requests and traffic by topic, their cost, and the monthly storage cost.
 
     Prices come from the prices.* settings. The daemon does not have to be running. Requests made by verify and restore
     are not included; those commands report their own. The line "(no topic)" has the requests for the archive as a
     whole, such as ownership checks, and the write-ahead log. --json always has the operations.
 
-    The bucket is listed to find the storage class of each object, which takes one request per 1,000 objects.
+    The bucket is listed to find the storage class of each object, which takes one request per 1,000 objects. With
+    --resume, an interrupted listing continues if the command is repeated within a day. A complete one deletes FILE.
     """
     settings = load(options)
     try:
@@ -56,7 +71,7 @@ def cost(options: CommandLineOptions, month: str | None, show_operations: bool, 
             raise  # a mistyped path must not be reported as free of cost
         document = _offline_document(settings, month)
     if not no_listing:
-        document = _price_by_class(document, settings)
+        document = _price_by_class(document, settings, resume)
     print_document(document, as_json, partial(_print_table, show_operations=show_operations))
     return 0
 
@@ -76,22 +91,24 @@ def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
     return cost_document(settings.prices, rows, stored, month=wanted, storage_class=storage_class)
 
 
-def _price_by_class(document: dict[str, Any], settings: Settings) -> dict[str, Any]:
+def _price_by_class(document: dict[str, Any], settings: Settings, resume: Path | None) -> dict[str, Any]:
     """Price the storage by the classes that a listing of the bucket shows.
 
     If the listing fails, warn and keep the estimate, because the rest of the report needs no bucket.
     """
     from tierd.remote.open_bucket import open_bucket
     from tierd.storage.fs.posix_disk import PosixDisk
-    from tierd.tiering.admin.class_costs import apply_class_usage, list_class_usage
+    from tierd.tiering.admin.class_costs import apply_class_usage
+    from tierd.tiering.admin.cost_listing import load_progress
     from tierd.tiering.admin.wal_costs import add_wal_usage
 
+    saved = None if resume is None else load_progress(resume)
     try:
         remote = add_stored_remote(settings).remote
         if remote.url is None:
             return document
         with open_bucket(remote.url, remote, PosixDisk(), SystemClock()) as bucket:
-            priced = apply_class_usage(document, list_class_usage(bucket))
+            priced = apply_class_usage(document, _list_classes(bucket, resume, saved))
             if not find_stored_mode(settings).owns_logs:
                 return priced
             return add_wal_usage(priced, bucket, sweeps_versions=remote.sweep_interval_ms > 0)
@@ -99,6 +116,29 @@ def _price_by_class(document: dict[str, Any], settings: Settings) -> dict[str, A
         assumed = document["storage_class"]
         click.echo(f"warning: cannot list the bucket, so all storage is priced as {assumed}: {error}", err=True)
         return document
+
+
+def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | None) -> list[ClassUsage]:
+    from tierd.storage.fs.posix_disk import PosixDisk
+    from tierd.tiering.admin.cost_listing import ClassLister, save_progress
+
+    disk = PosixDisk()
+    save = (lambda _: None) if resume is None else partial(save_progress, disk, resume)
+    with _show_progress() as report:
+        usage = ClassLister(bucket, SystemClock(), save, report).run(saved)
+    if resume is not None and path_exists(resume):
+        disk.unlink(resume)
+    return usage
+
+
+@contextmanager
+def _show_progress() -> Iterator[Callable[[int, int], None]]:
+    if sys.stderr is None or not sys.stderr.isatty():
+        yield lambda _done, _total: None
+        return
+    with progress_bars(shows_bytes=False) as bars:
+        task = bars.add_task("listing", total=None, detail="")
+        yield lambda done, total: bars.update(task, completed=done, total=total)
 
 
 def _read_usage(path: Path, month: str) -> list[UsageRow]:

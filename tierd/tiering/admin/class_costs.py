@@ -6,15 +6,11 @@ A lifecycle rule changes the class without notifying tierd, so only a listing of
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
-from tierd.archive.listing.folders import list_topics
-from tierd.base.ids import Uuid
 from tierd.config.prices import Prices
 from tierd.config.s3 import FROZEN
 from tierd.remote.store import ObjectInfo
-from tierd.remote.store_factory import Bucket
 from tierd.tiering.admin.cost_report import STANDARD, storage_price
 
 _MIN_BILLED_BYTES = dict.fromkeys(("STANDARD_IA", "ONEZONE_IA", "GLACIER_IR", "Cool", "Cold", "Archive"), 128 * 1024)
@@ -26,7 +22,7 @@ _GLACIER_NAME_BYTES = 8 * 1024
 
 @dataclass(slots=True)
 class ClassUsage:
-    """The objects of one topic folder that are in one storage class."""
+    """The objects of one folder that are in one storage class."""
 
     topic: str
     storage_class: str
@@ -44,17 +40,6 @@ class ClassUsage:
     def monthly_cost(self, prices: Prices) -> float:
         name_bytes = self.objects * _GLACIER_NAME_BYTES if self.storage_class in FROZEN else 0
         return storage_price(prices, self.billed_bytes, self.storage_class) + storage_price(prices, name_bytes, None)
-
-
-def list_class_usage(bucket: Bucket) -> list[ClassUsage]:
-    """List all topic folders, without keeping their objects in memory. Raise RemoteUnavailable."""
-    with bucket.transfers.group() as group:
-        return [row for rows in group.imap(partial(_list_topic, bucket), list_topics(bucket)) for row in rows]
-
-
-def _list_topic(bucket: Bucket, topic: tuple[str, Uuid]) -> list[ClassUsage]:
-    name, topic_id = topic
-    return sum_by_class(name, bucket.store.list(bucket.keys.topic_folder(name, topic_id)))
 
 
 def sum_by_class(topic: str, objects: Iterable[ObjectInfo]) -> list[ClassUsage]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from simulation.kernel import kernel
 from tierd.archive.inventory import scan_depth
+from tierd.archive.inventory.archive_contents import FOR_TABLES
 from tierd.tiering.wal import object_uploader
 
 _SMALL_VALUES = {
@@ -110,7 +111,7 @@ def lower(rng):
             _replace(path, rng.choice(values))
     _override("tierer.resources.reader_options", {k: rng.choice(v) for k, v in _SMALL_READER_OPTIONS.items()})
     _override("tiering.upload.log_object.StorageEncoding", {"chunk_bytes": rng.choice([128, 500])})
-    for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH):
+    for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH, FOR_TABLES):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
     for path, values in (_SMALL_KEY_SCAN_VALUES | _SMALL_JOURNAL_VALUES).items():

@@ -18,12 +18,12 @@ def build_long_partition(monkeypatch):
     for name, value in {
         "remote.metadata.head_pages.MAX_PAGE_ENTRIES": 7,
         "remote.metadata.head_pages.MAX_HEAD_ENTRIES": 2,
-        "archive.inventory.archive_contents.FOR_LISTING": ScanDepth(partition_entries=5, is_lazy=True),
         "archive.inventory.segment_table._BLOCK_ROWS": 3,
         "archive.listing.partition_windows.WINDOW_SEGMENTS": WINDOW,
         "archive.verify.packed_segments._PLAIN_SEGMENTS": 0,
     }.items():
         monkeypatch.setattr(f"tierd.{name}", value)
+    set_long_partition_entries(monkeypatch, 5)
     log = CompetingSegments(Bucket(MemoryStore(FakeClock()), KEYS, "memory:"))
     for epoch in range(1, 7):
         log.claim(epoch, 0 if epoch == 1 else 2 * SEGMENTS)
@@ -31,6 +31,12 @@ def build_long_partition(monkeypatch):
     entries = [replace(entry, records=2) for entry in entries]
     log.write_head(6, entries)
     return log, entries
+
+
+def set_long_partition_entries(monkeypatch, entries):
+    depth = ScanDepth(partition_entries=entries, is_lazy=True)
+    for module in ("archive.inventory.archive_contents", "tools.restore.plan"):
+        monkeypatch.setattr(f"tierd.{module}.FOR_TABLES", depth)
 
 
 def record_selections(monkeypatch):

@@ -4,13 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from kit.builders.long_partition import SEGMENTS, WINDOW, build_long_partition, record_selections
+from kit.builders.long_partition import (
+    SEGMENTS,
+    WINDOW,
+    build_long_partition,
+    record_selections,
+    set_long_partition_entries,
+)
 from kit.builders.small_partitions import RequestLog
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.restore import DyingDisk, RestoreHarness
 from kit.harnesses.verify import replaced
 from tierd.archive.catalog.schema import from_row
-from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.remote.object_keys import ObjectKind
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.restore.dropped_transactions import predict_dropped
@@ -36,7 +41,7 @@ def test_dry_run_lists_once_and_reads_few_rows(tmp_path, monkeypatch):
     assert set(requests.gets.values()) == {1}
 
 
-@pytest.mark.parametrize("damage", ["objects", "reupload", "page", "claim"])
+@pytest.mark.parametrize("damage", ["objects", "reupload", "page", "claim", "checkpoint"])
 def test_old_damage_is_found_as_by_a_complete_scan(tmp_path, monkeypatch, damage):
     log, entries = build_long_partition(monkeypatch)
     store, sizes = log.bucket.store, record_selections(monkeypatch)
@@ -47,13 +52,14 @@ def test_old_damage_is_found_as_by_a_complete_scan(tmp_path, monkeypatch, damage
     if damage in ("page", "claim"):
         keys = [info.key for info in store.list(KEYS.owner_folder if damage == "claim" else KEYS.partitions_folder)]
         replaced(store, next(key for key in keys if not key.endswith("/0.json")), lambda _: b"{")
+    if damage == "checkpoint":
+        replaced(store, log.key(entries[-1], ObjectKind.INDEXES), lambda raw: bytes(len(raw)))
     harness = RestoreHarness(log.bucket, tmp_path)
     plan = harness.plan()
     assert damage == "page" or max(sizes) <= 2 * WINDOW
     missing = {"objects": ((0, 40),), "reupload": ((0, 6), (10, 40))}.get(damage, ())
-    assert (next(plan.partitions).missing, bool(plan.unreadable)) == (missing, not missing)
-    never = ScanDepth(partition_entries=SEGMENTS, is_lazy=False)
-    monkeypatch.setattr("tierd.archive.inventory.archive_contents.FOR_LISTING", never)
+    assert (next(plan.partitions).missing, bool(plan.unreadable)) == (missing, damage in ("page", "claim"))
+    set_long_partition_entries(monkeypatch, SEGMENTS)
     complete = harness.plan()
     assert (list(complete.partitions), replace(complete, topics=())) == (
         list(plan.partitions),

@@ -7,7 +7,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import count, islice, takewhile
-from typing import Self
 
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.epoch_history import epochs_from_manifests, missing_ranges
@@ -25,7 +24,7 @@ from tierd.archive.inventory.deleted_records import (
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.archive.inventory.partition_scanner import PartitionScanner
-from tierd.archive.inventory.scan_depth import FOR_LISTING, ScanDepth
+from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.segment_list import OlderSegments, SegmentList, SegmentWindow, TimeFilter
 from tierd.archive.inventory.segment_table import SegmentTable
@@ -55,6 +54,8 @@ log = logging.getLogger(__name__)
 
 _MAX_NOTICE_LISTINGS = 4
 """A scan of more topic names lists the notices of the whole bucket."""
+FOR_TABLES = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000, is_lazy=True)
+"""For a caller of `load_tables`. Unlike other lazy scans, it finds all damaged claims and pages."""
 _TABLES_IN_FLIGHT = 16
 """Each takes about 4 MB while its partition is listed."""
 
@@ -96,9 +97,9 @@ class ArchiveContents:
         self.inventory, self.include_deleted, self._names = inventory, include_deleted, names
         options = replace(options, scans_deleted=True, reads_coverage=True)
         depth = None if include_deleted else depth
-        topics = inventory.scan(options, names=names, depth=depth)
-        if names is not None and inventory.unscanned_displaced:  # a read of their origin names them
-            topics = inventory.scan(options, names={*names, *inventory.unscanned_displaced}, depth=depth)
+        topics = _scan(inventory, options, names, depth)
+        if depth is FOR_TABLES and not _read_deferred(inventory):
+            topics = _scan(inventory, options, names, None)
         self.live = {topic.name: topic for topic in topics.values()}
         self._live_ids = frozenset(topics)
         self._lists: dict[PartitionId, SegmentList] = {}
@@ -118,23 +119,6 @@ class ArchiveContents:
                 is_taken = file.topic in self.live or file.topic in self.recoverable
                 name = f"{file.topic}.{file.topic_id}" if is_taken else file.topic
                 self.recoverable[name] = replace(topic, name=name)
-
-    @classmethod
-    def scan_for_tables(cls, inventory: BucketInventory, *, include_deleted: bool, options: ScanOptions) -> Self:
-        """Scan the bucket for a caller of `load_tables`. It finds the same damaged metadata as a complete scan.
-
-        All pages are read now, because the writer may have replaced them by the time that their partition is listed.
-        """
-        contents = cls(inventory, include_deleted=include_deleted, depth=FOR_LISTING, options=options)
-        try:
-            with stoppable_group(inventory.bucket) as (_, group):
-                blocks = (block for head in inventory.heads.values() for block in head.blocks if block.page is not None)
-                list(group.imap_unordered(lambda block: len(block.read_lines()), blocks, _TABLES_IN_FLIGHT))
-        except CorruptFile:
-            return cls(inventory, include_deleted=include_deleted, options=options)
-        for part in islice(inventory.heads, 1):
-            inventory.runs_of(part)(-1)  # reads all claims
-        return contents
 
     def load_tables(
         self, topics: Iterable[ArchivedTopic], report: Callable[[int, int], None]
@@ -349,6 +333,31 @@ class ArchiveContents:
         if is_taken_back and head.expiry is not None:
             start = max(start, head.expiry.start)
         return DeletedSegments(number, start, stop, list(zip(segments, deadlines, strict=True)))
+
+
+def _scan(
+    inventory: BucketInventory, options: ScanOptions, names: Collection[str] | None, depth: ScanDepth | None
+) -> dict[Uuid, ArchivedTopic]:
+    topics = inventory.scan(options, names=names, depth=depth)
+    if names is not None and inventory.unscanned_displaced:  # a read of their origin names them
+        topics = inventory.scan(options, names={*names, *inventory.unscanned_displaced}, depth=depth)
+    return topics
+
+
+def _read_deferred(inventory: BucketInventory) -> bool:
+    """Read the claims and pages that a lazy scan has left out. Return False if a page is corrupt.
+
+    The writer may have replaced a page by the time that its partition is listed.
+    """
+    for part in islice(inventory.heads, 1):
+        inventory.runs_of(part)(-1)  # reads all claims
+    blocks = (block for head in inventory.heads.values() for block in head.blocks if block.page is not None)
+    try:
+        with stoppable_group(inventory.bucket) as (_, group):
+            list(group.imap_unordered(lambda block: len(block.read_lines()), blocks, _TABLES_IN_FLIGHT))
+    except CorruptFile:
+        return False
+    return True
 
 
 def find_topic(topics: Mapping[str, ArchivedTopic], name: str) -> ArchivedTopic | None:

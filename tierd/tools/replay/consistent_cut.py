@@ -24,7 +24,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from tierd.archive.inventory.archive_contents import ArchiveContents
+from tierd.archive.inventory.archive_contents import FOR_TABLES, ArchiveContents
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import UNREADABLE, MissingRecords
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog, load_partition_log
@@ -114,7 +114,7 @@ class ReplayCut:
             archive.inventory,
             include_deleted=archive.include_deleted,
             scan_options=replace(archive.scan_options, rebuilds_pages=True),
-            read_depth=None,
+            read_depth=FOR_TABLES,
             cuts=self._cuts,
         )
         """It is new, so its first listing follows the node reports. After `apply`, its reads end at the cut."""

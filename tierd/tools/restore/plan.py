@@ -5,9 +5,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
+from tierd.archive.catalog.epoch_history import epochs_from_manifests
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.inventory.archive_contents import ArchiveContents
+from tierd.archive.inventory.archive_contents import FOR_TABLES, ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.segment_table import BlockSummary, SegmentTable
@@ -308,7 +309,7 @@ def make_plan(
 
 def scan_archive(inventory: BucketInventory, request: RestoreRequest) -> ArchiveContents:
     options = ScanOptions(rebuilds_pages=request.consistent)
-    return ArchiveContents.scan_for_tables(inventory, include_deleted=request.include_deleted, options=options)
+    return ArchiveContents(inventory, include_deleted=request.include_deleted, depth=FOR_TABLES, options=options)
 
 
 def plan_topics(
@@ -318,7 +319,7 @@ def plan_topics(
     planned: Sequence[PlannedTopic] = (),
     report: ListingReport = _ignore,
 ) -> RestorePlan:
-    """Like `make_plan`, for topics that were chosen from *contents*, a complete scan or one of `scan_archive`."""
+    """Like `make_plan`, for topics that were chosen from *contents*, a complete scan or one with FOR_TABLES."""
     inventory, resumed = contents.inventory, planned if request.include_deleted else ()
     starts = {PartitionId(item.source, number): start for item in resumed for number, start in enumerate(item.starts)}
     tables = contents.load_tables(selection.topics, report)
@@ -377,6 +378,8 @@ def _partitions(
         part, found = PartitionId(topic.topic_id, number), contents.partition(topic, number)
         view, table = found.view, tables[part]
         head = contents.inventory.heads.get(part)
+        # Without a readable checkpoint, a scan takes the epochs from the manifests of the segments that it has listed.
+        lacks_older_epochs = contents.inventory.listed_from(part) and view.epochs == epochs_from_manifests(found.rows)
         log_start = min(view.log_start, max(starts.get(part, view.log_start), head.erased_to if head else 0))
         yield PartitionRestorePlan(
             source=part,
@@ -384,7 +387,7 @@ def _partitions(
             name=TopicPartition(topic.name, number),
             log_start=log_start,
             log_end=view.log_end,
-            epochs=view.epochs,
+            epochs=epochs_from_manifests(table.rows) if lacks_older_epochs else view.epochs,
             prefixes=PrefixList(
                 table, range(len(table.rows)), dict(_shorten_overlapping(contents.inventory.bucket, table))
             ),

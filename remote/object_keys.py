@@ -21,6 +21,8 @@ PROBE_PREFIX = "probe-"
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NUMBER = re.compile(r"0|[1-9][0-9]{0,9}")
 _DIGITS = re.compile(r"[0-9]+")
+_SEGMENT_NAME = re.compile(r"([0-9]{20}-[A-Za-z0-9_-]{21}[AQgw])(\.log|\.indexes|\.rsm-manifest)")
+"""The last character of an id has only two significant bits."""
 _COMMIT_FILE_NAME = re.compile(r"([0-9]{10})-([0-9]{1,19})-(checkpoint|changes)\.zst")
 WAL_SUFFIX = ".wal"
 _WAL_NAME = re.compile(r"([0-9]{10})-([0-9]{10})\.wal")
@@ -401,8 +403,10 @@ class Keys:
         path = key[len(self.prefix) :]
         if path.startswith(OWN_FOLDER):
             return _parse_own(path[len(OWN_FOLDER) :].split("/"))
-        parts = path.split("/")
-        return _parse_segment(*parts) if len(parts) == 3 else None
+        folder, _, name = path.rpartition("/")
+        if (match := _SEGMENT_NAME.fullmatch(name)) is None or (segment := _parse_segment(folder, match[1])) is None:
+            return None
+        return SegmentObject(segment, _KINDS[match[2]])
 
     def parse_topic_folder(self, folder: str, parent: str | None = None) -> tuple[str, Uuid] | None:
         """Reverse `topic_folder`, or parse a folder of that name in *parent*. Return None for any other folder."""
@@ -437,19 +441,26 @@ def _parse_digits(text: str, digits: int) -> int | None:
     return int(text) if len(text) == digits and _DIGITS.fullmatch(text) and text.isascii() else None
 
 
-def _parse_segment(folder: str, raw_partition: str, name: str) -> SegmentObject | None:
-    topic = _parse_topic(folder)
-    partition = _parse_number(raw_partition)
-    stem_chars = OFFSET_DIGITS + 1 + ID_CHARS
-    base = _parse_digits(name[:OFFSET_DIGITS], OFFSET_DIGITS)
-    segment_id = _parse_id(name[OFFSET_DIGITS + 1 : stem_chars])
-    if topic is None or partition is None or base is None or segment_id is None or name[OFFSET_DIGITS] != "-":
+def is_segment_name(name: str) -> bool:
+    """Return whether *name*, the part of a key after its folder, is that of one of a segment's objects."""
+    return _SEGMENT_NAME.fullmatch(name) is not None
+
+
+_KINDS = {kind.value: kind for kind in ObjectKind}
+
+
+@lru_cache(maxsize=64)  # a listing has the three objects of a segment in a row
+def _parse_segment(folder: str, stem: str) -> SegmentName | None:
+    if (place := _parse_partition_folder(folder)) is None:
         return None
-    try:
-        kind = ObjectKind(name[stem_chars:])
-    except ValueError:
-        return None
-    return SegmentObject(SegmentName(topic[0], topic[1], partition, base, segment_id), kind)
+    return SegmentName(*place, int(stem[:OFFSET_DIGITS]), Uuid.parse(stem[OFFSET_DIGITS + 1 :]))
+
+
+@lru_cache(maxsize=64)
+def _parse_partition_folder(folder: str) -> tuple[str, Uuid, int] | None:
+    raw_topic, _, raw_partition = folder.partition("/")
+    topic, partition = _parse_topic(raw_topic), _parse_number(raw_partition)
+    return None if topic is None or partition is None else (*topic, partition)
 
 
 _SINGLE_KEYS: dict[str, Key] = {

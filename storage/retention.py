@@ -16,9 +16,11 @@ remains, as in Kafka. With a limit of 250 bytes and four segments of 100, one is
 A `ClockVerdict` says how far the wall clock can be trusted. It postpones or suspends time limits, but not size limits.
 """
 
+import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -72,6 +74,8 @@ class _Deadline(NamedTuple):
 
 
 _BY_TIME = attrgetter("at_ms")
+_BY_BASE = attrgetter("base")
+_BY_END = attrgetter("next_base")
 
 
 def plan_total_retention(
@@ -88,43 +92,48 @@ def plan_total_retention(
     *remote* must have all remote segments. A byte that is in both tiers counts once. The result never has the active
     segment, nor one that ends above *below* (default: the last stable offset). A forecast assumes no further appends.
     """
+    ascending = sorted(remote, key=_BY_BASE)
+    log_bytes = measure_log(view, ascending)
+    return list(
+        iter_total_retention(view, ascending, log_bytes, now_ms=now_ms, until_ms=until_ms, below=below, verdict=verdict)
+    )
+
+
+def iter_total_retention(
+    view: PartitionView,
+    remote: Iterable[SegmentView],
+    log_bytes: int,
+    *,
+    now_ms: int,
+    until_ms: int | None = None,
+    below: int | None = None,
+    verdict: ClockVerdict = TRUSTED_CLOCK,
+) -> Iterator[SegmentRemoval]:
+    """Like `plan_total_retention`, but *remote* must ascend by base offset, and is read only as far as the plan goes.
+
+    *log_bytes* is the result of `measure_log`. Only a size limit uses it.
+    """
     has_total_limit = view.settings.lets_go
     if not has_total_limit:
-        return []
+        return
     below = view.last_stable if below is None else below
     until_ms = now_ms if until_ms is None else until_ms
-    segments = list(_merge_tiers(view, remote))
-    remaining_bytes = sum(segment.size_bytes for segment in segments) + view.active_bytes
-    removals: list[SegmentRemoval] = []
+    remaining_bytes = log_bytes
     removal_ms = now_ms
-    for segment in segments:
+    for segment in _merge_tiers(view, remote):
         if segment.next_base > below:
-            break
+            return
         deadline = _find_total_deadline(view, segment, remaining_bytes, now_ms, verdict)
         if deadline is None or deadline.at_ms > until_ms:
-            break
+            return
         removal_ms = max(removal_ms, deadline.at_ms)  # a segment waits for the older ones
-        removals.append(SegmentRemoval(segment, deadline.rule, removal_ms))
+        yield SegmentRemoval(segment, deadline.rule, removal_ms)
         remaining_bytes -= segment.size_bytes
-    return removals
 
 
-def may_have_expired_segments(
-    view: PartitionView, oldest: SegmentView | None, remote_bytes: int, *, now_ms: int
-) -> bool:
-    """Return False if the oldest segment alone shows that `plan_total_retention` deletes nothing now.
-
-    This saves reading all remote segments. *oldest* is the first of them that ends above the log start offset, and
-    *remote_bytes* is their size, which may be an overestimate.
-    """
-    candidates = view.closed if oldest is None else (oldest, *view.closed)
-    live = [segment for segment in candidates if segment.next_base > view.log_start]
-    if not live or not view.settings.deletes:
-        return False
-    first = min(live, key=_by_base_then_longest)
-    total_bytes = remote_bytes + sum(segment.size_bytes for segment in view.closed) + view.active_bytes
-    deadline = _find_total_deadline(view, first, total_bytes, now_ms, TRUSTED_CLOCK)
-    return deadline is not None and deadline.at_ms <= now_ms
+def measure_log(view: PartitionView, remote: Iterable[SegmentView]) -> int:
+    """Return the size to which `retention.bytes` applies. *remote* must ascend by base offset."""
+    return sum(segment.size_bytes for segment in _merge_tiers(view, remote)) + view.active_bytes
 
 
 def active_has_expired(
@@ -158,10 +167,6 @@ def has_zero_size_limit(settings: TopicSettings, *, tiered: bool) -> bool:
     return (settings.deletes and settings.retention_bytes == 0) or (evicts and settings.local_retention_bytes == 0)
 
 
-def _by_base_then_longest(segment: SegmentView) -> tuple[int, int]:
-    return segment.base, -segment.next_base
-
-
 def _find_total_deadline(
     view: PartitionView, segment: SegmentView, total_bytes: int, now_ms: int, verdict: ClockVerdict
 ) -> _Deadline | None:
@@ -187,7 +192,8 @@ def _merge_tiers(view: PartitionView, remote: Iterable[SegmentView]) -> Iterator
     Of two that overlap, only the first counts its bytes, because an overestimate would delete too much.
     """
     yielded_end = view.log_start
-    for segment in sorted([*remote, *view.closed], key=_by_base_then_longest):
+    for _, same_base in groupby(heapq.merge(remote, view.closed, key=_BY_BASE), _BY_BASE):
+        segment = max(same_base, key=_BY_END)
         if segment.next_base <= yielded_end:
             continue
         is_first = yielded_end == view.log_start

@@ -63,6 +63,16 @@ _SMALL_KEY_SCAN_VALUES = {
     "archive.records.key_table._CHUNK_OFFSETS": (1, 3),
     "archive.records.offset_file._MEMORY_BYTES": (1, 40),
 }
+_SMALL_MAINTENANCE_VALUES = {
+    "archive.catalog.segment_scans._BATCH_ROWS": (1, 3),
+    "tiering.repair.checker._STARTUP_SEGMENTS": (0, 10, 5_000),
+    "tiering.repair.listings.WINDOW_SEGMENTS": (1, 4),
+    "tiering.retention.manager._STEP_SEGMENTS": (1, 3),
+    "tiering.retention.remote_deleter._FIRST_WINDOW_SEGMENTS": (1, 2),
+    "tiering.retention.remote_deleter._WINDOW_SEGMENTS": (2, 5),
+    "tiering.retention.remote_deleter._ROUND_SEGMENTS": (1, 8),
+    "tiering.sweep.listing_windows.WINDOW_KEYS": (1, 10, 50),
+}
 _SMALL_JOURNAL_VALUES = {
     "broker.maintenance.group_commit.MAX_ENTRY_BYTES": (250, 600),
     "broker.maintenance.group_commit._MAX_LOGS_PER_ROUND": (1, 1024),
@@ -114,7 +124,7 @@ def lower(rng):
     for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH, FOR_TABLES):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
-    for path, values in (_SMALL_KEY_SCAN_VALUES | _SMALL_JOURNAL_VALUES).items():
+    for path, values in (_SMALL_KEY_SCAN_VALUES | _SMALL_JOURNAL_VALUES | _SMALL_MAINTENANCE_VALUES).items():
         _replace(path, rng.choice(values))
 
 

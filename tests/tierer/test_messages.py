@@ -209,7 +209,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.PlanCopy(), RESULT),
         (m.ListKeys(), (KEY,)),
         (m.RotateKeys(), RESULT, PROGRESS),
-        (m.SweepBucket(True), swept),
+        (m.SweepBucket(True), swept, PROGRESS),
         (
             m.PlanErasure(EraseTarget("t", PART.topic_id), 4, (LOCAL,)),
             ErasePlan((ERASED,), (REMAINDER,), {PART.topic_id: TopicLiveness.LIVE}),

@@ -99,7 +99,9 @@ def register_uploader_handlers(
         m.ListKeys.handled_by(lambda *_: tierer.rotation.read_keys()),
         m.RotateKeys.handled_by(rotate_keys),
         m.SweepBucket.handled_by(
-            lambda request, _: tierer.sweeper.run(dry=request.dry, purge=request.purge, retry=True)
+            lambda request, call: tierer.sweeper.run(
+                dry=request.dry, purge=request.purge, retry=True, report=call.send_progress
+            )
         ),
         m.RecheckRange.handled_by(lambda request, _: tierer.recheck_range(request.part, request.start, request.stop)),
         m.RepairTopicFile.handled_by(lambda request, _: tierer.publisher.repair_topic_file(request.topic_id)),

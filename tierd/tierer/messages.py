@@ -262,7 +262,7 @@ class RotateKeys(StreamingRequest[CommandResult, CommandProgress]):
 
 
 @dataclass(frozen=True)
-class SweepBucket(Request[SweepResult]):
+class SweepBucket(StreamingRequest[SweepResult, CommandProgress]):
     """The request of `tierd sweep`: delete orphaned objects and, with *purge*, noncurrent object versions."""
 
     dry: bool

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import ClaimState
-from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.retention_policy import local_start_target, log_start_target, truncated_segments_end
 from tierd.tiering.core.upload_policy import UploadInputs, plan_uploads, uncopied, why_waiting
@@ -142,10 +141,6 @@ def test_total_retention_respects_its_limits(case: tuple[PartitionView, int]) ->
             keep_ms is not None and item.append_ms < NOW_MS for item in gone if item.largest_timestamp_ms is None
         )
     assert target == log_start_target(partition, [], now_ms=NOW_MS)  # both tiers or one: no byte counts twice
-    above = [segment for segment in remote if segment.next_base > partition.log_start]
-    remote_bytes = sum(item.size_bytes for item in above)
-    if not may_have_expired_segments(partition, above[0] if above else None, remote_bytes, now_ms=NOW_MS):
-        assert target == partition.log_start, "the quick test has no false negatives"
 
 
 def test_segment_with_lost_offsets_expires_by_its_append_time():

@@ -144,7 +144,7 @@ def test_partition_is_checked_daily_and_after_a_failed_read(tmp_path: Path) -> N
         await harness.local.until(lambda: not harness.local.remotes[view.id].lost)
         harness.store.delete([harness.catalog.covering(view.id, lost.base).log_key])  # type: ignore[union-attr]
         harness.clock.advance(DAY_MS)
-        await harness.tierer.retention.tick()
+        await harness.tierer.sweeper.tick()
         assert harness.local.remotes[view.id].lost
 
     run_with_tierer(tmp_path, work)

@@ -39,7 +39,8 @@ def test_idle_ticks_touch_no_partition_and_send_no_request(tmp_path: Path, monke
         assert requests == []
         harness.clock.advance(DAY_MS)
         await tierer.retention.tick()
-        assert len(segment_listings(requests)) == 1  # the daily check
+        await tierer.sweeper.tick()
+        assert segment_listings(requests) == ["p/"]  # the daily check shares the sweep's listing
 
     run_with_tierer(tmp_path, work)
 

@@ -22,7 +22,7 @@ from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome, ObjectStore
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.command_results import CommandOutcome
-from tierd.tiering.sweep import sweeper
+from tierd.tiering.sweep import listing_windows, sweeper
 from tierd.tiering.sweep.orphans import LeftoverKind
 from tierd.tiering.sweep.sweep_result import SweepResult
 
@@ -302,7 +302,7 @@ def test_heads_are_read_and_batches_deleted_in_parallel(tmp_path: Path, monkeypa
     run_with_tierer(tmp_path, work)
 
 
-def test_rounds_never_split_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_windows_never_split_a_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the data of an unknown segment would be seen without its manifest, and deleted as an orphan."""
 
     async def work(harness: TiererHarness) -> None:
@@ -311,7 +311,7 @@ def test_rounds_never_split_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyP
             for suffix in (LOG, INDEXES, MANIFEST):
                 _put(harness.store, _stem(view, view.closed[2].base) + suffix)
         _advance_a_day(harness)
-        monkeypatch.setattr(sweeper, "_ROUND_KEYS", 1)
+        monkeypatch.setattr(listing_windows, "WINDOW_KEYS", 1)
         result = await _sweep(harness)
         assert (result.found, result.gone, result.unexplained) == (4, 2, 2)
 

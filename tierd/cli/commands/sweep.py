@@ -9,7 +9,7 @@ from tierd.base.clock import format_timestamp
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
-from tierd.cli.common.output import format_lock, format_reason, format_refused_delete, print_json, size
+from tierd.cli.common.output import format_lock, format_reason, format_refused_delete, print_json, progress_bar, size
 from tierd.config.load import CommandLineOptions, load
 
 _MAX_KEY_CHARS = 1024
@@ -33,7 +33,8 @@ def sweep(options: CommandLineOptions, purge_versions: bool, dry_run: bool, as_j
     Exits with 1 if the bucket refuses a delete, and with 5 if the bucket is not claimed.
     """
     socket = load(options).control_socket
-    reply = send_request(socket, "sweep", dry_run=dry_run, purge=purge_versions)
+    with progress_bar("sweep", shows_bytes=False) as update_progress:
+        reply = send_request(socket, "sweep", on_progress=update_progress, dry_run=dry_run, purge=purge_versions)
     if as_json:
         print_json(reply.result)
     else:

@@ -91,17 +91,18 @@ def progress_bars(*, shows_bytes: bool = True) -> Iterator[Progress]:
 
 
 @contextmanager
-def progress_bar(label: str) -> Iterator[Callable[[Mapping[str, Any]], None]]:
+def progress_bar(label: str, *, shows_bytes: bool = True) -> Iterator[Callable[[Mapping[str, Any]], None]]:
     """Show one progress bar on a terminal, and yield a callback that takes the daemon's progress messages."""
     if sys.stderr is None or not sys.stderr.isatty():
         yield lambda _: None
         return
-    with progress_bars() as bars:
+    with progress_bars(shows_bytes=shows_bytes) as bars:
+        unit = "bytes" if shows_bytes else "segments"
         task = bars.add_task(label, total=None, detail="")
 
         def update(progress: Mapping[str, Any]) -> None:
             detail = f"{progress['segments_done']}/{progress['segments']} segments {progress['detail']}"
-            bars.update(task, completed=progress["bytes_done"], total=progress["bytes"], detail=detail)
+            bars.update(task, completed=progress[f"{unit}_done"], total=progress[unit], detail=detail)
 
         yield update
 

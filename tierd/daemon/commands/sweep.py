@@ -3,15 +3,18 @@
 from dataclasses import asdict
 
 from tierd.daemon.commands.context import CommandContext
-from tierd.daemon.commands.results import EXIT_CODES
+from tierd.daemon.commands.results import EXIT_CODES, report_progress
 from tierd.tierer import messages as m
+from tierd.tierer.waiting import abort_on_error
 from tierd.tiering.sweep.sweep_result import SweptRow
 from tierd.web.control_socket import Progress, Request, Response
 
 
 async def sweep(context: CommandContext, request: Request, progress: Progress) -> Response:
     dry_run, purge = bool(request.get("dry_run")), bool(request.get("purge"))
-    result = await context.call_tierer(m.SweepBucket(dry_run, purge))
+    tierer = context.require_tierer()
+    work = tierer.run_command(m.SweepBucket(dry_run, purge), report_progress(progress))
+    result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
     return Response(
         {
             "outcome": str(result.outcome),

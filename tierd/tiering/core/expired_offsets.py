@@ -5,7 +5,7 @@
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span, merge_spans, subtract
+from tierd.base.offset_ranges import Span, subtract
 from tierd.remote.metadata.expiry import Expiry
 from tierd.storage.view import PartitionView
 
@@ -45,6 +45,4 @@ def list_restorable(catalog: Catalog, view: PartitionView) -> list[Span]:
     limit_bytes = view.settings.retention_bytes
     if limit_bytes is not None and catalog.bytes_above(view.id, expiry.stop) >= limit_bytes:
         return []
-    remaining = catalog.views(view.id, below=expiry.stop)
-    present = merge_spans((segment.base, segment.next_base) for segment in remaining)
-    return subtract(expiry.archived_spans, present)
+    return subtract(expiry.archived_spans, catalog.list_spans(view.id))

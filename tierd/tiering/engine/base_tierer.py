@@ -42,6 +42,7 @@ from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.local_tier import LocalTier
 from tierd.tiering.model.options import TOPIC_CHECK_INTERVAL_MS, TiererOptions
 from tierd.tiering.repair.checker import IntegrityChecker
+from tierd.tiering.repair.full_check import FullCheck
 from tierd.tiering.repair.gap_manager import GapManager
 from tierd.tiering.repair.presence_check import PresenceCheck
 from tierd.tiering.repair.scheduled_verify import ScheduledVerifier
@@ -115,7 +116,12 @@ class BaseTierer:
         self.rotation = KeyRotation(self.context)
         self.gaps = GapManager(self.context, self.scheduler, self.publisher)
         self.notices = NoticeTracker(self.context)
-        self.sweeper = Sweeper(self.context, self.retention.blocking_reason, self.retention.deleter.retry_refused)
+        self.sweeper = Sweeper(
+            self.context,
+            FullCheck(self.context, self.integrity),
+            self.retention.blocking_reason,
+            self.retention.deleter.retry_refused,
+        )
         self.verifier = ScheduledVerifier(self.context, self._disk, self.publisher, self.recheck_range)
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause_lock = asyncio.Lock()

@@ -2,17 +2,24 @@
 
 A check is based on a listing (see `listings.py`). A missing manifest is rewritten from the catalog where possible. Any
 other fault is recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
+
+`full_check.py` lists all segments daily. In addition, retention makes a *partition check* after startup, daily and
+after a failed read. That searches for holes, and examines only the segments that are suspected or known to be lost. The
+first one of a run also lists all segments of as many partitions as `_STARTUP_SEGMENTS` allows.
 """
 
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 
+from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.lost_segments import Fault, FaultKind, find_faults
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_scans import iter_live_ids
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span, merge_spans
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import ClaimLost
@@ -21,11 +28,14 @@ from tierd.remote.segment.manifest import encode_manifest
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.repair.content_check import ContentChecker
-from tierd.tiering.repair.listings import Listing
+from tierd.tiering.repair.listings import Listing, count_if_small, list_window
 from tierd.tiering.repair.remote_holes import record_remote_holes
 from tierd.tiering.upload.segment_uploader import WriterIdentity, build_manifest, build_object_metadata
 
 log = logging.getLogger(__name__)
+
+_STARTUP_SEGMENTS = 5_000
+_ALL_BASES = (0, MAX_OFFSET)
 
 
 class IntegrityChecker:
@@ -40,14 +50,20 @@ class IntegrityChecker:
         self._suspects = ContentChecker(context)
         self._reported_keys: set[str] = set()
         self._checked_ms: dict[PartitionId, int] = {}
-        """Monotonic time of the last check of all segments of each partition."""
+        """Monotonic time of each partition's last partition check."""
+        self._to_list: dict[PartitionId, set[Span]] = {}
+        """The base offsets that the next partition check must list."""
+        self._unloaded_suspects: dict[PartitionId, set[Span]] = {}
+        self._startup_segments = _STARTUP_SEGMENTS
+        self._seen: set[PartitionId] = set()
+        context.pages.on_loaded.append(self._make_due)
         self.on_attention: Callable[[PartitionId], None] = lambda part: None
         """Receives each partition that has a new suspect, or in which a check has found or cleared a loss."""
 
     def suspect_object(self, part: PartitionId, key: str) -> bool:
         """Record that a read found *key* missing or corrupt. Return True for the first report of this key.
 
-        A full check is then due, which lists all objects of the partition and reads the whole segment.
+        A partition check is then due, which lists the segment's objects and reads all of them.
         """
         self._suspects.add(part, key)
         self._make_due(part)
@@ -56,30 +72,86 @@ class IntegrityChecker:
         return is_new
 
     def suspect_range(self, part: PartitionId, start: int, stop: int) -> int:
-        """Like `suspect_object`, for every segment that overlaps [start, stop). Return their number."""
+        """Like `suspect_object`, for every segment that overlaps [start, stop).
+
+        Returns their number, or 1 if they have yet to be loaded.
+        """
         self._make_due(part)
-        return self._suspects.add_range(part, start, stop)
+        if self._context.catalog.is_loaded(part, start, stop):
+            return self._suspects.add_range(part, start, stop)
+        self._unloaded_suspects.setdefault(part, set()).add((start, stop))
+        return 1
+
+    def request_listing(self, part: PartitionId, bases: Span) -> None:
+        """Have the next partition check list the segments with these base offsets, and make it due."""
+        self._to_list.setdefault(part, set()).add(bases)
+        self._make_due(part)
 
     def _make_due(self, part: PartitionId) -> None:
         self._checked_ms.pop(part, None)
         self.on_attention(part)
 
     def next_check_ms(self, part: PartitionId) -> int | None:
-        """Return the monotonic time of the partition's next full check, or None if it is due.
-
-        It is due after startup and then daily, because evictions never check remote-only segments.
-        """
+        """Return the monotonic time of the next partition check, or None if it is due."""
         checked_ms = self._checked_ms.get(part)
         is_due = checked_ms is None or self._context.clock.monotonic_ms() - checked_ms >= DAY_MS
         return None if checked_ms is None or is_due else checked_ms + DAY_MS
 
-    async def check_fully(self, view: PartitionView, listing: Listing) -> None:
-        """Check a *listing* of all the partition's live segments, search for holes, and read the suspected segments."""
-        record_remote_holes(self._context, view.id)
-        await self.check(view, listing)
-        await self._suspects.check_suspects(view.id)
-        if not self._suspects.has_suspects(view.id):  # otherwise one was reported meanwhile
-            self._checked_ms[view.id] = listing.started_ms
+    def can_share_listing(self, part: PartitionId) -> bool:
+        """Return whether the next partition check lists all segments, and a `ListingPass` would do so too."""
+        self._plan_first_check(part)
+        return _ALL_BASES in self._to_list.get(part, ()) and count_if_small(self._context, part) is not None
+
+    def _plan_first_check(self, part: PartitionId) -> None:
+        """A partition that is not loaded needs no listing, because loading lists it."""
+        catalog = self._context.catalog
+        if part in self._seen:
+            return
+        self._seen.add(part)
+        if catalog.is_loaded(part) and (count := catalog.count_segments(part)) <= self._startup_segments:
+            self._startup_segments -= count
+            self._to_list.setdefault(part, set()).add(_ALL_BASES)
+
+    async def check_partition(self, view: PartitionView, listing: Listing | None) -> None:
+        """Make the partition check. A *listing* from a `ListingPass` replaces those of the segments that it covers."""
+        context, part = self._context, view.id
+        started_ms = context.clock.monotonic_ms()
+        self._plan_first_check(part)
+        await self._load_suspects(part)
+        was_loaded = context.catalog.is_loaded(part)
+        record_remote_holes(context, part)
+        requested = set(self._to_list.get(part, ()))
+        suspected = self._suspects.list_bases(part)
+        if listing is not None:
+            await self.check(view, listing)
+        if listing is None or count_if_small(context, part) is None:
+            spans = merge_spans((*requested, *suspected, *context.losses.ranges(part)))
+            loaded = [span for span in spans if context.catalog.is_loaded(part, *span)]
+            await context.bucket.transfers.for_each(loaded, partial(self.check_range, part))
+        await self._suspects.check_suspects(part)
+        if remaining := self._to_list.pop(part, requested) - requested:
+            self._to_list[part] = remaining
+        has_new_work = remaining or self._suspects.has_suspects(part) or part in self._unloaded_suspects
+        if not has_new_work and was_loaded == context.catalog.is_loaded(part):
+            self._checked_ms[part] = started_ms
+
+    async def _load_suspects(self, part: PartitionId) -> None:
+        for start, stop in list(self._unloaded_suspects.get(part, ())):
+            await self._context.pages.load(part, start, stop)
+            self._suspects.add_range(part, start, stop)
+            self._unloaded_suspects.get(part, set()).discard((start, stop))
+        if not self._unloaded_suspects.get(part):
+            self._unloaded_suspects.pop(part, None)
+
+    async def check_range(self, part: PartitionId, bases: Span, *, with_oldest: bool = False) -> None:
+        """List and `check` the live segments with these base offsets, one window at a time, and start repairs."""
+        start, stop = bases
+        while start < stop and part in self._context.views:
+            listing, start = await list_window(self._context, part, (start, stop))
+            if (view := self._context.views.get(part)) is not None:
+                await self.check(view, listing, with_oldest=with_oldest)
+            with_oldest &= not any(row.remote.size_bytes for row in listing.rows)
+        self.schedule_repairs(part)
 
     async def check(self, view: PartitionView, listing: Listing, *, with_oldest: bool = False) -> None:
         """Check the segments of *listing*. Rewrite missing manifests and record the other faults.
@@ -145,10 +217,13 @@ class IntegrityChecker:
 
     def schedule_repairs(self, part: PartitionId) -> None:
         """Have the partition's lost segments uploaded again, except those that have expired or been erased."""
-        if not self._context.losses.of(part):
+        catalog, losses = self._context.catalog, self._context.losses
+        if not (lost := losses.of(part)):
             return
-        rows = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
-        if self._context.losses.retain(part, {row.remote.segment_id for row in rows if row.released_ms is None}):
+        needed = {loss.segment_id for loss in lost if not catalog.is_loaded(part, loss.base, loss.next_base)}
+        for span in merge_spans((loss.base, loss.next_base) for loss in lost if loss.segment_id not in needed):
+            needed.update(iter_live_ids(catalog, part, span))
+        if losses.retain(part, needed):
             self._context.notify_broker(part)
         self._schedule_upload(part)
 

@@ -3,7 +3,7 @@
 A corrupt segment is recorded as lost, like a missing one, and is uploaded again if the local file still exists.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
@@ -16,8 +16,9 @@ from tierd.archive.verify.object_check import check_object, find_unconfirmed_kin
 from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.segment_check import check_segment
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span, merge_spans
 from tierd.remote.errors import NotFound
-from tierd.remote.object_keys import ObjectKind
+from tierd.remote.object_keys import ObjectKind, SegmentObject
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
@@ -35,7 +36,8 @@ class ContentChecker:
 
     def __init__(self, context: TiererContext) -> None:
         self._context = context
-        self._stems: dict[PartitionId, set[str]] = {}
+        self._stems: dict[PartitionId, dict[str, int]] = {}
+        """The key stem and the base offset of each suspected segment."""
         self._verified_ms: dict[Uuid, int] = {}
 
     def add_range(self, part: PartitionId, start: int, stop: int) -> int:
@@ -48,7 +50,20 @@ class ContentChecker:
 
     def add(self, part: PartitionId, key: str) -> None:
         """Queue the segment to which the object *key* belongs for a full check."""
-        self._stems.setdefault(part, set()).add(key.rpartition(".")[0])
+        if isinstance(parsed := self._context.bucket.keys.parse(key), SegmentObject):
+            self._stems.setdefault(part, {})[key.rpartition(".")[0]] = parsed.name.base
+
+    def list_bases(self, part: PartitionId) -> list[Span]:
+        """Return ranges that contain the base offsets of the suspected segments, and of hardly any others."""
+        rows = self._read_rows(part, self._stems.get(part, {}).values())
+        return merge_spans((row.remote.base, row.remote.next_base) for row in rows)
+
+    def _read_rows(self, part: PartitionId, bases: Iterable[int]) -> Iterator[CatalogSegment]:
+        catalog = self._context.catalog
+        for base in sorted(set(bases)):
+            if catalog.is_loaded(part, base, base + 1):
+                rows = catalog.segments_between(part, base, base + 1)
+                yield from (row for row in rows if row.state is CopyState.COPY_FINISHED)
 
     def has_suspects(self, part: PartitionId) -> bool:
         return part in self._stems
@@ -56,7 +71,7 @@ class ContentChecker:
     async def check_suspects(self, part: PartitionId) -> None:
         """Read the partition's suspected segments, and its known corrupt ones again. Raises RemoteUnavailable."""
         context, now_ms = self._context, self._context.clock.monotonic_ms()
-        stems = set(self._stems.get(part, ()))
+        stems = dict(self._stems.get(part, {}))
         missing = context.losses.ids(part)
         if not stems and not missing:
             return
@@ -80,9 +95,11 @@ class ContentChecker:
                 self._verified_ms[row.remote.segment_id] = now_ms
             self._record(row, why)
 
-        rows = context.catalog.segments(part, CopyState.COPY_FINISHED)
+        corrupt = [loss.base for loss in context.losses.of(part) if context.losses.is_corrupt(loss.segment_id)]
+        rows = self._read_rows(part, [*stems.values(), *corrupt])
         await context.bucket.transfers.for_each(filter(needs_reading, rows), read)
-        if reported_meanwhile := self._stems.pop(part, stems) - stems:
+        reported = self._stems.pop(part, {})
+        if reported_meanwhile := {stem: base for stem, base in reported.items() if stem not in stems}:
             self._stems[part] = reported_meanwhile
 
     def _record(self, row: CatalogSegment, why: str | None) -> None:

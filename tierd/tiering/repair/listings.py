@@ -5,19 +5,23 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_memory import count_segments
+from tierd.archive.catalog.segment_scans import read_window
 from tierd.archive.listing.known_segments import list_intact, list_pages
-from tierd.archive.listing.request_plan import ListingGroup, plan_listings, split_into_rounds
+from tierd.archive.listing.request_plan import PAGE_SEGMENTS, ListingGroup, plan_listings, split_into_rounds
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
 from tierd.remote.store import ObjectInfo
 from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.fan_out import FanOut
 
+WINDOW_SEGMENTS = 6 * PAGE_SEGMENTS
+"""A check of a longer range reads and lists this many segments at a time."""
 _PARTITIONS_PER_YIELD = 100
 
 
@@ -40,13 +44,39 @@ async def list_segments(
     return Listing(rows, objects, started_ms)
 
 
-def live_segments(context: TiererContext, part: PartitionId) -> list[CatalogSegment]:
-    """Return the partition's committed segments that are not released for deletion, in offset order."""
-    return [row for row in context.catalog.segments(part, CopyState.COPY_FINISHED) if row.released_ms is None]
+async def list_window(context: TiererContext, part: PartitionId, bases: Span) -> tuple[Listing, int]:
+    """List the first live segments whose base offset is in *bases*, and return the offset at which to continue.
+
+    Raises RemoteUnavailable.
+    """
+    read = partial(read_window, context.catalog, part, bases, WINDOW_SEGMENTS)
+    rows, stop = await context.blocking(read, Priority.BACKGROUND)
+    return await list_segments(context, _select_live(rows), Priority.BACKGROUND), stop
+
+
+def _select_live(rows: Iterable[CatalogSegment]) -> list[CatalogSegment]:
+    return [row for row in rows if row.state is CopyState.COPY_FINISHED and row.released_ms is None]
+
+
+def read_recent_segments(context: TiererContext, part: PartitionId) -> list[CatalogSegment]:
+    """Return all live segments if one request lists them, and otherwise those of the local log, in offset order.
+
+    A segment is *live* if it is committed and not released for deletion.
+    """
+    if count_if_small(context, part) is not None:
+        return _select_live(context.catalog.segments(part))
+    view = context.views.get(part)
+    return [] if view is None else _select_live(context.catalog.committed(part, view.local_start, MAX_OFFSET))
+
+
+def count_if_small(context: TiererContext, part: PartitionId) -> int | None:
+    """Return the number of committed segments if they are loaded and fit into one response, and otherwise None."""
+    catalog = context.catalog
+    return count if catalog.is_loaded(part) and (count := catalog.count_segments(part)) <= PAGE_SEGMENTS else None
 
 
 class ListingPass:
-    """Lists the live segments of many partitions, each once, and passes each listing to *visit*.
+    """Lists the recent segments (`read_recent_segments`) of many partitions, and passes each listing to *visit*.
 
     Errors of the listing and of *visit* go to *on_error*. Event loop thread only.
     """
@@ -71,7 +101,8 @@ class ListingPass:
         context = self._context
         segments: dict[PartitionId, int] = {}
         for number, part in enumerate(parts, 1):
-            segments[part] = count_segments(context.catalog, part)
+            count = count_if_small(context, part)
+            segments[part] = PAGE_SEGMENTS + 1 if count is None else count  # too many for a shared listing
             if number % _PARTITIONS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         others = [part for part in context.views if part not in segments] if len(segments) > 1 else []
@@ -94,12 +125,14 @@ class ListingPass:
         await self._context.bucket.transfers.for_each(group.parts, visit)
 
     async def _visit_one(self, part: PartitionId, listing: Listing | None) -> None:
-        listing = listing or await list_segments(self._context, live_segments(self._context, part), self._priority)
+        context = self._context
+        listing = listing or await list_segments(context, read_recent_segments(context, part), self._priority)
         await self._visit(part, listing)
 
     async def _list_shared(self, parts: Iterable[PartitionId], digits: str, shared: dict[PartitionId, Listing]) -> None:
         """List the folders of *parts* together, and add the listing of each intact partition to *shared*."""
         context = self._context
-        rows, started_ms = {part: live_segments(context, part) for part in parts}, context.clock.monotonic_ms()
+        rows = {part: read_recent_segments(context, part) for part in parts}
+        started_ms = context.clock.monotonic_ms()
         intact = await context.blocking(partial(list_intact, context.bucket, digits, rows), self._priority)
         shared.update((part, Listing(rows[part], objects, started_ms)) for part, objects in intact.items())

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID
+from tierd.archive.catalog.catalog import ARCHIVE_ID, MAX_OFFSET
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.verify.object_check import check_object
 from tierd.base.errors import CorruptFile, TierdError
@@ -20,12 +20,10 @@ from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.options import MAX_PROBED_TOPICS
 from tierd.tiering.repair.checker import IntegrityChecker
-from tierd.tiering.repair.listings import list_segments, live_segments
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)
@@ -194,15 +192,24 @@ class PresenceCheck:
         await self._context.bucket.transfers.for_each(sorted(current), self._check_segments)
 
     def _find_oldest(self, part: PartitionId) -> CatalogSegment | None:
-        """Return the first live segment that has objects."""
+        """Return the first live segment that has objects, among those that are known to be loaded."""
         catalog = self._context.catalog
-        row = catalog.partition(part)
-        offset = 0 if row is None else row.log_start or 0
+        offset = self._find_checked_start(part)
         while (segment := catalog.oldest_above(part, offset)) is not None:
             if segment.size_bytes:
                 return next(iter(catalog.committed_exactly(part, segment.base, segment.next_base)), None)
             offset = segment.next_base
         return None
+
+    def _find_checked_start(self, part: PartitionId) -> int:
+        """Return the log start offset or, until the partition is loaded, the base offset of its last segment."""
+        catalog = self._context.catalog
+        row = catalog.partition(part)
+        log_start = 0 if row is None else row.log_start or 0
+        if catalog.is_loaded(part):
+            return log_start
+        last = catalog.last(part)
+        return MAX_OFFSET if last is None else max(log_start, last.remote.base)
 
     async def _has_data(self, row: CatalogSegment) -> bool:
         """Return whether the segment's `.log` object exists and has not been overwritten."""
@@ -218,13 +225,11 @@ class PresenceCheck:
 
     async def _check_segments(self, part: PartitionId) -> None:
         context = self._context
-        listing = await list_segments(context, live_segments(context, part), Priority.BACKGROUND)
-        if (view := context.views.get(part)) is not None:
-            await self._integrity.check(view, listing, with_oldest=True)
-            if context.losses.ids(part) and part not in self._reported:
-                self._reported.add(part)
-                self._has_new_loss = True
-            self._integrity.schedule_repairs(part)
+        start = 0 if context.catalog.is_loaded(part) else self._find_checked_start(part)
+        await self._integrity.check_range(part, (start, MAX_OFFSET), with_oldest=True)
+        if context.losses.ids(part) and part not in self._reported:
+            self._reported.add(part)
+            self._has_new_loss = True
 
     async def _check_if_restored(self, part: PartitionId) -> None:
         catalog = self._context.catalog

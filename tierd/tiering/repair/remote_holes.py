@@ -27,7 +27,7 @@ def find_log_start(context: TiererContext, row: CatalogPartition) -> int:
 
 def find_remote_holes(context: TiererContext, row: CatalogPartition) -> list[Span]:
     """Return the partition's holes, including accepted ones. Only uploaded offsets are evicted, so all those count."""
-    explained = [(segment.base, segment.next_base) for segment in context.catalog.views(row.part)]
+    explained = list(context.catalog.list_spans(row.part))
     uploaded_to = row.copied_to or 0
     if context.owns_logs:
         explained += context.catalog.never_uploaded.spans(row.part)
@@ -38,9 +38,12 @@ def find_remote_holes(context: TiererContext, row: CatalogPartition) -> list[Spa
 
 
 def record_remote_holes(context: TiererContext, part: PartitionId) -> None:
-    """Store the holes that are not accepted, so that the status shows them. Raises DiskFull."""
+    """Store the holes that are not accepted, so that the status shows them. Raises DiskFull.
+
+    Those of a partition that is not loaded stay as they are.
+    """
     catalog = context.catalog
-    if not context.owns_logs or (row := catalog.partition(part)) is None:
+    if not context.owns_logs or not catalog.is_loaded(part) or (row := catalog.partition(part)) is None:
         return
     holes = subtract(find_remote_holes(context, row), list_accepted_gaps(catalog, part))
     if holes and holes[-1][1] > (row.copied_to or 0):

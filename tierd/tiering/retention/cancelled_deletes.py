@@ -22,8 +22,9 @@ If the objects are already deleted, an operator can *put them back*, for example
 `select_unretained` is the check that protects the objects. `cancel` records the result, for the head and the status.
 """
 
+import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
@@ -32,16 +33,18 @@ from tierd.archive.catalog.overlap_resolution import select_put_back
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import group_segments, load_row
+from tierd.archive.catalog.segment_scans import iter_ids
 from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.offset_ranges import merge_spans
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.transfer.priority import Priority
-from tierd.storage.view import PartitionView, SegmentView
+from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.expired_offsets import list_restorable, read_expiry
-from tierd.tiering.core.retention_policy import find_expired_end
+from tierd.tiering.core.expiry_plan import as_unexpired, find_expired
 from tierd.tiering.retention.preview import remote_only_view
 
 log = logging.getLogger(__name__)
@@ -60,12 +63,17 @@ def _is_reversible(row: CatalogSegment, expiry: Expiry) -> bool:
 
 
 class DeleteCanceller:
-    """Cancels deletes, starts them again, and adopts expired objects that were put back. Event loop only."""
+    """Cancels deletes, starts them again, and adopts expired objects that were put back. Event loop only.
+
+    A partition that is not loaded is left as it is, and only its final deletions may proceed.
+    """
 
     def __init__(self, context: TiererContext) -> None:
         self._context = context
         self._reviewed: dict[PartitionId, TopicSettings] = {}
         """The settings under which each partition was last searched for objects that were put back."""
+        self._planning = asyncio.Lock()
+        """Plans of whole expiry records run one at a time, because their threads would only compete for the CPU."""
 
     def forget(self, part: PartitionId) -> None:
         """Make the next `review` of the partition search the bucket."""
@@ -74,15 +82,15 @@ class DeleteCanceller:
     def is_review_due(self, view: PartitionView) -> bool:
         """Return whether the settings have changed since the last `review`, or kept segments have expired again."""
         expiry = read_expiry(self._context.catalog, view.id)
-        if expiry is None:
+        if expiry is None or not self._context.catalog.is_loaded(view.id):
             return False
-        return self._reviewed.get(view.id) != view.settings or self._find_expired_again(view, expiry) is not None
+        return self._reviewed.get(view.id) != view.settings or self._has_oldest_kept_expired(view, expiry)
 
     def find_deadline_ms(self, view: PartitionView) -> int | None:
         """Return when the oldest kept segment exceeds the time limit, or None."""
         catalog = self._context.catalog
         limit_ms = view.settings.retention_ms
-        if limit_ms is None or not view.log_start:
+        if limit_ms is None or not view.log_start or not catalog.is_loaded(view.id):
             return None
         kept_from = catalog.expiries.find_kept_from(view.id)
         if kept_from is None:
@@ -95,31 +103,31 @@ class DeleteCanceller:
         catalog = self._context.catalog
         part = view.id
         stored = catalog.expiries.get(part)
-        if stored is None:
+        if stored is None or not catalog.is_loaded(part):
             return
         # After a crash, segments may still be marked as kept although their deletion has become final.
         catalog.expiries.release_kept(part, stored.start, self._context.now_ms())
         are_settings_new = self._reviewed.get(part) != view.settings
         if are_settings_new:
-            self.cancel(part)
+            await self.cancel(part)
             await self._adopt(part)
             self._reviewed[part] = view.settings
         elif catalog.expiries.find_kept_from(part) is not None:
-            self.cancel(part)  # a kept segment also retains those that have expired after it
+            await self.cancel(part)  # a kept segment also retains those that have expired after it
         await self.expire_again(view)
 
-    def cancel(self, part: PartitionId) -> None:
+    async def cancel(self, part: PartitionId) -> None:
         """Cancel the pending deletes of the segments that the current limits retain."""
         catalog = self._context.catalog
-        view = self._find_configured_view(part)
-        if view is None:
-            return
-        expiry = read_expiry(catalog, part)
-        if expiry is None:
-            return
-        # Only released segments can be kept, and a crash may have moved the log start offset without releasing them.
-        catalog.release(part, expiry.stop, self._context.now_ms())
-        expired_end = self._find_expired_end(view, expiry)
+        while True:
+            view, expiry = self._find_configured_view(part), read_expiry(catalog, part)
+            if view is None or expiry is None or not catalog.is_loaded(part):
+                return
+            # Only released segments can be kept, and a crash may have moved the log start without releasing them.
+            catalog.release(part, expiry.stop, self._context.now_ms())
+            expired_end = await self._plan_whole_expiry(view, expiry, TRUSTED_CLOCK)
+            if self._is_plan_current(view, expiry, self._find_configured_view(part)):
+                break
         count = catalog.expiries.keep(part, expired_end, expiry.stop)
         if count:
             fields = {"partition": str(view.name), "segments": count}
@@ -130,11 +138,13 @@ class DeleteCanceller:
         """Start a new delete delay for the kept segments that have exceeded the limits of *view*."""
         context = self._context
         expiry = read_expiry(context.catalog, view.id)
-        if expiry is None:
+        if expiry is None or not context.catalog.is_loaded(view.id) or not self._has_oldest_kept_expired(view, expiry):
             return
-        expired_end = self._find_expired_again(view, expiry)
-        if expired_end is None or not await context.policies.confirm(view):
+        if not await context.policies.confirm(view):
             return
+        expired_end = await self._plan_whole_expiry(view, expiry, context.clock_guard.check())
+        if not self._is_plan_current(view, expiry, context.views.get(view.id)):
+            return  # the review stays due
         count = context.catalog.expiries.release_kept(view.id, expired_end, context.now_ms())
         if count:
             log.info("kept segments have expired again", extra={"partition": str(view.name), "segments": count})
@@ -156,8 +166,9 @@ class DeleteCanceller:
             return rows  # every deletion in this partition is final
         view = self._context.views.get(part) or self._build_retired_view(part)
         reversible = [row for row in rows if _is_reversible(row, expiry)]
-        # Without a view the limits are unknown, so only final deletions proceed.
-        expired_end = expiry.start if view is None else self._find_expired_end(view, expiry, reversible)
+        expired_end = expiry.start  # if the limits or the segments are unknown, only final deletions proceed
+        if reversible and view is not None and self._context.catalog.is_loaded(part):
+            expired_end = self._find_expired_end(view, expiry, reversible)
         retained_ids = {row.remote.segment_id for row in reversible if row.remote.next_base > expired_end}
         return [row for row in rows if row.remote.segment_id not in retained_ids]
 
@@ -183,32 +194,36 @@ class DeleteCanceller:
         settings = options.topics.resolve(row.topic)
         return remote_only_view(part, name, settings, row.log_start or 0, row.copied_to or 0)
 
-    def _find_expired_again(self, view: PartitionView, expiry: Expiry) -> int | None:
-        """Return the end of the kept segments that exceed the limits of *view*, or None if none does."""
-        kept_from = self._context.catalog.expiries.find_kept_from(view.id)
-        if kept_from is None:
-            return None
-        expired_end = self._find_expired_end(view, expiry, verdict=self._context.clock_guard.check())
-        return expired_end if expired_end > kept_from else None
-
-    def _find_expired_end(
-        self,
-        view: PartitionView,
-        expiry: Expiry,
-        others: Iterable[CatalogSegment] = (),
-        verdict: ClockVerdict = TRUSTED_CLOCK,
-    ) -> int:
-        """Return the offset from which the limits of *view* retain the committed segments and *others*.
-
-        A size limit counts the live segments too. A time limit needs only the expired ones, which are fewer to read.
-        """
+    def _has_oldest_kept_expired(self, view: PartitionView, expiry: Expiry) -> bool:
         catalog = self._context.catalog
-        remote: list[SegmentView] = [row.remote.view for row in others]
-        if view.settings.retention_bytes is not None:
-            remote += catalog.views(view.id)
-        elif view.settings.retention_ms is not None:
-            remote += catalog.views(view.id, below=expiry.stop)
-        return find_expired_end(view, remote, expiry, now_ms=self._context.clock.now_ms(), verdict=verdict)
+        if (kept_from := catalog.expiries.find_kept_from(view.id)) is None:
+            return False
+        kept, verdict = as_unexpired(view, kept_from, expiry.stop), self._context.clock_guard.check()
+        return find_expired(catalog, kept, now_ms=verdict.now_ms, verdict=verdict, max_segments=1).segments > 0
+
+    async def _plan_whole_expiry(self, view: PartitionView, expiry: Expiry, verdict: ClockVerdict) -> int:
+        """Return the offset from which the limits of *view* retain the committed segments."""
+        unexpired, now_ms = as_unexpired(view, expiry.start, expiry.stop), self._context.clock.now_ms()
+        async with self._planning:
+            expired = await asyncio.to_thread(
+                find_expired, self._context.catalog, unexpired, now_ms=now_ms, verdict=verdict
+            )
+        return expired.stop
+
+    def _is_plan_current(self, planned: PartitionView, expiry: Expiry, view: PartitionView | None) -> bool:
+        """Return whether the limits and the expiry record are still those of a plan."""
+        has_same_limits = view is not None and view.settings == planned.settings
+        return has_same_limits and read_expiry(self._context.catalog, planned.id) == expiry
+
+    def _find_expired_end(self, view: PartitionView, expiry: Expiry, rows: Sequence[CatalogSegment]) -> int:
+        """Return the offset from which the limits of *view* retain *rows*, which count even if they are not committed.
+
+        The plan ends with the last of them, so it reads only the older segments that are not deleted yet.
+        """
+        unexpired, now_ms = as_unexpired(view, expiry.start, expiry.stop), self._context.clock.now_ms()
+        others = [row.remote.view for row in rows]
+        enough = max((other.next_base for other in others), default=0)
+        return find_expired(self._context.catalog, unexpired, others, now_ms=now_ms, enough=enough).stop
 
     async def _adopt(self, part: PartitionId) -> None:
         """Keep the retained segments that were put back, or whose delete the bucket has refused."""
@@ -221,9 +236,9 @@ class DeleteCanceller:
             return
         _, restorable_end = restorable[-1]
         candidates = await context.blocking(partial(self._list_put_back, view, restorable_end), Priority.BACKGROUND)
-        self._keep_put_back(part, candidates)
+        await self._keep_put_back(part, candidates)
 
-    def _keep_put_back(self, part: PartitionId, candidates: list[CatalogSegment]) -> None:
+    async def _keep_put_back(self, part: PartitionId, candidates: list[CatalogSegment]) -> None:
         """Add the *candidates* that qualify to the catalog. The partition may have changed while they were listed."""
         context = self._context
         catalog = context.catalog
@@ -231,7 +246,9 @@ class DeleteCanceller:
         expiry = read_expiry(catalog, part)
         if not candidates or view is None or expiry is None or not context.ownership.owns(part):
             return
-        usable = select_put_back(candidates, catalog.committed(part, 0, expiry.stop), expiry, catalog.erased.of(part))
+        spans = merge_spans((row.remote.base, row.remote.next_base) for row in candidates)
+        committed = {row.remote.segment_id: row for span in spans for row in catalog.committed(part, *span)}
+        usable = select_put_back(candidates, list(committed.values()), expiry, catalog.erased.of(part))
         expired_end = self._find_expired_end(view, expiry, usable)
         retained = [row for row in usable if row.remote.next_base > expired_end]
         if not retained:
@@ -239,14 +256,14 @@ class DeleteCanceller:
         released = [replace(row, released_ms=context.now_ms()) for row in retained]
         catalog.mark_delete_finished(*released)  # removes the rows of refused deletes
         catalog.mark_copy_finished(*released)
-        self.cancel(part)  # marks them as kept
+        await self.cancel(part)  # marks them as kept
 
     def _list_put_back(self, view: PartitionView, stop: int) -> list[CatalogSegment]:
         """Load the complete segments below *stop* that the catalog lacks, or has failed to delete. Blocking."""
         context = self._context
         store = context.bucket.store
         keys = context.bucket.keys
-        in_catalog = {row.remote.segment_id for row in context.catalog.segments_between(view.id, 0, stop)}
+        in_catalog = {segment_id for segment_id, _ in iter_ids(context.catalog, view.id, (0, stop))}
         refused = {row.remote.segment_id for row in context.refusals.list_segments() if row.released_ms is not None}
         known_ids = in_catalog - refused
 

@@ -1,14 +1,18 @@
-"""Previews the records that a change to a topic deletes or evicts, with the planners of real retention. No I/O.
+"""Previews the records that a change to a topic deletes or evicts, with the planners of real retention.
 
 The preview does not depend on the progress of uploads or transactions, because those only delay a removal.
 """
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.segment_scans import iter_summary
 from tierd.base.offset_ranges import covers, merge_spans
-from tierd.storage.retention import active_has_expired, plan_local_retention, plan_total_retention
+from tierd.storage.retention import SegmentRemoval, active_has_expired, plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.core.expiry_plan import find_local_base, iter_expiring
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,20 +50,38 @@ class ChangePreview:
 def preview_change(log: ChangedLog, remote: Sequence[SegmentView], *, now_ms: int, delete_all: bool) -> ChangePreview:
     """Return what retention removes now, or with *delete_all*, the whole log. *remote* must be complete."""
     view = log.view
-    deleted_to = view.log_end if delete_all else _expired_to(log, remote, now_ms)
+    expired_to = _find_end(view, plan_total_retention(view, remote, now_ms=now_ms, below=view.log_end))
+    return _preview(log, remote, expired_to, now_ms, delete_all=delete_all)
+
+
+def preview_stored_change(catalog: Catalog, log: ChangedLog, *, now_ms: int, delete_all: bool) -> ChangePreview:
+    """Like `preview_change`, but read only the expiring segments and totals of the others. Raises NotLoaded."""
+    view = log.view
+    expiring = () if delete_all else iter_expiring(catalog, view, now_ms=now_ms, below=view.log_end)
+    expired_to = _find_end(view, expiring)
+    remote_only_to = min(find_local_base(view), view.local_start, view.log_end)
+    joinable = [(view.log_start, min(expired_to, remote_only_to)), (expired_to, remote_only_to)]
+    remote = list(iter_summary(catalog, view.id, view.log_start, joinable))
+    return _preview(log, remote, expired_to, now_ms, delete_all=delete_all)
+
+
+def _find_end(view: PartitionView, expiring: Iterable[SegmentRemoval]) -> int:
+    last = deque(expiring, maxlen=1)
+    return last[0].segment.next_base if last else view.log_start
+
+
+def _preview(
+    log: ChangedLog, remote: Sequence[SegmentView], expired_to: int, now_ms: int, *, delete_all: bool
+) -> ChangePreview:
+    view = log.view
+    is_active_oldest = all(segment.next_base <= expired_to for segment in (*remote, *view.closed))
+    deletes_active = delete_all or (is_active_oldest and _active_expires(log, now_ms, tiered=False))
+    deleted_to = view.log_end if deletes_active else expired_to
     deleted = _measure(log, remote, view.log_start, deleted_to)
     if delete_all or not view.settings.remote_storage_enable:
         return ChangePreview(deleted, None)
     evicted = _measure(log, remote, max(deleted_to, view.local_start), _evicted_to(log, remote, now_ms))
     return ChangePreview(deleted, evicted and replace(evicted, remote_bytes=0))
-
-
-def _expired_to(log: ChangedLog, remote: Sequence[SegmentView], now_ms: int) -> int:
-    view = log.view
-    expired = plan_total_retention(view, remote, now_ms=now_ms, below=view.log_end)
-    stop = expired[-1].segment.next_base if expired else view.log_start
-    is_oldest = all(segment.next_base <= stop for segment in (*remote, *view.closed))
-    return view.log_end if is_oldest and _active_expires(log, now_ms, tiered=False) else stop
 
 
 def _evicted_to(log: ChangedLog, remote: Sequence[SegmentView], now_ms: int) -> int:

@@ -62,7 +62,8 @@ class Evictor:
     async def evict(self, part: PartitionId, *, everything: bool, checked: Listing | None) -> list[SegmentView]:
         """Evict the segments that are due and confirmed, and return them. Raises TierdError.
 
-        *checked* is a listing of all live segments that the caller has just checked. Without one, a LIST is sent.
+        *checked* is a listing that the caller has just checked, with the copies of all local segments. Without one, a
+        LIST is sent.
         """
         async with self._locks.setdefault(part, asyncio.Lock()):
             view = self._context.views.get(part)

@@ -73,7 +73,9 @@ class SpaceReclaimer:
             if view is None or not view.settings.remote_storage_enable or context.stopping:
                 return
             try:
-                await work(view)
+                if view.settings.lets_go or view.log_start:
+                    await context.pages.load(part)  # without the claim, nothing loads it in the background
+                await work(context.views.get(part, view))
             except ClaimLost:
                 raise  # the regular ownership check, or the pending claim, finds the other owner as well
             except TierdError as error:
@@ -98,12 +100,20 @@ class SpaceReclaimer:
 
     async def _reclaim(self, view: PartitionView, epoch: int) -> None:
         context = self._context
-        part = view.id
         now_ms = context.now_ms()
-        trusted_now_ms = context.clock_guard.expiry_time_ms()
-        deletable = self._retention.deleter.deletable(part, now_ms)
-        expired = [row for row in deletable if row.remote.size_bytes]  # an empty segment has no objects
-        interrupted = self._list_interrupted(part, trusted_now_ms)
+        interrupted = self._list_interrupted(view.id, context.clock_guard.expiry_time_ms())
+        await self._reclaim_rows(view, epoch, (), interrupted)
+        start: int | None = 0
+        while start is not None:
+            deletable, start = await self._retention.deleter.read_deletable(view.id, now_ms, start)
+            expired = [row for row in deletable if row.remote.size_bytes]  # an empty segment has no objects
+            await self._reclaim_rows(view, epoch, expired, ())
+
+    async def _reclaim_rows(
+        self, view: PartitionView, epoch: int, expired: Sequence[CatalogSegment], interrupted: Sequence[CatalogSegment]
+    ) -> None:
+        context = self._context
+        part = view.id
         if not expired and not interrupted:
             return
         for row in expired:
@@ -141,8 +151,8 @@ class SpaceReclaimer:
         """Whether a later segment or the head still proves that the log extends at least to the end of *segment*."""
         bucket = self._context.bucket
         remote = segment.remote
-        with_objects = (other for other in self._context.catalog.views(part) if other.size_bytes)
-        if any(other.base >= remote.next_base for other in with_objects):
+        later = self._context.catalog.iter_views(part, remote.next_base)
+        if any(other.size_bytes and other.base >= remote.next_base for other in later):
             return True
         stored = read_head(bucket.store, bucket.keys, remote.topic, part.topic_id, part.partition)
         return stored is not None and (stored.head.copied_to or 0) >= remote.next_base

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
@@ -41,18 +42,26 @@ class LimitChangeLog:
         if view.is_external or self._context.ownership.is_log_reconciled(view):
             self._seen.add(view.id)  # until then, it may still get the bucket's offsets and settings
 
-    async def report(self) -> None:
-        """Log the partitions that have appeared, and record the configuration. Call it before any records expire."""
+    async def report(self, expiring: PartitionId | None = None) -> None:
+        """Log the partitions that have appeared, and record the configuration. Call it before any records expire.
+
+        A topic waits until all its partitions are loaded, unless records of the loaded *expiring* one are about to.
+        """
         context = self._context
         if not context.held:  # the catalog may be out of date
             return
         async with self._reporting:
-            views = [view for part, view in self._pending.items() if part in context.views]
-            self._seen.update(view.id for view in views)
-            self._pending.clear()
+            self._pending = {part: view for part, view in self._pending.items() if part in context.views}
+            unloaded = {part for part in self._pending if not context.catalog.is_loaded(part)}
+            waiting_topics = {part.topic_id for part in unloaded}
+            if expiring is not None and expiring not in unloaded:
+                waiting_topics.discard(expiring.topic_id)
+            ready = [part for part in self._pending if part not in unloaded and part.topic_id not in waiting_topics]
+            views = [self._pending.pop(part) for part in ready]
+            self._seen.update(ready)
             if views:
                 await self._log_changes(views)
-            if not self._is_recorded:
+            if not self._is_recorded and not unloaded:
                 with suppress(DiskFull):  # retention must go on, because it frees space
                     context.catalog.put(CATALOG_KEY, encode_limits(context.options.topics))
                     self._is_recorded = True
@@ -69,7 +78,7 @@ class LimitChangeLog:
         )
         current = [context.views.supplied.get(view.id, view) for view in views]
         try:
-            changes = await asyncio.to_thread(comparison.list_changes, current)
+            changes = await context.pages.query(partial(comparison.list_changes, current))
         except (TierdError, OSError) as error:
             log.warning("cannot determine what the retention limits expire: %s; run `tierd retention`", error)
             return

@@ -12,7 +12,7 @@ from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.status.limit_changes import LimitChange, Limits
 from tierd.storage.recovery.directory_inspection import measure_segment, resolve_files
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.retention.change_preview import ChangedLog, RemovedRange, preview_change
+from tierd.tiering.retention.change_preview import ChangedLog, RemovedRange, preview_stored_change
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,7 +29,7 @@ class LimitComparison:
     def list_changes(self, views: Iterable[PartitionView]) -> list[LimitChange]:
         """Return the topics whose limits are lower than before or, if that is unknown, expire records now.
 
-        *views* have all limits of the new configuration. Raises OSError.
+        *views* have all limits of the new configuration. Raises OSError and NotLoaded.
         """
         by_topic: dict[Uuid, list[PartitionView]] = {}
         for view in views:
@@ -83,8 +83,8 @@ class LimitComparison:
     def _find_first_kept(self, view: PartitionView, old: TopicSettings | None) -> int:
         """Return the first offset that is not pending deletion. Records whose deletes were cancelled expire again."""
         kept_from = self.catalog.expiries.find_kept_from(view.id)
-        oldest = self.catalog.oldest_above(view.id, 0)
-        if self._is_from_scan(view) and old is not None and oldest is not None and oldest.base < view.log_start:
+        oldest = self.catalog.oldest_above(view.id, 0) if self._is_from_scan(view) and old is not None else None
+        if old is not None and oldest is not None and oldest.base < view.log_start:
             # A scan does not record cancelled deletes, but they are those that the previous limits retain.
             pending = self._find_expired(replace(view, settings=old, log_start=oldest.base))
             kept_from = oldest.base if pending is None else min(pending.stop, view.log_start)
@@ -92,7 +92,7 @@ class LimitComparison:
 
     def _find_expired(self, view: PartitionView) -> RemovedRange | None:
         changed = ChangedLog(view, _read_active_segment(view))
-        return preview_change(changed, self.catalog.views(view.id), now_ms=self.now_ms, delete_all=False).deleted
+        return preview_stored_change(self.catalog, changed, now_ms=self.now_ms, delete_all=False).deleted
 
 
 def _extract_limits(settings: TopicSettings) -> Limits:

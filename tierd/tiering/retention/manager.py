@@ -41,6 +41,9 @@ upload, unless the topic's uploads are turned off, so that the delete delay cove
 4. `record_log_start` *releases* the remote segments below the offset, which starts `tierd.delete.delay.ms`.
 5. After that delay (by default one day), `remote_deleter.py` writes the head, and then deletes the objects.
 
+A long expiry repeats steps 1 to 4 for `_STEP_SEGMENTS` at a time. A partition whose older segments are not loaded into
+the catalog yet is only evicted from, and is visited again when they are.
+
 A crash before step 3 has deleted nothing, and the next run decides again. After step 3, the broker's next view has the
 new offset, which repeats step 4. A DeleteRecords request joins at step 3, and cannot be cancelled.
 
@@ -52,8 +55,8 @@ What threatens the rule
 
 A remote copy is deleted or overwritten
     Eviction does not trust the catalog, and lists the objects first. A fault is recorded as a *loss*, which keeps the
-    local segment and uploads it again. All live segments are also listed after startup and daily: the *full check*.
-    It reports the objects that were deleted after an eviction's listing.
+    local segment and uploads it again. All live segments are also listed daily: the *full check*
+    (`repair/full_check.py`). It reports the objects that were deleted after an eviction's listing.
 The bucket is unreachable
     Neither the claim nor a copy can be verified, so no local segment is evicted or expires, and the disk fills. The
     partition stays due, and the next tick tries again.
@@ -87,36 +90,41 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
+from tierd.archive.catalog.segment_scans import read_window
+from tierd.archive.catalog.unloaded_pages import NotLoaded
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span, covers
+from tierd.base.offset_ranges import Span, covers, intersect
 from tierd.remote.status.failures import Operation, is_permanent
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
 from tierd.status.clock import describe_clock, describe_clock_alarm
-from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.bucket_probe import require_ranged_reads
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.expiry_plan import ExpiredRange, find_expired, iter_expiring
 from tierd.tiering.core.fan_out import FanOut, require_ownership
-from tierd.tiering.core.retention_policy import log_start_target
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.options import COMMIT_WITHIN_MS
 from tierd.tiering.repair.checker import IntegrityChecker
-from tierd.tiering.repair.listings import Listing, ListingPass, list_segments, live_segments
+from tierd.tiering.repair.listings import WINDOW_SEGMENTS, Listing, ListingPass, list_segments, read_recent_segments
 from tierd.tiering.retention.cancelled_deletes import DeleteCanceller
-from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange, preview_change
+from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange, preview_stored_change
 from tierd.tiering.retention.evictor import Evictor
 from tierd.tiering.retention.limit_change_log import LimitChangeLog
 from tierd.tiering.retention.preview import RetentionPreview, limit_rows, preview_partition, preview_released
 from tierd.tiering.retention.remote_deleter import RemoteDeleter
-from tierd.tiering.retention.schedule import RetentionSchedule, local_deadline_ms, total_deadline_ms
+from tierd.tiering.retention.schedule import RetentionSchedule, local_deadline_ms
 
 log = logging.getLogger(__name__)
 
 _PARTITIONS_PER_YIELD = 100
+_STEP_SEGMENTS = 1_000
+"""One move of the log start offset passes at most this many segments, which bounds its time on the event loop."""
 
 
 class RetentionManager:
@@ -148,6 +156,8 @@ class RetentionManager:
         """For each partition that `after_upload` is evicting, whether another upload has finished meanwhile."""
         self._unrecorded_expiries: dict[PartitionId, set[Span]] = {}
         """The moves of each log start offset whose cause the catalog lacks, because the disk was full."""
+        self._long_expiry = asyncio.Lock()
+        """Expiries of several steps run one at a time, so that together they do not stall the event loop."""
         context.views.subscribe(self._view_changed)
         integrity.on_attention = self._schedule.mark
 
@@ -203,17 +213,12 @@ class RetentionManager:
         if not parts or not await self._verify_claim():
             return
         fan_out = FanOut(self._context)
-        needs_full_check = {part: self._is_full_check_due(part) for part in parts}
-        full_checks = ListingPass(self._context, fan_out, self._apply, self._record_failure, Priority.BACKGROUND)
-        recently_checked = (part for part, is_needed in needs_full_check.items() if not is_needed)
-        unchecked = (part for part, is_needed in needs_full_check.items() if is_needed)
-        await fan_out.for_each(recently_checked, self._apply, self._record_failure)
-        await full_checks.run(unchecked)  # lists the partitions, and passes each listing to `_apply`
+        shares_listing = {part: self._integrity.can_share_listing(part) for part in parts}
+        listings = ListingPass(self._context, fan_out, self._apply, self._record_failure, Priority.BACKGROUND)
+        await fan_out.for_each((part for part in parts if not shares_listing[part]), self._apply, self._record_failure)
+        await listings.run(filter(shares_listing.get, parts))  # passes each listing to `_apply`
         if fan_out.aborted is not None and not self._context.stopping:
             log.warning("retention was interrupted and will be retried: %s", fan_out.aborted)
-
-    def _is_full_check_due(self, part: PartitionId) -> bool:
-        return self._integrity.next_check_ms(part) is None
 
     async def _verify_claim(self) -> bool:
         """Return whether this instance holds the claim, and a new check shows that it still owns the bucket.
@@ -244,6 +249,9 @@ class RetentionManager:
         """
         if (view := self._context.views.get(part)) is None:
             return
+        if isinstance(error, NotLoaded):  # it was reloaded during the visit
+            self._schedule.mark(part)
+            return
         has_total_limit = view.settings.lets_go
         has_only_integrity_check = view.is_external and not has_total_limit
         if has_only_integrity_check and not is_permanent(error):
@@ -261,8 +269,8 @@ class RetentionManager:
         if view is None:
             self._schedule.defer(part, retention_ms=None, check_ms=None)
             return True
-        full_check_ms = self._integrity.next_check_ms(part)
-        if full_check_ms is None:  # it is due
+        check_ms = self._integrity.next_check_ms(part)
+        if check_ms is None:  # it is due
             return False
         if context.losses.ids(part) or self.canceller.is_review_due(view):
             return False
@@ -273,13 +281,16 @@ class RetentionManager:
         kept_deadline_ms = self.canceller.find_deadline_ms(view)
         if kept_deadline_ms is not None:
             deadlines_ms.append(kept_deadline_ms)
-        self._schedule.defer(part, retention_ms=min(deadlines_ms, default=None), check_ms=full_check_ms)
+        self._schedule.defer(part, retention_ms=min(deadlines_ms, default=None), check_ms=check_ms)
         context.failures.succeeded(Operation.RETENTION, part)
         return True
 
     def _list_limit_deadlines_ms(self, view: PartitionView, now_ms: int) -> list[int]:
         """Return when local and total retention next remove a segment, if they do while the log is unchanged."""
-        total_ms = total_deadline_ms(view, self._read_remote_segments(view, now_ms), now_ms=now_ms)
+        catalog, total_ms = self._context.catalog, None
+        if catalog.is_loaded(view.id):
+            expiring = iter_expiring(catalog, view, now_ms=now_ms, until_ms=END_OF_TIME_MS)
+            total_ms = next((removal.at_ms for removal in expiring), None)
         local_ms = local_deadline_ms(view, now_ms=now_ms)
         return [deadline_ms for deadline_ms in (local_ms, total_ms) if deadline_ms is not None]
 
@@ -293,9 +304,7 @@ class RetentionManager:
 
         No request is sent unless a segment is due. Uploads that finish during an eviction share the next one.
         """
-        row = self._context.catalog.partition(part)
-        if row is not None and row.log_start:
-            self.record_log_start(part, row.log_start)
+        self.release_late_segments(part)
         is_already_evicting = part in self._uploaded_again
         self._uploaded_again[part] = True
         if is_already_evicting:
@@ -307,6 +316,12 @@ class RetentionManager:
                     await self.apply(part)
         finally:
             del self._uploaded_again[part]
+
+    def release_late_segments(self, part: PartitionId) -> None:
+        """Release the segments that have entered the catalog after the log start offset had passed them."""
+        row = self._context.catalog.partition(part)
+        if row is not None and row.log_start:
+            self.record_log_start(part, row.log_start)
 
     def _is_eviction_due(self, part: PartitionId) -> bool:
         view = self._context.views.get(part)
@@ -337,24 +352,26 @@ class RetentionManager:
     async def _apply(self, part: PartitionId, listing: Listing | None = None) -> None:
         """Check, expire and evict the segments of one partition.
 
-        A *listing* must cover all its live segments, and saves another one. The view can change during each `await`,
-        so the later steps read it again.
+        A *listing* must cover the segments of the local log, and saves another one. The view can change during each
+        `await`, so the later steps read it again.
         """
         context = self._context
         view = self._find_tiered_view(part)
         if view is None or not context.held:
             return
-        if listing is None and self._is_full_check_due(part):
-            listing = await list_segments(context, live_segments(context, part))
-        if listing is not None:
-            await self._integrity.check_fully(view, listing)
+        if listing is None and self._integrity.can_share_listing(part):
+            listing = await list_segments(context, read_recent_segments(context, part))
+        if listing is not None or self._integrity.next_check_ms(part) is None:
+            await self._integrity.check_partition(view, listing)
             self.canceller.forget(part)  # the review below then searches for objects that were put back
+            self.release_late_segments(part)
 
         await self.move_log_start(context.views.get(part, view), verify_ownership=True)
         await self.evictor.evict(part, everything=self._is_disk_low(view), checked=listing)
         self._integrity.schedule_repairs(part)
 
-        await self.limit_changes.report()  # kept segments may expire again
+        has_kept = context.catalog.is_loaded(part) and context.catalog.expiries.find_kept_from(part) is not None
+        await self.limit_changes.report(part if has_kept else None)  # kept segments may expire again
         await self.canceller.review(context.views.get(part, view))
 
         context.failures.succeeded(Operation.RETENTION, part)
@@ -364,13 +381,13 @@ class RetentionManager:
     async def evict_now(self, part: PartitionId, listing: Listing | None = None) -> Sequence[SegmentView]:
         """Evict and return every segment with an intact remote copy, for `tierd evict`. Raises RemoteUnavailable.
 
-        A *listing* must cover all the partition's live segments, and saves another one.
+        A *listing* must cover the segments of the local log, and saves another one.
         """
         view = self._find_tiered_view(part)
         if view is None:
             return ()
         if listing is None:
-            listing = await list_segments(self._context, live_segments(self._context, part))
+            listing = await list_segments(self._context, read_recent_segments(self._context, part))
         await self._integrity.check(view, listing)
         evicted = await self.evictor.evict(part, everything=True, checked=listing)
         self._integrity.schedule_repairs(part)
@@ -383,29 +400,55 @@ class RetentionManager:
             reason = self._describe_missing_claim() or self._context.claim_status.why_not_owned
             raise RemoteUnavailable(f"{self._context.views.name_of(part)}: {reason}")
         await require_ranged_reads(self._context)
-        rows = await self.evictor.check_copies(view, start, stop)
-        return covers([(row.remote.base, row.remote.next_base) for row in rows], start, stop)
+        await self._context.pages.load(part, start, stop)
+        while True:
+            _, end = await asyncio.to_thread(read_window, self._context.catalog, part, (start, stop), WINDOW_SEGMENTS)
+            rows = await self.evictor.check_copies(view, start, end)
+            is_intact = covers([(row.remote.base, row.remote.next_base) for row in rows], start, end)
+            if not is_intact or end == stop:
+                return is_intact
+            start = end
 
     async def move_log_start(self, view: PartitionView, *, verify_ownership: bool) -> None:
         """Advance the log start offset past the segments that total retention deletes: steps 1 to 4 of an expiry.
 
         Only `full_bucket.py` passes `verify_ownership=False`, because a full bucket cannot be claimed.
         """
+        if (step := self._plan_step(view)).segments < _STEP_SEGMENTS:
+            await self._expire(view, step.stop, verify_ownership=verify_ownership)
+            return
+        async with self._long_expiry:
+            while (current := self._find_tiered_view(view.id)) is not None and not self._context.stopping:
+                view = replace(current, log_start=max(current.log_start, view.log_start))
+                step = self._plan_step(view)
+                log_start = await self._expire(view, step.stop, verify_ownership=verify_ownership)
+                if log_start != step.stop or step.segments < _STEP_SEGMENTS:
+                    return
+                view = replace(view, log_start=log_start)
+                await asyncio.sleep(0)
+
+    def _plan_step(self, view: PartitionView) -> ExpiredRange:
+        """Return the next expired segments that are uploaded, and have the upload of the others expedited."""
+        catalog = self._context.catalog
+        if not catalog.is_loaded(view.id):
+            return ExpiredRange(view.log_start, 0)
+        verdict = self._context.clock_guard.check()
+        plan = partial(find_expired, catalog, now_ms=verdict.now_ms, verdict=verdict, max_segments=_STEP_SEGMENTS)
+        step = plan(view)
+        uploaded_to = max(view.log_start, catalog.copied_to(view.id))
+        if step.stop <= uploaded_to or view.settings.remote_log_copy_disable:
+            return step
+        self._expedite_uploads({view.id: step.stop})
+        return plan(replace(view, last_stable=uploaded_to))  # no plan passes the last stable offset
+
+    async def _expire(self, view: PartitionView, target: int, *, verify_ownership: bool) -> int:
+        """Try to move the log start offset to *target*, and return where it is."""
         context = self._context
-        verdict = context.clock_guard.check()
-        remote = self._read_remote_segments(view, verdict.now_ms)
-        target = log_start_target(view, remote, now_ms=verdict.now_ms, verdict=verdict)
-        row = context.catalog.partition(view.id)
-        uploaded_to = max(view.log_start, 0 if row is None else row.copied_to or 0)
-        if target > uploaded_to and not view.settings.remote_log_copy_disable:
-            self._expedite_uploads({view.id: target})
-            uploaded = replace(view, last_stable=uploaded_to)  # no plan passes the last stable offset
-            target = log_start_target(uploaded, remote, now_ms=verdict.now_ms, verdict=verdict)
         if target <= view.log_start:
-            return
-        await self.limit_changes.report()  # logs a changed limit before it deletes anything
+            return view.log_start
+        await self.limit_changes.report(view.id)  # logs a changed limit before it deletes anything
         if not await context.policies.confirm(view):
-            return
+            return view.log_start
         if verify_ownership:
             await require_ownership(context)
         self._begin_expiry(view, target)
@@ -413,6 +456,7 @@ class RetentionManager:
         if log_start != view.log_start:
             log.info("log start moved by retention", extra={"partition": str(view.name), "log_start": log_start})
             self.record_log_start(view.id, log_start)
+        return log_start
 
     def _begin_expiry(self, view: PartitionView, target: int) -> None:
         """Step 2. On a full disk, it is postponed until step 4, because step 3 may be the only way to free space."""
@@ -444,18 +488,6 @@ class RetentionManager:
             self._context.catalog.expiries.begin(part, log_start, target)
         self._unrecorded_expiries.pop(part, None)
 
-    def _read_remote_segments(self, view: PartitionView, now_ms: int) -> list[SegmentView]:
-        """Return the remote segments that total retention depends on: only the oldest, unless it may have expired."""
-        settings = view.settings
-        catalog = self._context.catalog
-        if settings.retention_ms is None and settings.retention_bytes is None:
-            return []
-        remote_bytes = 0 if settings.retention_bytes is None else catalog.bytes_above(view.id, view.log_start)
-        oldest = catalog.oldest_above(view.id, view.log_start)
-        if may_have_expired_segments(view, oldest, remote_bytes, now_ms=now_ms):
-            return catalog.views(view.id)
-        return [] if oldest is None else [oldest]
-
     def record_log_start(self, part: PartitionId, log_start: int) -> None:
         """Record an offset that the broker has persisted, and release the segments below it for deletion."""
         catalog = self._context.catalog
@@ -481,27 +513,34 @@ class RetentionManager:
         expiry = catalog.expiries.get(part)
         if log_start <= (previous_start if expiry is None else expiry.stop):
             return
+        stored = catalog.list_spans(part)
         if expiry is None:  # a new mirror's log can begin above 0, but then the archive has nothing there
-            is_expiry = self._context.options.has_source and bool(catalog.ids_in(part, previous_start, log_start))
+            is_expiry = self._context.options.has_source and bool(intersect(stored, previous_start, log_start))
         else:
             is_within_archive = log_start <= (partition.copied_to or 0)
-            skips_only_a_gap = is_within_archive and not catalog.ids_in(part, expiry.stop, log_start)
+            skips_only_a_gap = is_within_archive and not intersect(stored, expiry.stop, log_start)
             is_expiry = skips_only_a_gap or self._context.options.has_source
         if is_expiry or self._is_expired_by_limits(part, previous_start, log_start):
             catalog.expiries.begin(part, previous_start, log_start)
 
     def _is_expired_by_limits(self, part: PartitionId, start: int, stop: int) -> bool:
-        """Return whether the current limits would move the log start offset from *start* to *stop*, or further."""
+        """Return whether the current limits would move the log start offset from *start* to *stop*, or further.
+
+        If that depends on segments that are not loaded, they are assumed to, because that keeps the deletes reversible.
+        """
         if (view := self._context.views.get(part)) is None or stop <= start:
             return False
         earlier = replace(view, log_start=start)
         verdict = self._context.clock_guard.check()
-        remote = self._read_remote_segments(earlier, verdict.now_ms)
-        return stop <= log_start_target(earlier, remote, now_ms=verdict.now_ms, verdict=verdict)
+        try:
+            expired = find_expired(self._context.catalog, earlier, now_ms=verdict.now_ms, verdict=verdict, enough=stop)
+        except NotLoaded:
+            return True
+        return stop <= expired.stop
 
     # --- previews, which change nothing ------------------------------------------------------------------------------
     async def preview(self, within_ms: int, topic: str | None = None) -> tuple[RetentionPreview, ...]:
-        """Preview the deletions of the next *within_ms*, from the catalog alone."""
+        """Preview the deletions of the next *within_ms*, from the catalog. Raises RemoteUnavailable if a load fails."""
         catalog = self._context.catalog
         previews: list[RetentionPreview] = []
         for row in catalog.partitions():
@@ -509,28 +548,26 @@ class RetentionManager:
                 continue
             view = self._context.views.get(row.part)
             if view is None or not view.settings.remote_storage_enable:
-                preview = preview_released(catalog, row, deleted=view is None)
+                preview = await self._context.pages.query(partial(preview_released, catalog, row, deleted=view is None))
             else:
-                preview = self._preview_partition(view, within_ms)
+                preview = await self._preview_partition(view, within_ms)
             if not preview.is_empty:
                 previews.append(preview)
-            await asyncio.sleep(0)
         return limit_rows(previews)
 
     async def preview_change(self, logs: Sequence[ChangedLog], *, delete_all: bool) -> tuple[ChangePreview, ...]:
-        """Preview a change to a topic, from the catalog alone. Raises RemoteUnavailable if that may be out of date."""
+        """Preview a change to a topic, from the catalog. Raises RemoteUnavailable if that may be out of date."""
         context = self._context
         if not all(context.ownership.is_log_reconciled(changed.view) for changed in logs):
             reason = "the logs have not been compared with it yet" if context.held else self._describe_missing_claim()
             raise RemoteUnavailable(f"the contents of the bucket are unknown: {reason}")
-        return await asyncio.to_thread(
-            lambda: tuple(self._preview_change(changed, delete_all=delete_all) for changed in logs)
-        )
+        preview = partial(self._preview_change, delete_all=delete_all)
+        return tuple([await context.pages.query(partial(preview, changed)) for changed in logs])
 
     def _preview_change(self, changed: ChangedLog, *, delete_all: bool) -> ChangePreview:
         part = changed.view.id
         now_ms = self._context.clock.now_ms()
-        preview = preview_change(changed, self._context.catalog.views(part), now_ms=now_ms, delete_all=delete_all)
+        preview = preview_stored_change(self._context.catalog, changed, now_ms=now_ms, delete_all=delete_all)
         deleted = self._add_first_timestamp(part, preview.deleted)
         evicted = self._add_first_timestamp(part, preview.evicted)
         return ChangePreview(deleted, evicted)
@@ -545,9 +582,19 @@ class RetentionManager:
             return removed
         return replace(removed, min_timestamp_ms=timestamp_ms)
 
-    def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
+    async def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
         catalog = self._context.catalog
         copies = self.evictor.intact_copies(view)
         now_ms = self._context.clock.now_ms()
         truncated_end = self.evictor.truncated_end(view, copies)
-        return preview_partition(catalog, view, copies, now_ms=now_ms, within_ms=within_ms, truncated_end=truncated_end)
+        return await self._context.pages.query(
+            partial(
+                preview_partition,
+                catalog,
+                view,
+                copies,
+                now_ms=now_ms,
+                within_ms=within_ms,
+                truncated_end=truncated_end,
+            )
+        )

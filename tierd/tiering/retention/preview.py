@@ -3,16 +3,19 @@
 It uses the same functions as real retention, changes nothing, and works with or without a running daemon.
 """
 
+from bisect import insort
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
-from itertools import accumulate
+from functools import partial
+from itertools import accumulate, chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, Self
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.kept_segments import without_kept
+from tierd.archive.catalog.kept_segments import is_only_copy
 from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_scans import iter_future_timestamps, iter_rows
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_precedence import TopicDefaults
@@ -23,10 +26,9 @@ from tierd.storage.retention import (
     RetentionRule,
     SegmentRemoval,
     plan_local_retention,
-    plan_total_retention,
 )
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.retention_policy import find_expired_end
+from tierd.tiering.core.expiry_plan import as_unexpired, find_expired, find_local_base, iter_expiring
 
 LOCAL, REMOTE = "local", "remote"
 DELETED_TOPIC = "topic deleted"
@@ -35,7 +37,6 @@ FAILED_COPY = "failed copy"
 MAX_PARTITION_ROWS = 1_000
 """Limits the listed rows only. The totals include all rows."""
 MAX_TOTAL_ROWS = 20_000
-_END_OF_TIME_MS = 2**62
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,40 +121,48 @@ class RetentionPreview:
         return replace(self, rows=(), more=self.more + len(self.rows))
 
 
-def build_preview(
+class _ExpiryTotals(NamedTuple):
+    """The sum of a plan of total retention."""
+
+    log_start: int
+    log_bytes: int
+    leaving: Sequence[SegmentRemoval]
+    """The removals that reach the local log."""
+
+    @classmethod
+    def of(cls, view: PartitionView, expiring: Iterable[SegmentRemoval]) -> Self:
+        log_start, log_bytes, leaving = view.log_start, 0, []
+        for removal in expiring:
+            log_start, log_bytes = removal.segment.next_base, log_bytes + removal.segment.size_bytes
+            if log_start > find_local_base(view):
+                leaving.append(removal)
+        return cls(log_start, log_bytes, leaving)
+
+
+def _build_preview(
     view: PartitionView,
-    expiring: Sequence[SegmentRemoval],
+    expiry: _ExpiryTotals,
     local: tuple[Sequence[SegmentRemoval], RetainedSegment | None],
-    remote: Sequence[CatalogSegment],
+    remote: Iterable[PreviewRow],
+    remote_future: Iterable[tuple[int, int]],
     *,
-    delay_ms: int,
     now_ms: int,
 ) -> RetentionPreview:
-    """Build a preview from the results of total retention (*expiring*) and local retention (*local*).
-
-    *remote* has the affected rows and those already released. Released objects stay for *delay_ms*.
-    """
+    """*local* is the plan of local retention. *remote_future* is the result of `iter_future_timestamps`."""
     evicted, retained = local
-    rows = [*(_local_row(deletion) for deletion in evicted), *_remote_rows(view.log_start, expiring, remote, delay_ms)]
-    next_log_start = expiring[-1].segment.next_base if expiring else view.log_start
-    future = _future_timestamps([*view.closed, *(row.remote.view for row in remote)], now_ms)
+    latest = {segment.base: segment.largest_timestamp_ms for segment in view.closed} | dict(remote_future)
+    future = [at_ms for at_ms in latest.values() if at_ms is not None and at_ms > now_ms]
     preview = RetentionPreview(
         part=view.id,
         topic=view.name.topic,
         log_start=view.log_start,
-        log_start_then=next_log_start,
-        log_bytes=sum(deletion.segment.size_bytes for deletion in expiring),
+        log_start_then=expiry.log_start,
+        log_bytes=expiry.log_bytes,
         first_retained=retained,
         future_segments=len(future),
-        future_ms=max(future.values(), default=None),
+        future_ms=max(future, default=None),
     )
-    return _with_rows(rows, preview)
-
-
-def _future_timestamps(segments: Iterable[SegmentView], now_ms: int) -> dict[int, int]:
-    """Return the largest timestamps that are in the future, by base offset."""
-    found = {segment.base: segment.largest_timestamp_ms for segment in segments}
-    return {base: at_ms for base, at_ms in found.items() if at_ms is not None and at_ms > now_ms}
+    return _with_rows(chain(map(_local_row, evicted), remote), preview)
 
 
 def preview_untiered(
@@ -161,7 +170,7 @@ def preview_untiered(
 ) -> RetentionPreview:
     """Preview a partition that is not tiered, so that local retention settings do not apply."""
     local, _ = plan_local_retention(view, (), now_ms=now_ms, until_ms=now_ms + within_ms, leaving=expiring)
-    return build_preview(view, expiring, (local, None), (), delay_ms=0, now_ms=now_ms)
+    return _build_preview(view, _ExpiryTotals.of(view, expiring), (local, None), (), (), now_ms=now_ms)
 
 
 def limit_rows(previews: Sequence[RetentionPreview]) -> tuple[RetentionPreview, ...]:
@@ -173,15 +182,15 @@ def limit_rows(previews: Sequence[RetentionPreview]) -> tuple[RetentionPreview, 
     )
 
 
-def _with_rows(rows: Sequence[PreviewRow], preview: RetentionPreview) -> RetentionPreview:
-    by_tier = {tier: sum(row.bytes for row in rows if row.tier == tier) for tier in (LOCAL, REMOTE)}
-    return replace(
-        preview,
-        rows=tuple(rows[:MAX_PARTITION_ROWS]),
-        more=max(0, len(rows) - MAX_PARTITION_ROWS),
-        local_bytes=by_tier[LOCAL],
-        remote_bytes=by_tier[REMOTE],
-    )
+def _with_rows(rows: Iterable[PreviewRow], preview: RetentionPreview) -> RetentionPreview:
+    listed: list[PreviewRow] = []
+    count, by_tier = 0, {LOCAL: 0, REMOTE: 0}
+    for count, row in enumerate(rows, 1):
+        by_tier[row.tier] += row.bytes
+        if count <= MAX_PARTITION_ROWS:
+            listed.append(row)
+    more = count - len(listed)
+    return replace(preview, rows=tuple(listed), more=more, local_bytes=by_tier[LOCAL], remote_bytes=by_tier[REMOTE])
 
 
 def _local_row(deletion: SegmentRemoval) -> PreviewRow:
@@ -198,15 +207,16 @@ def _local_row(deletion: SegmentRemoval) -> PreviewRow:
 
 def _remote_rows(
     log_start: int,
-    expiring: Sequence[SegmentRemoval],
+    expiring: Iterable[SegmentRemoval],
     remote: Iterable[CatalogSegment],
     delay_ms: int,
     *,
     released: str = RetentionRule.LOG_START,
 ) -> Iterator[PreviewRow]:
+    """*remote* must ascend by end offset."""
     remaining = iter(expiring)
     current = next(remaining, None)
-    for row in sorted(remote, key=lambda candidate: candidate.remote.next_base):
+    for row in remote:
         while current is not None and current.segment.next_base < row.remote.next_base:
             current = next(remaining, None)
         if row.state is CopyState.DELETE_STARTED:
@@ -251,38 +261,42 @@ def preview_partition(
     truncated_end: int = 0,
     kept_from: int | None = None,
 ) -> RetentionPreview:
-    """Preview a partition. *copied* is the result of `intact_copies`. *kept_from* is for the catalog of a scan."""
+    """Preview a partition. *copied* is the result of `intact_copies`. *kept_from* is for the catalog of a scan.
+
+    Only the segments that are deleted or kept are read, one window at a time. Raises NotLoaded.
+    """
     settings, until_ms = view.settings, now_ms + within_ms
-    limited = settings.retention_ms is not None or settings.retention_bytes is not None
-    rows = without_kept(catalog, catalog.segments(view.id)) if limited else _pending_deletion(catalog, view.id)
-    committed = [row.remote.view for row in rows if row.state is CopyState.COPY_FINISHED]
-    expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=until_ms)
+    forecast = partial(iter_expiring, catalog, now_ms=now_ms, until_ms=until_ms)
+    expiring = _ExpiryTotals.of(view, forecast(view))
     ranges = [(segment.base, segment.next_base) for segment in copied]
     local = plan_local_retention(
-        view, ranges, now_ms=now_ms, until_ms=until_ms, given_up=truncated_end, leaving=expiring
+        view, ranges, now_ms=now_ms, until_ms=until_ms, given_up=truncated_end, leaving=expiring.leaving
     )
     delay_ms = delete_delay_ms(catalog.partition(view.id))
     if (expiry := catalog.expiries.get(view.id)) is not None:
         expiry = expiry.fit_to(view.log_start, catalog.erased.of(view.id))
-        kept_from = find_expired_end(view, committed, expiry, now_ms=now_ms)
-    rows = list(_forecast_kept(view, rows, view.log_start if kept_from is None else kept_from, now_ms, until_ms))
-    return build_preview(view, expiring, local, rows, delay_ms=delay_ms, now_ms=now_ms)
+        kept_from = find_expired(catalog, as_unexpired(view, expiry.start, expiry.stop), now_ms=now_ms).stop
+    kept = as_unexpired(view, view.log_start if kept_from is None else kept_from, view.log_start)
+    is_limited = settings.retention_ms is not None or settings.retention_bytes is not None
+    rows = _iter_affected(catalog, view.id, expiring.log_start if is_limited else 0)
+    remote = _remote_rows(view.log_start, forecast(view), _forecast_kept(kept, forecast(kept), rows, now_ms), delay_ms)
+    future = iter_future_timestamps(catalog, view.id, now_ms) if is_limited else ()
+    return _build_preview(view, expiring, local, remote, future, now_ms=now_ms)
 
 
 def _forecast_kept(
-    view: PartitionView, rows: Sequence[CatalogSegment], kept_from: int, now_ms: int, until_ms: int
+    kept: PartitionView, expiring: Iterator[SegmentRemoval], rows: Iterable[CatalogSegment], now_ms: int
 ) -> Iterator[CatalogSegment]:
-    """Yield *rows*, but of the kept ones only those that expire again by *until_ms*, with that time of release."""
-    committed = [row.remote.view for row in rows if row.state is CopyState.COPY_FINISHED]
-    unexpired = replace(view, log_start=kept_from, last_stable=view.log_start)
-    expiring = plan_total_retention(unexpired, committed, now_ms=now_ms, until_ms=until_ms)
-    times_ms = {removal.segment.next_base: removal.at_ms for removal in expiring}
+    """Yield *rows*, but of the *kept* offsets only those that are *expiring* again, with that time of release."""
+    current = next(expiring, None)
     for row in rows:
         end = row.remote.next_base
-        if row.state is not CopyState.COPY_FINISHED or not kept_from < end <= view.log_start:
+        while current is not None and current.segment.next_base < end:
+            current = next(expiring, None)
+        if row.state is not CopyState.COPY_FINISHED or not kept.log_start < end <= kept.last_stable:
             yield replace(row, released_ms=now_ms) if row.is_kept else row
-        elif end in times_ms:
-            yield replace(row, released_ms=times_ms[end])
+        elif current is not None and current.segment.next_base == end:
+            yield replace(row, released_ms=current.at_ms)
 
 
 def remote_only_view(
@@ -338,7 +352,7 @@ def preview_watched(
 def preview_released(catalog: Catalog, row: CatalogPartition, *, deleted: bool) -> RetentionPreview:
     """Preview a partition whose topic is *deleted* or no longer tiered: only its released segments are pending."""
     rule = DELETED_TOPIC if deleted else RetentionRule.LOG_START
-    rows = list(_remote_rows(0, (), _pending_deletion(catalog, row.part), delete_delay_ms(row), released=rule))
+    rows = _remote_rows(0, (), _iter_affected(catalog, row.part, 0), delete_delay_ms(row), released=rule)
     preview = RetentionPreview(part=row.part, topic=row.topic, log_start=None, log_start_then=None, log_bytes=0)
     return _with_rows(rows, preview)
 
@@ -348,6 +362,16 @@ def delete_delay_ms(row: CatalogPartition | None) -> int:
     return DAY_MS if row is None or row.delete_delay_ms is None else row.delete_delay_ms
 
 
-def _pending_deletion(catalog: Catalog, part: PartitionId) -> list[CatalogSegment]:
-    started = without_kept(catalog, catalog.segments(part, CopyState.DELETE_STARTED))
-    return [*catalog.released_before(part, _END_OF_TIME_MS), *started]
+def _iter_affected(catalog: Catalog, part: PartitionId, below: int) -> Iterator[CatalogSegment]:
+    """Yield the rows that start before *below*, and the later ones that are pending deletion, by end offset."""
+    blocks = (block for block in catalog.list_blocks(part) if block.live < block.rows or block.start < below)
+    waiting: list[CatalogSegment] = []
+    for block in blocks:
+        stop = block.stop if block.live < block.rows else min(block.stop, below)
+        for row in iter_rows(catalog, part, (block.start, stop)):
+            while waiting and waiting[0].remote.next_base <= row.remote.base:
+                yield waiting.pop(0)
+            is_pending = row.state is CopyState.DELETE_STARTED or (row.released_ms is not None and not row.is_kept)
+            if (is_pending or row.remote.base < below) and not is_only_copy(catalog, row):
+                insort(waiting, row, key=lambda item: item.remote.next_base)
+    yield from waiting

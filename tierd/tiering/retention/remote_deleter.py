@@ -22,7 +22,8 @@ A row that stays DELETE_STARTED is deleted again from step 2, which is harmless.
 
 A superseded segment stays while it has the only copy of some records (`archive/catalog/kept_segments.py`).
 
-A batch may span partitions, and batches run in parallel.
+A batch may span partitions, and batches run in parallel. The rows are read in rounds of bounded size. A partition is
+skipped until it is loaded.
 """
 
 import asyncio
@@ -61,8 +62,12 @@ _MAX_KEYS = 1_000
 """The S3 limit for one DeleteObjects request."""
 BATCH = _MAX_KEYS // 2
 """Segments per batch. The second request of a batch deletes two objects of each."""
-_ROUND_SEGMENTS = 20_000
-"""Released segments are read from the catalog in rounds of about this many, which take about 25 MB."""
+_ROUND_SEGMENTS = 10_000
+"""Released segments are read from the catalog in rounds of about this many, which take about 15 MB."""
+_WINDOW_SEGMENTS = 4 * BATCH
+"""The most that one partition adds to a round. The check of a batch reads the partition's earlier ones again."""
+_FIRST_WINDOW_SEGMENTS = 16
+_PROGRESS_INTERVAL_MS = 60_000
 
 
 class RemoteDeleter:
@@ -100,11 +105,19 @@ class RemoteDeleter:
         results: Results = {}
         try:
             await self._delete_all(fan_out, started, now_ms, results)
-            for rows in self._read_rounds(with_released, now_ms):
+            done, reported_ms = 0, context.clock.monotonic_ms()
+            positions = dict.fromkeys(with_released, 0)
+            while rows := await self._read_round(positions, now_ms):
                 if fan_out.aborted is not None or not await context.ownership.verify(COMMIT_WITHIN_MS):
                     return
                 published = await self._write_heads(rows)
+                for part in {row.remote.part for row in rows} - {row.remote.part for row in published}:
+                    positions.pop(part, None)
                 await self._delete_all(fan_out, published, now_ms, results)
+                done += len(published)
+                if positions and context.clock.monotonic_ms() - reported_ms >= _PROGRESS_INTERVAL_MS:
+                    reported_ms = context.clock.monotonic_ms()
+                    log.info("deleting expired segments", extra={"segments": done, "partitions_left": len(positions)})
             await self._delete_heads(fan_out, results)
         finally:
             self._record_results(results)
@@ -114,10 +127,15 @@ class RemoteDeleter:
         parts = []
         for part in self.due_partitions(now_ms):
             if self._context.held:
-                self._canceller.cancel(part)
-            if self.deletable(part, now_ms):
+                await self._canceller.cancel(part)
+            rows: list[CatalogSegment] = []
+            start: int | None = 0
+            limit = _FIRST_WINDOW_SEGMENTS
+            while start is not None and not rows:
+                rows, start = await self.read_deletable(part, now_ms, start, limit)
+                limit = _WINDOW_SEGMENTS
+            if rows:
                 parts.append(part)
-            await asyncio.sleep(0)
         return parts
 
     async def _write_heads(self, rows: Sequence[CatalogSegment]) -> list[CatalogSegment]:
@@ -128,10 +146,10 @@ class RemoteDeleter:
     async def retry_refused(self) -> int:
         """Repeat the refused deletes now, and return how many segments remain. Raises the bucket's errors."""
         context = self._context
-        rows = without_kept(context.catalog, context.refusals.list_segments())
+        rows = _select_unneeded(context.catalog, context.refusals.list_segments())
         delete = partial(self._delete, now_ms=context.now_ms())
         await context.bucket.transfers.for_each(_chunks(rows, BATCH), delete)
-        return len(without_kept(context.catalog, context.refusals.list_segments()))
+        return len(_select_unneeded(context.catalog, context.refusals.list_segments()))
 
     def started_and_due(self) -> list[CatalogSegment]:
         """Return the segments whose delete was interrupted, or was scheduled for a time that has come."""
@@ -141,12 +159,21 @@ class RemoteDeleter:
         return self._canceller.select_unretained(due)
 
     def due_partitions(self, now_ms: int) -> list[PartitionId]:
-        """Return the partitions that may have `deletable` segments."""
+        """Return the partitions that may have deletable segments."""
         return self._context.catalog.partitions_due_for_deletion(now_ms, DAY_MS)
 
-    def deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
-        """Return the segments whose delete delay has elapsed, and that the current limits do not retain, ascending."""
-        delay_ms = preview.delete_delay_ms(self._context.catalog.partition(part))
+    async def read_deletable(
+        self, part: PartitionId, now_ms: int, start: int, limit: int | None = None
+    ) -> tuple[list[CatalogSegment], int | None]:
+        """Return the next segments whose delete delay has elapsed, and that the current limits do not retain.
+
+        They ascend from the base offset *start*. The second result is where to continue, or None after the last one.
+        """
+        catalog, limit = self._context.catalog, limit or _WINDOW_SEGMENTS
+        if not catalog.is_loaded(part):
+            return [], None
+        delay_ms = preview.delete_delay_ms(catalog.partition(part))
+        released = await asyncio.to_thread(catalog.released_before, part, now_ms - delay_ms, start=start, limit=limit)
         verdict = self._context.clock_guard.check()
 
         def has_delay_elapsed(row: CatalogSegment) -> bool:
@@ -157,18 +184,24 @@ class RemoteDeleter:
             deadline_ms = verdict.deadline_ms(row.released_ms, delay_ms)
             return deadline_ms is not None and deadline_ms <= now_ms
 
-        released = self._context.catalog.released_before(part, now_ms - delay_ms)
-        return self._canceller.select_unretained(filter(has_delay_elapsed, released))
+        # If the limit separates two rows of one base offset, the second waits for the next tick.
+        next_start = released[-1].remote.base + 1 if len(released) == limit else None
+        return self._canceller.select_unretained(filter(has_delay_elapsed, released)), next_start
 
-    def _read_rounds(self, parts: Iterable[PartitionId], now_ms: int) -> Iterator[list[CatalogSegment]]:
+    async def _read_round(self, positions: dict[PartitionId, int], now_ms: int) -> list[CatalogSegment]:
+        """Read one window of each of the first partitions, and advance or remove their *positions*."""
         rows: list[CatalogSegment] = []
-        for part in parts:
-            rows += self.deletable(part, now_ms)
-            if len(rows) >= _ROUND_SEGMENTS:
-                yield rows
-                rows = []
-        if rows:
-            yield rows
+        while positions and not rows:
+            for part in list(positions):
+                window, start = await self.read_deletable(part, now_ms, positions[part])
+                rows += window
+                if start is None:
+                    del positions[part]
+                else:
+                    positions[part] = start
+                if len(rows) >= _ROUND_SEGMENTS:
+                    break
+        return rows
 
     async def _delete_all(self, fan_out: FanOut, rows: Sequence[CatalogSegment], now_ms: int, results: Results) -> None:
         delete = partial(self._delete, now_ms=now_ms)
@@ -274,7 +307,12 @@ def delete_segments(
 def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
     """Return the DELETE_STARTED segments that are due, except superseded ones that have the only copy of a record."""
     started = catalog.in_state(CopyState.DELETE_STARTED)
-    return without_kept(catalog, (row for row in started if row.due_ms is None or row.due_ms <= now_ms))
+    return _select_unneeded(catalog, (row for row in started if row.due_ms is None or row.due_ms <= now_ms))
+
+
+def _select_unneeded(catalog: Catalog, rows: Iterable[CatalogSegment]) -> list[CatalogSegment]:
+    """Drop the rows that have the only copy of a record, and those of partitions for which that is not known yet."""
+    return without_kept(catalog, (row for row in rows if catalog.is_loaded(row.remote.part)))
 
 
 def _delete_batch(

@@ -1,13 +1,13 @@
 """Tracks which partitions retention must visit, so that a tick costs nothing for the others."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 
-from tierd.base.clock import END_OF_TIME_MS, Clock
+from tierd.base.clock import Clock
 from tierd.base.deadlines import Deadlines
 from tierd.base.ids import PartitionId
-from tierd.storage.retention import plan_local_retention, plan_total_retention
-from tierd.storage.view import PartitionView, SegmentView
+from tierd.storage.retention import plan_local_retention
+from tierd.storage.view import PartitionView
 
 
 class RetentionSchedule:
@@ -60,9 +60,3 @@ def local_deadline_ms(view: PartitionView, *, now_ms: int) -> int | None:
     if removals:
         return now_ms
     return None if retained is None else retained.due_ms
-
-
-def total_deadline_ms(view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int) -> int | None:
-    """Return when total retention expires the oldest segment, or None if it never does while the log is unchanged."""
-    removals = plan_total_retention(view, remote, now_ms=now_ms, until_ms=END_OF_TIME_MS)
-    return removals[0].at_ms if removals else None

@@ -4,9 +4,11 @@ An object is deletable only if it is provably redundant: its offsets are in an a
 start offset or still on local disk, or its topic is deleted. Anything else is kept and reported.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from operator import itemgetter
 
 from tierd.archive.key_index.objects import IndexObject, select_current
 from tierd.base.ids import PartitionId, Uuid
@@ -58,14 +60,14 @@ class Leftover:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KnownPartition:
-    """What the catalog, the head and the local log record about one partition."""
+    """What the catalog, the head and the local log record about the listed objects of one partition."""
 
     rows: frozenset[Uuid] = frozenset()
     """Segments with a catalog row in any state. The uploader and retention manage their objects."""
     committed: frozenset[Uuid] = frozenset()
     """A multipart upload that is still open for one of these was started by a request whose response was lost."""
     ranges: Sequence[tuple[int, int]] = ()
-    """The offset ranges of intact committed segments."""
+    """The offset ranges of intact committed segments, ascending and disjoint."""
     accepted: Sequence[tuple[int, int]] = ()
     """The accepted gaps."""
     log_start: int = 0
@@ -91,7 +93,8 @@ class KnownPartition:
 
     def is_redundant(self, base: int) -> bool:
         """Return whether *base* is in a committed segment, below the log start offset, or still on local disk."""
-        if base < self.log_start or any(start <= base < stop for start, stop in self.ranges):
+        index = bisect_right(self.ranges, base, key=itemgetter(0))
+        if base < self.log_start or (index and base < self.ranges[index - 1][1]):
             return True
         return self.local is not None and self.local[0] <= base < self.local[1]
 

@@ -1,34 +1,48 @@
-"""Deletes orphaned objects and abandoned multipart uploads, periodically and for `tierd sweep`."""
+"""Deletes orphaned objects and abandoned multipart uploads, periodically and for `tierd sweep`.
+
+The bucket is listed once, in windows (`listing_windows.py`), each of which the full check gets too. A scheduled pass
+handles a share of the windows at each poll, and stores its position after each one (`pass_schedule.py`). It skips the
+partitions that are not loaded.
+"""
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+import math
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, groupby
+from itertools import batched, chain
+from typing import Protocol
 
-from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_memory import reserve_for_segments
+from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.base.clock import format_timestamp
-from tierd.base.errors import CorruptFile, TierdError
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
 from tierd.base.text import counted, printable
 from tierd.config.topic_settings import GIB
 from tierd.remote.errors import AccessRefused, ClaimLost, RequestRefused
 from tierd.remote.features.bucket_config import find_days_until_expiry, read_bucket_config
 from tierd.remote.features.not_checked import UNREADABLE_VERSIONS, VersionsUnreadable
 from tierd.remote.features.versioning import VersionedStore, as_version_reader
-from tierd.remote.metadata.heads import load_head_as, read_head
-from tierd.remote.object_keys import HeadKey, IndexKey, ObjectKind, PageKey, SegmentName, SegmentObject, WalPosition
+from tierd.remote.object_keys import (
+    HeadKey,
+    IndexKey,
+    ObjectKind,
+    PageKey,
+    SegmentName,
+    SegmentObject,
+    WalPosition,
+    is_segment_name,
+)
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome, ObjectInfo
 from tierd.remote.transfer.priority import Priority
-from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.expired_offsets import list_restorable
 from tierd.tiering.core.fan_out import require_ownership
-from tierd.tiering.model.command_results import CommandOutcome, outcome_of
+from tierd.tiering.model.command_results import CommandOutcome, CommandProgress, ProgressCallback, outcome_of
+from tierd.tiering.sweep.known_partitions import Views, describe_from_head, describe_partitions, without_known_segments
+from tierd.tiering.sweep.listing_windows import WINDOW_KEYS, ListedFolder, ListingWindow, iter_windows
 from tierd.tiering.sweep.old_versions import (
     OldVersions,
     count_old_versions,
@@ -39,14 +53,13 @@ from tierd.tiering.sweep.old_versions import (
 from tierd.tiering.sweep.orphans import (
     DELETABLE,
     AgeGuard,
-    KnownPartition,
-    KnownPartitions,
     Leftover,
     LeftoverKind,
     find_abandoned_uploads,
     find_leftovers,
     find_wal_leftovers,
 )
+from tierd.tiering.sweep.pass_schedule import ArchivePass, PassSchedule, find_due_keys
 from tierd.tiering.sweep.purge_preparation import update_purge_record
 from tierd.tiering.sweep.sweep_result import SweepResult, SweepTally, SweptRow
 from tierd.tiering.sweep.wal_versions import (
@@ -59,9 +72,6 @@ from tierd.tiering.sweep.wal_versions import (
 
 log = logging.getLogger(__name__)
 
-Views = Mapping[PartitionId, PartitionView]
-
-_SWEPT_MS = "swept_ms"
 _PURGE_PERMISSIONS = "tierd needs s3:ListBucketVersions and s3:GetObjectVersion to check who replaced each version"
 
 _MIN_REPORTED_BYTES = GIB
@@ -70,75 +80,182 @@ _BATCH = 500
 """Leftovers per batch. With up to two keys besides the manifest, a request stays within the S3 limit of 1,000 keys."""
 _BATCH_VERSIONS = 1_000
 _ROUND_KEYS = 20_000
-"""The bucket is classified and cleaned up in rounds of about this many objects or versions, which bounds memory."""
+"""Old versions are classified and purged in rounds of about this many, which bounds memory."""
+_SEGMENT_KEYS = len(ObjectKind)
+
+
+class SegmentCheck(Protocol):
+    """The full check, which `repair/full_check.py` implements."""
+
+    async def check_listed(self, window: ListingWindow, checked_to: dict[PartitionId, int]) -> None: ...
+
+    async def check_unlisted(self, checked_to: dict[PartitionId, int]) -> int | None: ...
+
+
+@dataclass(slots=True, kw_only=True)
+class _Run:
+    """A pass, and what this process has found in it."""
+
+    position: ArchivePass
+    tally: SweepTally = field(default_factory=SweepTally)
+    dry: bool = False
+    purge: bool = False
 
 
 class Sweeper:
-    """Deletes orphaned objects and abandoned multipart uploads from the bucket.
+    """Deletes orphaned objects and abandoned multipart uploads from the bucket, and drives the full check.
 
-    Runs on the event loop. The bucket is listed once, page by page; heads are read and batches deleted in parallel.
+    Runs on the event loop. Heads are read and batches deleted in parallel.
     """
 
     def __init__(
         self,
         context: TiererContext,
+        check: SegmentCheck,
         blocking_reason: Callable[[], str | None],
         retry_refused: Callable[[], Awaitable[int]],
     ) -> None:
         self._context = context
+        self._check = check
         self._blocking_reason = blocking_reason
         self._retry_refused = retry_refused
+        self._schedule = PassSchedule(context.catalog)
+        self._scheduled: _Run | None = None
+        self._has_failed = False
+        """Whether a bucket error is reported, which the next progress clears."""
         self._lock = asyncio.Lock()
         self.on_wal_objects: Callable[[], WalPosition | None] = lambda: None
         """Called in a thread if the bucket has WAL objects. Returns the position before which they are deletable."""
 
     async def tick(self) -> None:
-        """Sweep if the interval has elapsed. The time of the last sweep is stored, so restarts do not affect it."""
-        context, every_ms = self._context, self._context.options.remote.sweep_interval_ms
-        last, now_ms = context.catalog.get(_SWEPT_MS), context.now_ms()
-        if not every_ms or (last is not None and 0 <= now_ms - int(last) < every_ms):
+        """Advance the scheduled pass, or begin one if it is due. Restarts affect neither its time nor its position."""
+        context = self._context
+        if not context.held or self._lock.locked():
             return
-        result = await self.run(dry=False, purge=context.options.remote.sweep_versions)
-        if result.outcome is not CommandOutcome.DONE:
-            log.info("the scheduled sweep did not complete: %s", result.detail)
+        async with self._lock:
+            options = context.options
+            interval_ms = options.remote.sweep_interval_ms if self._blocking_reason() is None else 0
+            if (run := self._find_scheduled(interval_ms)) is None or not await context.ownership.verify():
+                return
+            run.position.is_sweep &= bool(interval_ms)
+            run.purge = options.remote.sweep_versions
+            try:
+                await self._advance_scheduled(run, interval_ms)
+            except (ClaimLost, NotLoaded) as error:
+                log.info("the scheduled sweep is postponed: %s", error)
+            except BUCKET_ERRORS as error:
+                if run.position.is_sweep and context.held:
+                    self._record_failure(error)
+                log.info("the scheduled %s did not complete: %s", _name(run.position), printable(str(error)))
 
-    async def run(self, *, dry: bool, purge: bool = False, retry: bool = False) -> SweepResult:
-        """Sweep now. *purge* also deletes noncurrent versions, and *retry* repeats the refused deletes of segments."""
+    def _find_scheduled(self, interval_ms: int) -> _Run | None:
+        if self._scheduled is None:
+            now_ms, poll_ms = self._context.now_ms(), self._context.options.sweep_poll_ms
+            position = self._schedule.load() or self._schedule.begin_if_due(now_ms, interval_ms, poll_ms)
+            self._scheduled = None if position is None else _Run(position=position)
+        return self._scheduled
+
+    async def _advance_scheduled(self, run: _Run, interval_ms: int) -> None:
+        context, position = self._context, run.position
+        total_keys = await asyncio.to_thread(self._estimate_keys, list(context.views))
+        elapsed_ms = context.now_ms() - position.started_ms
+        due_keys = find_due_keys(total_keys, elapsed_ms, interval_ms, context.options.sweep_poll_ms)
+
+        def save() -> None:
+            if (refused := run.tally.refused_deletes(context.now_ms())) is not None:
+                context.refusals.record_sweep(refused)
+                position.has_refusals = True
+            self._schedule.save(position)
+
+        is_complete = await self._advance(run, max(due_keys, position.keys + WINDOW_KEYS), save)
+        if self._has_failed:
+            self._has_failed = False
+            context.failures.succeeded(Operation.SWEEP)
+        if is_complete:
+            self._finish(run)
+        else:
+            fields = {"objects": position.keys, "expected": max(total_keys, position.keys)}
+            log.info("%s in progress", _name(position), extra=fields)
+
+    async def run(
+        self, *, dry: bool, purge: bool = False, retry: bool = False, report: ProgressCallback = lambda _: None
+    ) -> SweepResult:
+        """Make a whole pass now, at full speed. A *dry* one omits the full check.
+
+        *purge* also deletes noncurrent versions, and *retry* repeats the refused deletes of segments.
+        """
         if not await self._context.ownership.verify():
             return self._not_owned(SweepTally().result())
         if (reason := self._blocking_reason()) is not None:
             return SweepResult(outcome=CommandOutcome.FAILED, detail=reason)
         async with self._lock:
-            return await self._run(dry=dry, purge=purge, retry=retry and not dry)
+            position = ArchivePass(started_ms=self._context.now_ms(), is_sweep=True)
+            return await self._run(_Run(position=position, dry=dry, purge=purge), report, retry=retry and not dry)
 
-    async def _run(self, *, dry: bool, purge: bool, retry: bool) -> SweepResult:
-        context, views, tally = self._context, dict(self._context.views), SweepTally()
+    async def _run(self, run: _Run, report: ProgressCallback, *, retry: bool) -> SweepResult:
+        context = self._context
         try:
+            await context.pages.load_all()
             refused = await self._retry_refused() if retry else 0
-            await self._sweep_leftovers(views, tally, dry=dry)
-            await self._sweep_versions(views, tally, dry=dry, purge=purge)
+            total = await asyncio.to_thread(self._estimate_keys, list(context.views)) // _SEGMENT_KEYS
+
+            def report_progress() -> None:
+                report(CommandProgress(min(run.position.keys // _SEGMENT_KEYS, total), total, 0, 0))
+
+            await self._advance(run, math.inf, report_progress)
         except ClaimLost:
-            return self._not_owned(tally.result())
+            return self._not_owned(run.tally.result())
         except BUCKET_ERRORS as error:
-            if not dry:
-                context.failures.failed(Operation.SWEEP, error)
-            return replace(tally.result(), outcome=outcome_of(error), detail=printable(str(error)))
-        result = tally.result()
-        if not dry:
-            self._record_sweep(result, tally)
+            if not context.held:
+                return self._not_owned(run.tally.result())
+            if not run.dry and not isinstance(error, NotLoaded):
+                self._record_failure(error)
+            return replace(run.tally.result(), outcome=outcome_of(error), detail=printable(str(error)))
+        result = run.tally.result()
+        if not run.dry:
+            self._finish(run)
         if refused and result.outcome is CommandOutcome.DONE:
             result = replace(
                 result, outcome=CommandOutcome.FAILED, detail=f"cannot delete {counted(refused, 'segment')}"
             )
         return replace(result, refused=tuple(context.refusals.current()))
 
-    async def _sweep_leftovers(self, views: Views, tally: SweepTally, *, dry: bool) -> None:
-        rounds = self._iter_leftovers(views)
-        while (found := await self._in_background(partial(next, rounds, None))) is not None:
-            deletable = [] if dry else [leftover for leftover in found if leftover.kind in DELETABLE]
-            tally.add(_swept_row(leftover, None) for leftover in found if dry or leftover.kind not in DELETABLE)
-            batches = (deletable[start : start + _BATCH] for start in range(0, len(deletable), _BATCH))
-            await self._delete_batches(batches, self._delete, tally)
+    async def _advance(self, run: _Run, max_keys: float, on_step: Callable[[], None]) -> bool:
+        """Continue the pass until it has listed *max_keys* in all. Return whether it is complete."""
+        position, views = run.position, dict(self._context.views)
+        if position.is_sweep and not position.is_listed:
+            await self._sweep_listing(run, views, max_keys, on_step)
+            if not position.is_listed:
+                return False
+        while not run.dry and (segments := await self._check.check_unlisted(position.checked_to)) is not None:
+            position.keys += _SEGMENT_KEYS * segments
+            on_step()
+            if position.keys >= max_keys:
+                return False
+        if position.is_sweep:
+            await self._sweep_versions(views, run.tally, dry=run.dry, purge=run.purge)
+        return True
+
+    async def _sweep_listing(self, run: _Run, views: Views, max_keys: float, on_step: Callable[[], None]) -> None:
+        position, keys = run.position, self._context.bucket.keys
+        if position.after is None:
+            await self._remove(await self._in_background(partial(self._find_abandoned_uploads, views)), run)
+        after = None if position.after is None else keys.prefix + position.after
+        windows = iter_windows(self._context.bucket.store, keys, after)
+        while not position.is_listed and position.keys < max_keys:
+            window = await self._in_background(partial(next, windows))
+            await self._remove(await self._in_background(partial(self._classify_window, window, views)), run)
+            if not run.dry:
+                await self._check.check_listed(window, position.checked_to)
+            position.keys += window.key_count
+            position.is_listed = window.resume_after is None
+            position.after = window.resume_after and window.resume_after.removeprefix(keys.prefix)
+            on_step()
+
+    async def _remove(self, found: Sequence[Leftover], run: _Run) -> None:
+        deletable = [] if run.dry else [leftover for leftover in found if leftover.kind in DELETABLE]
+        run.tally.add(_swept_row(leftover, None) for leftover in found if run.dry or leftover.kind not in DELETABLE)
+        await self._delete_batches(map(list, batched(deletable, _BATCH, strict=False)), self._delete, run.tally)
 
     async def _sweep_versions(self, views: Views, tally: SweepTally, *, dry: bool, purge: bool) -> None:
         """Count the noncurrent versions. Delete those of the WAL or, with *purge*, all that tierd has superseded."""
@@ -177,7 +294,7 @@ class Sweeper:
         tally.add_versions(0, 0)
         record = await self._in_background(partial(update_purge_record, bucket, reader, self._guard(), dry=dry))
         tally.damage = record.damage
-        load_partitions = partial(self._load_partitions, views=views, read_heads=False)
+        load_partitions = partial(describe_partitions, self._context, views=views, read_heads=False)
         listed = iter_old_versions(reader, bucket.keys, load_partitions, record, self._is_ours)
         rounds = _chunks(listed, _count_versions, _ROUND_KEYS)
         while (found := await self._in_background(partial(next, rounds, None))) is not None:
@@ -246,8 +363,19 @@ class Sweeper:
     async def _in_background[Item](self, work: Callable[[], Item]) -> Item:
         return await self._context.blocking(work, Priority.BACKGROUND)
 
-    def _record_sweep(self, result: SweepResult, tally: SweepTally) -> None:
-        context = self._context
+    def _record_failure(self, error: BaseException) -> None:
+        self._has_failed = True
+        self._context.failures.failed(Operation.SWEEP, error)
+
+    def _finish(self, run: _Run) -> None:
+        self._scheduled = None
+        if run.position.is_sweep:
+            self._record_sweep(run)
+        self._schedule.finish(run.position)
+
+    def _record_sweep(self, run: _Run) -> None:
+        context, tally, result = self._context, run.tally, run.tally.result()
+        self._has_failed = False
         if tally.purge_error is None:
             context.failures.succeeded(Operation.SWEEP)
         else:
@@ -256,8 +384,9 @@ class Sweeper:
             latest = result.damage[-1]
             where = {"key": printable(latest.key), "change": latest.why, "at": format_timestamp(latest.first_ms)}
             log.warning("keeping old versions, because another client may have damaged the archive", extra=where)
-        context.refusals.record_sweep(tally.refused_deletes(context.now_ms()))
-        context.catalog.put(_SWEPT_MS, str(context.now_ms()))
+        refused = tally.refused_deletes(context.now_ms())
+        if refused is not None or not run.position.has_refusals:  # otherwise those from before a restart stay
+            context.refusals.record_sweep(refused)
         if result.gone or result.unexplained:
             fields = {"deleted": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
             log.info("sweep completed", extra=fields)
@@ -267,116 +396,55 @@ class Sweeper:
         return replace(result, outcome=outcome, detail=self._context.claim_status.why_not_owned)
 
     # --- in a thread -------------------------------------------------------------------------------------------------
-    def _iter_leftovers(self, views: Views) -> Iterator[list[Leftover]]:
-        """Yield the leftovers of each round, and finally the abandoned uploads. A round consists of whole folders."""
+    def _estimate_keys(self, parts: Iterable[PartitionId]) -> int:
+        """The last pass has also counted the objects that the catalog does not know, such as those of other nodes."""
+        segments = sum(map(self._context.catalog.count_segments, parts))
+        return max(_SEGMENT_KEYS * segments, self._schedule.last_key_count)
+
+    def _find_abandoned_uploads(self, views: Views) -> list[Leftover]:
         bucket = self._context.bucket
         uploads = [upload for upload in bucket.store.list_uploads(bucket.keys.prefix) if self._is_ours(upload.key)]
-        known = self._load_partitions((upload.key for upload in uploads), views, read_heads=False)
-        abandoned = find_abandoned_uploads(bucket.keys, uploads, known, self._guard())
-        by_folder = groupby(bucket.store.list(bucket.keys.prefix), lambda info: info.key.rpartition("/")[0])
-        folders = ([info for info in folder if self._is_ours(info.key)] for _, folder in by_folder)
-        for listed in _chunks(folders, len, _ROUND_KEYS):
-            with bucket.transfers.group() as group:
-                found = list(chain.from_iterable(group.imap(partial(self._classify, views=views), listed)))
-            yield found
-        yield abandoned
+        known = describe_partitions(self._context, (upload.key for upload in uploads), views, read_heads=False)
+        return find_abandoned_uploads(bucket.keys, uploads, known, self._guard())
+
+    def _classify_window(self, window: ListingWindow, views: Views) -> list[Leftover]:
+        unknown = filter(None, map(self._select_unknown, window.folders))
+        with self._context.bucket.transfers.group() as group:
+            return list(chain.from_iterable(group.imap(partial(self._classify, views=views), unknown)))
+
+    def _select_unknown(self, folder: ListedFolder) -> list[ObjectInfo]:
+        """Return the objects that may be leftovers."""
+        if folder.part is not None and not self._manages(folder.part):
+            return [info for info in folder.objects if not is_segment_name(info.key.rpartition("/")[2])]
+        return [info for info in without_known_segments(self._context, folder) if self._is_ours(info.key)]
 
     def _classify(self, folder: Sequence[ObjectInfo], views: Views) -> list[Leftover]:
-        keys = self._context.bucket.keys
-        partitions = dict(self._load_partitions((info.key for info in folder), views))
-        if folder and isinstance(name := keys.parse(folder[0].key), IndexKey):
+        context, keys = self._context, self._context.bucket.keys
+        partitions = describe_partitions(context, (info.key for info in folder), views, read_heads=True)
+        if isinstance(name := keys.parse(folder[0].key), IndexKey):
             part = PartitionId(name.topic_id, name.partition)
-            if not self._context.ownership.owns(part):
-                partitions[part] = self._describe_from_head(name)
+            if not context.ownership.owns(part):
+                partitions[part] = describe_from_head(context.bucket, name)
         found = find_leftovers(keys, folder, partitions, self._guard())
-        if folder and folder[0].key.startswith(keys.wal_folder):
+        if folder[0].key.startswith(keys.wal_folder):
             found += find_wal_leftovers(keys, folder, self.on_wal_objects(), self._guard())
         return found
 
-    def _describe_from_head(self, name: IndexKey) -> KnownPartition:
-        """Any instance may sweep a key index, because a topic that Kafka has deleted has no leader."""
-        bucket = self._context.bucket
-        key = bucket.keys.head(name.topic, name.topic_id, name.partition)
-        head, _ = load_head_as(bucket.store, key, lambda stored: stored, on_rotten=lambda raw, why: None)
-        return KnownPartition() if head is None else KnownPartition(log_start=head.log_start, erased_to=head.erased_end)
-
     def _is_ours(self, key: str) -> bool:
-        """Return False for the objects of partitions that another tierd owns, except for their key index."""
+        """Return False for the objects of partitions that this sweep does not manage, except for their key index."""
         match self._context.bucket.keys.parse(key):
             case SegmentObject(name=SegmentName(topic_id=topic_id, partition=partition)):
-                return self._context.ownership.owns(PartitionId(topic_id, partition))
+                return self._manages(PartitionId(topic_id, partition))
             case HeadKey() | PageKey() as name:
-                return self._context.ownership.owns(PartitionId(name.topic_id, name.partition))
+                return self._manages(PartitionId(name.topic_id, name.partition))
         return True
+
+    def _manages(self, part: PartitionId) -> bool:
+        """Return False if another tierd owns the partition, or if the catalog does not have all its segments yet."""
+        return self._context.ownership.owns(part) and self._context.catalog.is_loaded(part)
 
     def _guard(self) -> AgeGuard:
         return AgeGuard(self._context.now_ms(), self._context.options.age_guard_ms)
-
-    def _load_partitions(self, listed: Iterable[str], views: Views, *, read_heads: bool = True) -> KnownPartitions:
-        """Describe the partitions of the *listed* keys. With *read_heads*, read their heads where necessary.
-
-        The catalog must be read after the listing: an upload creates its row before it sends any data.
-        """
-        topics: dict[PartitionId, str] = {}
-        segments: dict[PartitionId, set[Uuid]] = {}
-        for key in map(self._context.bucket.keys.parse, listed):
-            if isinstance(key, SegmentObject):
-                part = PartitionId(key.name.topic_id, key.name.partition)
-                topics[part] = key.name.topic
-                if read_heads:
-                    segments.setdefault(part, set()).add(key.name.segment_id)
-            elif isinstance(key, HeadKey | PageKey | IndexKey):
-                part = PartitionId(key.topic_id, key.partition)
-                topics[part] = key.topic
-                if read_heads and isinstance(key, PageKey):
-                    segments.setdefault(part, set()).add(key.page_id)
-        return {
-            part: self._reserve_and_load(part, topic, segments.get(part, set()), views.get(part))
-            for part, topic in topics.items()
-        }
-
-    def _reserve_and_load(
-        self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None
-    ) -> KnownPartition:
-        with reserve_for_segments(self._context.bucket, self._context.catalog, part):
-            return self._load_partition(part, topic, listed, view)
-
-    def _load_partition(
-        self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None
-    ) -> KnownPartition:
-        context = self._context
-        row, rows = context.catalog.partition(part), context.catalog.segments(part)
-        lost = context.losses.ids(part)
-        known = context.catalog.topic(part.topic_id)
-        ids = frozenset(segment.remote.segment_id for segment in rows)
-        committed = [segment.remote for segment in rows if segment.state is CopyState.COPY_FINISHED]
-        log_start = row.log_start or 0 if row is not None else 0
-        return KnownPartition(
-            rows=ids,
-            committed=frozenset(segment.segment_id for segment in committed),
-            ranges=[(segment.base, segment.next_base) for segment in committed if segment.segment_id not in lost],
-            accepted=context.catalog.gaps.spans(part),
-            log_start=log_start if view is None else max(log_start, view.log_start),
-            erased_to=context.catalog.erased.of(part),
-            local=None if view is None else (view.local_start, view.log_end),
-            in_head=self._ids_in_head(part, topic) if listed - ids else frozenset(),
-            in_catalog=row is not None,
-            restorable=() if view is None else list_restorable(context.catalog, view),
-            retention_ms=None if view is None else view.settings.retention_ms,
-            live=view is not None or (known is not None and known[0].deleted_ms is None),
-            deleted=known is not None and known[0].deleted_ms is not None and not known[1],
-        )
-
-    def _ids_in_head(self, part: PartitionId, topic: str) -> frozenset[Uuid] | None:
-        bucket = self._context.bucket
-        try:
-            stored = read_head(bucket.store, bucket.keys, topic, part.topic_id, part.partition)
-        except CorruptFile:
-            return None
-        if stored is None:
-            return frozenset()
-        head = stored.head
-        return frozenset(entry.segment_id for entry in head.entries) | {page.page_id for page in head.pages}
 
     def _delete(self, batch: Sequence[Leftover]) -> list[SweptRow]:
         """Delete the manifests first, in a separate request, so that no reader finds a manifest without its data."""
@@ -393,6 +461,10 @@ class Sweeper:
             _swept_row(leftover, next((refused[key] for key in leftover.keys if key in refused), None))
             for leftover in batch
         ]
+
+
+def _name(position: ArchivePass) -> str:
+    return "sweep" if position.is_sweep else "full check"
 
 
 def _purge(store: VersionedStore, batch: Sequence[OldVersions]) -> list[SweptRow]:

@@ -6,7 +6,6 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import find_faults
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_memory import count_segments
 from tierd.archive.listing.known_segments import list_intact, list_pages
 from tierd.archive.listing.request_plan import ListingGroup, plan_listings
 from tierd.base.ids import PartitionId
@@ -16,7 +15,7 @@ from tierd.remote.store_factory import Bucket
 def group_for_listing(catalog: Catalog, parts: Collection[PartitionId]) -> list[ListingGroup]:
     """Group those of *parts* that have archived segments."""
     others = [row.part for row in catalog.partitions() if row.part not in parts]
-    groups = plan_listings({part: count_segments(catalog, part) for part in parts}, others)
+    groups = plan_listings({part: catalog.count_segments(part) for part in parts}, others)
     return [group for group in groups if group.segments]
 
 

@@ -176,15 +176,16 @@ def test_partition_whose_check_fails_is_left_to_retention(tmp_path):
 
 def test_schedule_skips_an_unloaded_partition_and_the_command_loads_it(tmp_path, caplog):
     async def work(harness):
-        (part,) = await open_aged(harness, 40)
+        part, loaded = await open_aged(harness, 40, 2)
         harness.store.delete([harness.catalog.covering(part, 0).manifest_key])
         orphan = add_orphan(harness, part, 3)
         before = harness.objects()
+        add_orphan(harness, loaded, 3)
         unload(harness, part)
         harness.clock.advance(DAY_MS)
         requests = record_requests(harness)
         await pass_hours(harness, 24)
-        assert set(segment_listings(requests)) == {KEYS.prefix}
+        assert KEYS.partition_folder("aged", part.topic_id, 0) not in segment_listings(requests)
         assert (harness.objects(), harness.tierer.context.failures.current()) == (before, [])
         assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
         progress = []

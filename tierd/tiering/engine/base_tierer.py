@@ -7,11 +7,13 @@ tierer process, so tests can drive it directly.
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import LostSegments
+from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.clock_record import load_clock_record
@@ -192,8 +194,9 @@ class BaseTierer:
         await self.retention.tick_if_low_on_space()
 
     async def delete_expired(self) -> None:
-        await self.retention.deleter.tick()
-        await self.reclaimer.tick()
+        with suppress(NotLoaded):  # a partition was reloaded during the tick
+            await self.retention.deleter.tick()
+            await self.reclaimer.tick()
 
     async def _check_bucket_config(self) -> None:
         if self.context.held:

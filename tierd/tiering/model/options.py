@@ -67,6 +67,7 @@ class TiererOptions:
     age_guard_ms: int = 86_400_000
     """The minimum age at which orphaned or superseded objects are deleted."""
     sweep_poll_ms: int = 3_600_000
+    """How often the sweep and the full check list their next share of the bucket."""
     verify_poll_ms: int = 60_000
     bucket_config_poll_ms: int = DAY_MS
     disk_reserve_bytes: int = 0

@@ -54,7 +54,9 @@ class IntegrityChecker:
         self._to_list: dict[PartitionId, set[Span]] = {}
         """The base offsets that the next partition check must list."""
         self._unloaded_suspects: dict[PartitionId, set[Span]] = {}
+        """The offsets that were reported corrupt before they were loaded."""
         self._startup_segments = _STARTUP_SEGMENTS
+        """How many more segments the first checks of this run may list."""
         self._seen: set[PartitionId] = set()
         context.pages.on_loaded.append(self._make_due)
         self.on_attention: Callable[[PartitionId], None] = lambda part: None
@@ -121,7 +123,7 @@ class IntegrityChecker:
         was_loaded = context.catalog.is_loaded(part)
         record_remote_holes(context, part)
         requested = set(self._to_list.get(part, ()))
-        suspected = self._suspects.list_bases(part)
+        suspected = self._suspects.list_ranges(part)
         if listing is not None:
             await self.check(view, listing)
         if listing is None or count_if_small(context, part) is None:

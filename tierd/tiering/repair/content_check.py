@@ -41,7 +41,7 @@ class ContentChecker:
         self._verified_ms: dict[Uuid, int] = {}
 
     def add_range(self, part: PartitionId, start: int, stop: int) -> int:
-        """Queue every segment that overlaps offsets [start, stop) for a full check, and return their number."""
+        """Queue every segment that overlaps offsets [start, stop) for a full read, and return their number."""
         found = self._context.catalog.in_range(part, start, stop)
         for remote in found:
             self.add(part, remote.log_key)
@@ -49,12 +49,12 @@ class ContentChecker:
         return len(found)
 
     def add(self, part: PartitionId, key: str) -> None:
-        """Queue the segment to which the object *key* belongs for a full check."""
+        """Queue the segment to which the object *key* belongs for a full read."""
         if isinstance(parsed := self._context.bucket.keys.parse(key), SegmentObject):
             self._stems.setdefault(part, {})[key.rpartition(".")[0]] = parsed.name.base
 
-    def list_bases(self, part: PartitionId) -> list[Span]:
-        """Return ranges that contain the base offsets of the suspected segments, and of hardly any others."""
+    def list_ranges(self, part: PartitionId) -> list[Span]:
+        """Return the offset ranges of the suspected segments that are loaded."""
         rows = self._read_rows(part, self._stems.get(part, {}).values())
         return merge_spans((row.remote.base, row.remote.next_base) for row in rows)
 

@@ -55,7 +55,7 @@ class SpaceReclaimer:
         deleter = self._retention.deleter
         now_ms = self._context.now_ms()
         with_started = [row.remote.part for row in deleter.started_and_due()]
-        parts = dict.fromkeys([*with_started, *deleter.due_partitions(now_ms)])
+        parts = dict.fromkeys([*with_started, *await deleter.due_partitions(now_ms)])
         await self._for_each(parts, partial(self._reclaim, epoch=epoch))
 
     async def _expire_without_claim(self) -> None:

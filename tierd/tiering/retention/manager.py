@@ -82,8 +82,9 @@ The disk is full, and rejects step 2
     That step is repeated after step 3, which may free space, and at shutdown. If the tierer ends before it succeeds,
     the deletion is final, as a warning says.
 
-`storage/retention.py` and `core/retention_policy.py` decide which segments exceed a limit, and `schedule.py` tracks
-which partitions need a visit. ARCHITECTURE.md, "What deletes or hides records", lists the deletions outside this rule.
+`storage/retention.py` and `core/retention_policy.py` decide which segments exceed a limit, `core/expiry_plan.py` reads
+them from the catalog, and `schedule.py` tracks which partitions need a visit. ARCHITECTURE.md, "What deletes or hides
+records", lists the deletions outside this rule.
 """
 
 import asyncio

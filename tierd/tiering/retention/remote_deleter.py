@@ -67,6 +67,7 @@ _ROUND_SEGMENTS = 10_000
 _WINDOW_SEGMENTS = 4 * BATCH
 """The most that one partition adds to a round. The check of a batch reads the partition's earlier ones again."""
 _FIRST_WINDOW_SEGMENTS = 16
+"""This many usually show whether a partition has anything to delete."""
 _PROGRESS_INTERVAL_MS = 60_000
 
 
@@ -91,7 +92,7 @@ class RemoteDeleter:
     async def tick(self) -> None:
         """Delete the released segments that are due, resume interrupted deletes, and remove emptied deleted topics."""
         context = self._context
-        context.catalog.release_deleted_topics()
+        await asyncio.to_thread(context.catalog.release_deleted_topics)
         now_ms = context.now_ms()
         with_released = await self._find_partitions_with_deletable(now_ms)
         started = self.started_and_due()
@@ -105,38 +106,46 @@ class RemoteDeleter:
         results: Results = {}
         try:
             await self._delete_all(fan_out, started, now_ms, results)
-            done, reported_ms = 0, context.clock.monotonic_ms()
-            positions = dict.fromkeys(with_released, 0)
-            while rows := await self._read_round(positions, now_ms):
-                if fan_out.aborted is not None or not await context.ownership.verify(COMMIT_WITHIN_MS):
-                    return
-                published = await self._write_heads(rows)
-                for part in {row.remote.part for row in rows} - {row.remote.part for row in published}:
-                    positions.pop(part, None)
-                await self._delete_all(fan_out, published, now_ms, results)
-                done += len(published)
-                if positions and context.clock.monotonic_ms() - reported_ms >= _PROGRESS_INTERVAL_MS:
-                    reported_ms = context.clock.monotonic_ms()
-                    log.info("deleting expired segments", extra={"segments": done, "partitions_left": len(positions)})
-            await self._delete_heads(fan_out, results)
+            if await self._delete_released(fan_out, with_released, now_ms, results):
+                await self._delete_heads(fan_out, results)
         finally:
             self._record_results(results)
+
+    async def _delete_released(
+        self, fan_out: FanOut, parts: Iterable[PartitionId], now_ms: int, results: Results
+    ) -> bool:
+        """Delete in rounds. Return False if an outage or another owner has ended that."""
+        context = self._context
+        positions = dict.fromkeys(parts, 0)
+        done, reported_ms = 0, context.clock.monotonic_ms()
+        while rows := await self._read_round(positions, now_ms):
+            if fan_out.aborted is not None or not await context.ownership.verify(COMMIT_WITHIN_MS):
+                return False
+            published = await self._write_heads(rows)
+            for part in {row.remote.part for row in rows} - {row.remote.part for row in published}:
+                positions.pop(part, None)
+            await self._delete_all(fan_out, published, now_ms, results)
+            done += len(published)
+            if positions and context.clock.monotonic_ms() - reported_ms >= _PROGRESS_INTERVAL_MS:
+                reported_ms = context.clock.monotonic_ms()
+                log.info("deleting expired segments", extra={"segments": done, "partitions_left": len(positions)})
+        return True
 
     async def _find_partitions_with_deletable(self, now_ms: int) -> list[PartitionId]:
         """Cancel the due deletes that the current limits retain, and return the partitions that still have some."""
         parts = []
-        for part in self.due_partitions(now_ms):
+        for part in await self.due_partitions(now_ms):
             if self._context.held:
                 await self._canceller.cancel(part)
-            rows: list[CatalogSegment] = []
-            start: int | None = 0
-            limit = _FIRST_WINDOW_SEGMENTS
-            while start is not None and not rows:
-                rows, start = await self.read_deletable(part, now_ms, start, limit)
-                limit = _WINDOW_SEGMENTS
-            if rows:
+            if await self._has_deletable(part, now_ms):
                 parts.append(part)
         return parts
+
+    async def _has_deletable(self, part: PartitionId, now_ms: int) -> bool:
+        rows, start = await self.read_deletable(part, now_ms, 0, _FIRST_WINDOW_SEGMENTS)
+        while start is not None and not rows:
+            rows, start = await self.read_deletable(part, now_ms, start)
+        return bool(rows)
 
     async def _write_heads(self, rows: Sequence[CatalogSegment]) -> list[CatalogSegment]:
         """Write the heads of the partitions of *rows*, and return the rows whose head is now current."""
@@ -158,9 +167,9 @@ class RemoteDeleter:
         due = due_deletes(context.catalog, min(context.now_ms(), trusted_now_ms))
         return self._canceller.select_unretained(due)
 
-    def due_partitions(self, now_ms: int) -> list[PartitionId]:
+    async def due_partitions(self, now_ms: int) -> list[PartitionId]:
         """Return the partitions that may have deletable segments."""
-        return self._context.catalog.partitions_due_for_deletion(now_ms, DAY_MS)
+        return await asyncio.to_thread(self._context.catalog.partitions_due_for_deletion, now_ms, DAY_MS)
 
     async def read_deletable(
         self, part: PartitionId, now_ms: int, start: int, limit: int | None = None

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import batched, chain
@@ -16,7 +17,7 @@ from typing import Protocol
 
 from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.base.clock import format_timestamp
-from tierd.base.errors import TierdError
+from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.text import counted, printable
 from tierd.config.topic_settings import GIB
@@ -162,10 +163,11 @@ class Sweeper:
         due_keys = find_due_keys(total_keys, elapsed_ms, interval_ms, context.options.sweep_poll_ms)
 
         def save() -> None:
-            if (refused := run.tally.refused_deletes(context.now_ms())) is not None:
-                context.refusals.record_sweep(refused)
-                position.has_refusals = True
-            self._schedule.save(position)
+            with suppress(DiskFull):  # the check must go on, and a restart only repeats some of it
+                if (refused := run.tally.refused_deletes(context.now_ms())) is not None:
+                    context.refusals.record_sweep(refused)
+                    position.has_refusals = True
+                self._schedule.save(position)
 
         is_complete = await self._advance(run, max(due_keys, position.keys + WINDOW_KEYS), save)
         if self._has_failed:

@@ -171,7 +171,7 @@ class Head(HeadFields):
 
     @property
     def entry_count(self) -> int:
-        return len(self.entries)
+        return len(self.entries) + sum(page.entries for page in self.omitted_pages)
 
     def names(self, segment_id: Uuid) -> bool:
         """Return whether the head lists the segment *segment_id*."""
@@ -220,6 +220,12 @@ def load_head(
     return load_head_as(store, key, add_pages, on_rotten)
 
 
+def with_omitted_entries(store: ObjectStore, keys: Keys, head: Head) -> Head:
+    """Return *head* with the entries of its `omitted_pages`. Raise CorruptFile or NewerFormat."""
+    older = (entry for page in head.omitted_pages for entry in read_page(store, keys, head, page))
+    return replace(head, entries=tuple(sorted((*older, *head.entries), key=lambda entry: entry.base)), omitted_pages=())
+
+
 def load_head_as[T](
     store: ObjectStore, key: str, convert: Callable[[Head], T], on_rotten: OnCorrupt | None = None
 ) -> tuple[T | None, str | None]:
@@ -245,8 +251,12 @@ def load_head_as[T](
 def read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[HeadEntry, ...]:
     """Return the entries in one of the head's pages. Raise CorruptFile or NewerFormat."""
     key = page_key(keys, head, page)
+    return parse_page(download_page(store, key), page, key)
+
+
+def download_page(store: ObjectStore, key: str) -> bytes:
     try:
-        return parse_page(store.get(key), page, key)
+        return store.get(key)
     except NotFound as error:
         raise CorruptFile(key, 0, "this page of the partition's segment list is missing") from error
 

@@ -120,7 +120,7 @@ def test_bucket_is_read_without_a_broker(release, expected, mode, tmp_path, caps
 def test_selective_reads_from_the_head_return_parts_of_a_complete_read(release, expected, mode, tmp_path, capsys):
     config = unpack(release, mode, tmp_path, capsys).root / "tierd.toml"
     with tierd.open_archive(config=config) as complete, tierd.open_archive(config=config) as lazy:
-        depth = ScanDepth(partition_entries=0, is_lazy=True)
+        depth = ScanDepth(partition_entries=0)
         lazy.reader = ArchiveReader(lazy.reader.inventory, scan_options=lazy.reader.scan_options, read_depth=depth)
         for topic in expected[mode]["archived"]:
             records = list(complete.read(topic, on_missing=id, on_not_covered=id))

@@ -3,11 +3,14 @@
 import importlib
 import pkgutil
 import sys
+from collections import Counter
 from dataclasses import replace
 
 from simulation.kernel import kernel
+from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory import scan_depth
 from tierd.archive.inventory.archive_contents import FOR_TABLES
+from tierd.tiering.core.owned_pages import OwnedPages
 from tierd.tiering.wal import object_uploader
 
 _SMALL_VALUES = {
@@ -16,6 +19,7 @@ _SMALL_VALUES = {
     "archive.catalog.segment_totals._BLOCK_ROWS": (1, 3),
     "archive.inventory.object_lister._FEW_PARTITIONS": (0,),
     "archive.inventory.object_lister._MAX_CHUNK_OBJECTS": (7, 40),
+    "archive.inventory.scan_schedule._BATCH_SEGMENTS": (1, 30),
     "archive.inventory.segment_list.KEPT_SEGMENTS": (2, 6),
     "archive.inventory.segment_list._FIRST_WINDOW_SEGMENTS": (1, 3),
     "archive.inventory.segment_list._MAX_BRIDGED_SEGMENTS": (0, 1),
@@ -121,11 +125,35 @@ def lower(rng):
             _replace(path, rng.choice(values))
     _override("tierer.resources.reader_options", {k: rng.choice(v) for k, v in _SMALL_READER_OPTIONS.items()})
     _override("tiering.upload.log_object.StorageEncoding", {"chunk_bytes": rng.choice([128, 500])})
-    for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH, FOR_TABLES):
+    for depth in (
+        scan_depth.FOR_READING,
+        scan_depth.FOR_LISTING,
+        scan_depth.FOR_SERVING,
+        scan_depth.FOR_WATCHING,
+        FOR_TABLES,
+    ):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
     for path, values in (_SMALL_KEY_SCAN_VALUES | _SMALL_JOURNAL_VALUES | _SMALL_MAINTENANCE_VALUES).items():
         _replace(path, rng.choice(values))
+    _delay_page_loads(rng)
+
+
+def _delay_page_loads(rng):
+    """Leave the older pages unloaded for a while, as in a large archive, and count their loads."""
+    tick, store_page, skipped = OwnedPages.tick, Catalog.store_page, rng.choice([0, 2, 6])
+    ticks = Counter()
+
+    async def tick_late(pages):
+        ticks[pages] += 1
+        if ticks[pages] > skipped:
+            await tick(pages)
+
+    def store_counted(catalog, *arguments):
+        kernel.count("page loaded after a start")
+        return store_page(catalog, *arguments)
+
+    OwnedPages.tick, Catalog.store_page = tick_late, store_counted
 
 
 def lower_for_wal(rng):

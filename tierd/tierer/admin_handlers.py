@@ -95,7 +95,7 @@ def register_uploader_handlers(
         m.ProbeConditionalWrites.handled_by(probe_conditional_writes),
         m.PreviewRetention.handled_by(preview_retention),
         m.PreviewChange.handled_by(preview_change),
-        m.ExplainPartition.handled_by(lambda request, _: m.Explanations(*explain_partition(tierer, request.part))),
+        m.ExplainPartition.handled_by(lambda request, _: context.pages.retry(partial(_explain, tierer, request.part))),
         m.ListKeys.handled_by(lambda *_: tierer.rotation.read_keys()),
         m.RotateKeys.handled_by(rotate_keys),
         m.SweepBucket.handled_by(
@@ -132,6 +132,10 @@ async def _send_status(tierer: BaseTierer, call: Call) -> None:
     for start in range(0, len(rows), _STATUS_BATCH_ROWS):
         call.send_progress(tuple(rows[start : start + _STATUS_BATCH_ROWS]))
         await asyncio.sleep(0)
+
+
+async def _explain(tierer: BaseTierer, part: PartitionId) -> m.Explanations:
+    return m.Explanations(*explain_partition(tierer, part))
 
 
 def explain_partition(

@@ -247,7 +247,8 @@ class WatchTierer(BaseTierer):
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         repair = self._repair_topic_files, self.context.options.remote.refresh_interval_ms
-        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), repair, *extra_jobs)
+        load = self.context.pages.tick, self.context.options.owner_interval_ms
+        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), repair, load, *extra_jobs)
 
     def _change_client_properties(self, properties: Mapping[str, str]) -> None:
         self.pipeline.poller.cluster.change_properties(properties)

@@ -24,7 +24,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.watch.model.head_coverage import missing_ranges, with_entries, with_lower_log_start
 
 NAME, SEGMENTS = TopicPartition("orders", 0), 40
-REFRESH = ScanDepth(partition_entries=0, is_lazy=False)
+REFRESH = ScanDepth(partition_entries=0, is_serving=True)
 
 
 @pytest.fixture(scope="module")
@@ -119,9 +119,13 @@ class Writers:
 
 def scan(inventory: BucketInventory, part: PartitionId, depth: ScanDepth | None = None) -> object:
     (topic,) = inventory.scan(incremental=depth is None, depth=depth).values()
-    rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
-    readable = [row.remote.segment_id for row in rows if row.remote.next_base > topic.partitions[0].log_start]
-    return topic.partitions, inventory.durable_ranges(part)[1], readable
+    (view,) = topic.partitions
+    rows = inventory.pages.read(lambda: inventory.catalog.segments(part, CopyState.COPY_FINISHED))
+    live = [row.remote for row in rows if row.remote.next_base > view.log_start]
+    if inventory.listed_from(part):  # these two are estimates
+        size_bytes = sum(segment.size_bytes for segment in live)
+        view = replace(view, remote=replace(view.remote, start=live[0].base, size_bytes=size_bytes))
+    return view, inventory.durable_ranges(part)[1], [segment.segment_id for segment in live]
 
 
 @pytest.mark.slow

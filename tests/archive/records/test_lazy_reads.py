@@ -33,7 +33,7 @@ from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
 from tierd.tiering.indexing.topic_indexer import index_topic
 
-LAZY = ScanDepth(partition_entries=0, is_lazy=True)
+LAZY = ScanDepth(partition_entries=0)
 STEP_MS = 600_000
 """The time between two offsets of `add_regular`."""
 

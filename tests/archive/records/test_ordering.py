@@ -128,7 +128,7 @@ def test_random_reads_of_compressed_segments_with_time_bounds_match_the_models(t
     segments = {base: log.log(base, stop) for base, stop in pairwise(bounds)} | {log.end: b""}
     remote = REMOTE.model_copy(update={"compression": "zstd", "chunk_bytes": 512})
     bucket = upload_with_tierer(tmp_path, log.topic_id, segments, remote=remote)
-    with open_reader(bucket, tmp_path, read_depth=ScanDepth(partition_entries=0, is_lazy=True)) as archive:
+    with open_reader(bucket, tmp_path, read_depth=ScanDepth(partition_entries=0)) as archive:
         check_random_reads(archive, random, log.end)
 
 

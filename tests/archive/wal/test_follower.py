@@ -10,7 +10,7 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.wal_recovery import WalArchive
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_depth import FOR_REFRESH
+from tierd.archive.inventory.scan_depth import FOR_SERVING
 from tierd.archive.wal.view import follower
 from tierd.archive.wal.view.follower import WalFollower
 from tierd.base.errors import DiskFull
@@ -28,7 +28,7 @@ class Following:
     def refresh(self):
         """Return the view of each partition."""
         with self.follower.refreshing():
-            (topic,) = self.inventory.scan(depth=FOR_REFRESH).values()
+            (topic,) = self.inventory.scan(depth=FOR_SERVING).values()
         return topic.partitions
 
     def list_downloads(self):

@@ -19,5 +19,5 @@ def test_only_a_commit_marker_after_the_cut_makes_the_end_unknown(tmp_path, is_c
     with open_reader(bucket, tmp_path) as archive:
         archive.inventory.scan()
         segments = [row.remote for row in archive.inventory.catalog.segments(PartitionId(log.topic_id, 0))]
-    tail = check_for_late_commits(bucket, WalTail(cut_ms=T0_MS), (), segments)
+    tail = check_for_late_commits(bucket, WalTail(cut_ms=T0_MS), (), lambda since_ms: segments)
     assert tail.has_unknown_end is is_committed

@@ -34,7 +34,7 @@ def build_long_partition(monkeypatch):
 
 
 def set_long_partition_entries(monkeypatch, entries):
-    depth = ScanDepth(partition_entries=entries, is_lazy=True)
+    depth = ScanDepth(partition_entries=entries)
     for module in ("archive.inventory.archive_contents", "tools.restore.plan"):
         monkeypatch.setattr(f"tierd.{module}.FOR_TABLES", depth)
 

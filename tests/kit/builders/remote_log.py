@@ -3,14 +3,18 @@
 import asyncio
 import hashlib
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+import threading
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from kit.fakes.clock import FakeClock
+from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import NO_LAYOUT
+from tierd.archive.catalog.schema import NO_LAYOUT, CatalogSegment
+from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
@@ -39,22 +43,30 @@ def bare_segment(base: int, next_base: int, segment_id: Uuid, *epochs: tuple[int
 
 
 class Rows:
-    """A SegmentSource over a list. It counts its lookups."""
+    """A catalog that always has the segments of a list. It counts its lookups."""
 
     def __init__(self) -> None:
         self.segments: list[RemoteSegment] = []
         self.lookups = 0
+        self._stored: list[RemoteSegment] = []
+        self._lock = threading.Lock()
+        self._catalog = Catalog.open(IN_MEMORY)
+        weakref.finalize(self, self._catalog.close)
 
-    def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        self.lookups += 1
-        return next((s for s in self.segments if s.part == part and s.base <= offset < s.next_base), None)
+    def record_etag(self, *_):
+        """The list keeps its ETags."""
 
-    def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        self.lookups += 1
-        return next((s for s in self.segments if s.part == part and s.base >= offset), None)
+    def __getattr__(self, name):
+        with self._lock:
+            self.lookups += name in ("covering", "next_after")
+            if self._stored != self.segments:
+                self._catalog.replace_segments(_to_rows(self._stored), _to_rows(self._stored), _to_rows(self.segments))
+                self._stored = list(self.segments)
+        return getattr(self._catalog, name)
 
-    def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
-        return [s for s in self.segments if s.part == part and s.base < stop and start < s.next_base]
+
+def _to_rows(segments):
+    return [CatalogSegment(remote=segment, state=CopyState.COPY_FINISHED) for segment in segments]
 
 
 @dataclass(slots=True)

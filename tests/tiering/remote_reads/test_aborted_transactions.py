@@ -11,7 +11,6 @@ from tierd.storage.format.batch import ControlType, encode_batch, encode_control
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
-from tierd.tiering.remote_reads.aborted_transactions import TxnIndexLocator
 
 TRANSACTIONAL_PARTITIONS = [path for path in partitions("kafka", "final") if list(path.glob("*.txnindex"))]
 
@@ -85,27 +84,24 @@ def add_plain_segment(log: RemoteLog, base: int, *, abort: AbortedEntry | None =
     )
 
 
-def test_locator_follows_a_gap_that_opens_and_is_filled() -> None:
+def test_fetch_follows_a_gap_that_opens_and_is_filled(tmp_path: Path) -> None:
     log = RemoteLog()
     for base in range(0, 40, 10):
         add_plain_segment(log, base, abort=AbortedEntry(7, 3, 25, 26) if base == 20 else None)
-    locator, segments = TxnIndexLocator(log.rows, lambda *_: False), log.rows.segments
 
     async def work() -> None:
-        assert await locator.locate(PART, 0) == ([20], None)
-        lost = segments.pop(2)
-        locator.invalidate(PART, (20, 21))
-        assert await locator.locate(PART, 0) == ([], segments[1])
-        segments.insert(2, lost)
-        locator.invalidate(PART, (20, 21))
-        assert await locator.locate(PART, 0) == ([20], None)
-        del segments[0]  # neither retention nor an upload costs another scan
-        add_plain_segment(log, 40, abort=None)
-        locator.invalidate(PART, (0, 1))
-        locator.invalidate(PART, (40, 41))
-        before = log.rows.lookups
-        assert await locator.locate(PART, 10) == ([20], None)
-        assert log.rows.lookups - before == 2
+        async with reader_of(log, tmp_path) as reader:
+
+            async def list_aborted():
+                result = await reader.read(PART, 0, max_bytes=1, stop=FAR, committed=True)
+                content(result)
+                return [txn.producer_id for txn in result.aborted]
+
+            assert await list_aborted() == [7]
+            lost = log.rows.segments.pop(2)
+            assert await list_aborted() == []
+            log.rows.segments.insert(2, lost)
+            assert await list_aborted() == [7]
 
     run(work)
 

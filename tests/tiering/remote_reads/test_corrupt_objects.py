@@ -124,12 +124,11 @@ def test_concurrently_deleted_segment_is_looked_up_again(tmp_path: Path) -> None
 def test_segment_that_is_committed_between_two_lookups_is_no_gap(tmp_path: Path, monkeypatch) -> None:
     log = synthetic(2, 40)
     last = log.rows.segments.pop()
-    next_after = log.rows.next_after
 
     def commit_first(part, offset):
         if last not in log.rows.segments:
             log.rows.segments.append(last)
-        return next_after(part, offset)
+        return log.rows.__getattr__("next_after")(part, offset)
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:

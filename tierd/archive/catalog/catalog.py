@@ -116,7 +116,7 @@ class Catalog:
             self._expiry_cache = RowCache[tuple[str], Expiry](
                 connection, "meta", ("key",), key_prefix=expiry_records.KEY_PREFIX, max_rows=_MAX_CACHED_ROWS
             )
-            self._range_cache = SegmentRangeCache(connection)
+            self._range_cache = SegmentRangeCache[Sequence[Block]](connection)
         self._committer = SqliteGroupCommitter(connection, path, self._on_transaction_end, self._store_full_blocks)
         self._reader = None if path == IN_MEMORY else _open_reader(path)
         self._read_lock = threading.Lock()
@@ -239,7 +239,7 @@ class Catalog:
             if moved:
                 raise
 
-    # --- lookups for readers (SegmentSource) -------------------------------------------------------------------------
+    # --- lookups for readers -----------------------------------------------------------------------------------------
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
         self.pages.require_loaded(part, offset, offset + 1)
         condition = _READABLE + "AND base >= ? AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1"
@@ -250,25 +250,32 @@ class Catalog:
         found = self.find_first(part, offset, MAX_OFFSET)
         return found[0] if found else None
 
-    def find_first(
-        self, part: PartitionId, start: int, stop: int, condition: str = "1", values: Sequence[Any] = (), limit: int = 1
-    ) -> list[RemoteSegment]:
-        """Return the first committed segments with a base offset in [start, stop) that meet the SQL *condition*."""
+    def find_first(self, part: PartitionId, start: int, stop: int, condition: str = "1") -> list[RemoteSegment]:
+        """Return the first committed segment with a base offset in [start, stop) that meets the SQL *condition*."""
         unloaded = self.pages.snapshot(part)
-        where = f"{_READABLE} AND base >= ? AND base < ? AND {condition} ORDER BY base LIMIT {limit}"
-        found = [row.remote for row in self._segments_of(part, where, (start, stop, *values))]
-        unloaded.require_loaded(start, found[-1].base + 1 if len(found) == limit else stop)
+        found = self.find_ordered(part, start, stop, condition, "base", 1)
+        unloaded.require_loaded(start, found[0].base + 1 if found else stop)
         return found
 
     def find_last(
-        self, part: PartitionId, start: int, stop: int, condition: str = "1", values: Sequence[Any] = (), limit: int = 1
+        self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET, condition: str = "1", *, limit: int = 1
     ) -> list[RemoteSegment]:
         """Like `find_first`, but return the last ones, ascending."""
         unloaded = self.pages.snapshot(part)
-        where = f"{_READABLE} AND base >= ? AND base < ? AND {condition} ORDER BY base DESC LIMIT {limit}"
-        found = [row.remote for row in self._segments_of(part, where, (start, stop, *values))]
+        found = self.find_ordered(part, start, stop, condition, "base DESC", limit)
         unloaded.require_loaded(found[-1].base if len(found) == limit else start, stop, backwards=True)
         return found[::-1]
+
+    def find_ordered(
+        self, part: PartitionId, start: int, stop: int, condition: str, order: str, limit: int
+    ) -> list[RemoteSegment]:
+        """Like `find_first`, in any *order*. The caller must check that the offsets are loaded."""
+        where = f"{_READABLE} AND base >= ? AND base < ? AND {condition} ORDER BY {order} LIMIT ?"
+        return [row.remote for row in self._segments_of(part, where, (start, stop, limit))]
+
+    def find_lowest_base(self, part: PartitionId, offset: int) -> int:
+        """Return a lower bound for the base offsets of the committed segments that end above *offset*."""
+        return self._totals.find_lowest_base(_key(part), offset)
 
     def list_blocks(self, part: PartitionId) -> Sequence[Block]:
         """Return the totals of the partition's segments in ascending blocks, whether they are loaded or not."""
@@ -291,9 +298,9 @@ class Catalog:
     def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
         return [row.remote for row in self.committed(part, start, stop)]
 
-    def watch_segments(self, listener: Callable[[PartitionId, Span], None]) -> None:
-        """Pass the base offsets of changed segments to *listener*, in any thread. It must not use the catalog."""
-        self._range_cache.on_changed = lambda key, bases: listener(PartitionId(Uuid(key[0]), key[1]), bases)
+    def watch_segments(self, listener: Callable[[PartitionId], None]) -> None:
+        """Pass each partition whose segments change to *listener*, in any thread. It must not use the catalog."""
+        self._range_cache.on_changed = lambda key: listener(PartitionId(Uuid(key[0]), key[1]))
 
     # --- segments ----------------------------------------------------------------------------------------------------
     def segments(self, part: PartitionId, state: CopyState | None = None) -> list[CatalogSegment]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.errors import DiskFull, RemoteUnavailable
@@ -30,7 +30,6 @@ _RANGE_BYTES = 64 * 1024 * 1024
 _CACHED_OBJECTS = 10_000
 
 
-@runtime_checkable
 class EtagRecorder(Protocol):
     def record_etag(self, segment: RemoteSegment, kind: ObjectKind, etag: str) -> None:
         """Store the ETag of an object whose content has been checked. May be called from any thread."""

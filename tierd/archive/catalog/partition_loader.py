@@ -121,16 +121,16 @@ class PartitionLoader:
         *,
         faults: Mapping[Uuid, Fault] | None = None,
         is_head_corrupt: bool = False,
-        unloaded: Sequence[Page] = (),
     ) -> LoadedPartition:
         """Add the partition's new segments to the catalog and resolve overlaps.
 
         *runs* comes from all claims. *faults* are the known faults, if this catalog was the last writer. Otherwise
-        *listed* must be the complete listing, except for the offsets of the *unloaded* pages, whose entries *head*
-        omits too. *is_head_corrupt* means that the head cannot be parsed.
+        *listed* must be the complete listing, except for the `omitted_pages` of *head*, which become unloaded.
+        *is_head_corrupt* means that the head cannot be parsed.
         Raises StartRefused, before it adds a segment, if a head would change what readers of the partition see.
         """
         is_last_writer = faults is not None
+        unloaded = () if head is None else head.omitted_pages
         if head is not None:
             head = limit_to_own_run(head, runs)
         if not is_last_writer:
@@ -158,8 +158,7 @@ class PartitionLoader:
         deleted_ids = _find_deleted_entries(new, head)
         authoritative = tuple(row for row in selection.authoritative if row.remote.segment_id not in deleted_ids)
         added = [row for row in authoritative if row.remote.segment_id not in existing.known_ids]
-        if unloaded:  # before the rows, which must never seem to be all that the partition has
-            self.catalog.pages.set_unloaded(part, _merge_pages(self.catalog.pages.snapshot(part).pages, unloaded))
+        self.catalog.pages.add_unloaded(part, unloaded)
         self._store(part, listed, head, added)
         if not is_last_writer:
             self.catalog.pages.set_unloaded(part, unloaded)
@@ -351,12 +350,6 @@ class PartitionLoader:
 
 def _list_spans(pages: Iterable[Page]) -> list[Span]:
     return [(page.start, page.stop) for page in pages]
-
-
-def _merge_pages(old: Iterable[Page], new: Sequence[Page]) -> list[Page]:
-    """Return *new*, and those of *old* that have other offsets."""
-    spans = _list_spans(new)
-    return [*(page for page in old if not intersect(spans, page.start, page.stop)), *new]
 
 
 def _split_intruding(

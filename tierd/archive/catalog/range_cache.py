@@ -1,9 +1,8 @@
-"""Caches queries over ranges of a partition's segments, so that an upload does not read all rows of a long one."""
+"""Caches one result for each partition, until one of its segments changes."""
 
 import sqlite3
 import threading
 from collections.abc import Callable
-from typing import Any
 
 from tierd.base.offset_ranges import Span
 
@@ -11,20 +10,20 @@ Key = tuple[bytes, int]
 """The topic id and the partition number."""
 
 
-class SegmentRangeCache:
+class SegmentRangeCache[T]:
     """Returns what a query would return: results from committed rows only. Thread-safe.
 
-    Triggers on the writing connection report each changed row, which discards the results whose range contains it.
+    Triggers on the writing connection report each changed row, which discards the result of its partition.
     """
 
     def __init__(self, writer: sqlite3.Connection) -> None:
         self._lock = threading.Lock()
-        self._results: dict[Key, dict[tuple[object, Span], Any]] = {}
-        """A change replaces the partition's dictionary, so a query that it has overtaken fills the discarded one."""
+        self._results: dict[Key, list[T]] = {}
+        """A change removes the partition's list, so a query that it has overtaken fills the discarded one."""
         self._changing: dict[Key, Span] = {}
         """The base offsets that the open transaction may have changed."""
-        self.on_changed: Callable[[Key, Span], None] = lambda key, bases: None
-        """Receives those base offsets after each transaction, in the thread that has ended it."""
+        self.on_changed: Callable[[Key], None] = lambda key: None
+        """Receives each changed partition after a transaction, in the thread that has ended it."""
         writer.create_function("segment_changed", 3, self._on_change)
         for event, row in (("INSERT", "NEW"), ("UPDATE", "OLD"), ("DELETE", "OLD")):
             writer.execute(
@@ -32,24 +31,18 @@ class SegmentRangeCache:
                 f" BEGIN SELECT segment_changed({row}.topic_id, {row}.partition, {row}.base); END"
             )
 
-    def get[T](self, query: Callable[[Key, Span], T], key: Key, bases: Span) -> T:
-        """Return `query(key, bases)`, which may read only the partition's segments with these base offsets."""
+    def get(self, key: Key, query: Callable[[Key], T]) -> T:
+        """Return `query(key)`, which may read only the partition's segments."""
         with self._lock:
-            is_changing = _overlaps(bases, self._changing.get(key, (0, 0)))
-            results = {} if is_changing else self._results.setdefault(key, {})
-            result: T | None = results.get((query, bases))
-        if result is None:
-            result = query(key, bases)
-            with self._lock:
-                results[query, bases] = result
-        return result
+            results = [] if key in self._changing else self._results.setdefault(key, [])
+        if not results:
+            results[:] = [query(key)]
+        return results[0]
 
-    def peek[T](self, query: Callable[[Key, Span], T], key: Key, bases: Span) -> T | None:
+    def peek(self, key: Key) -> T | None:
         """Like `get`, but return None instead of running the query."""
         with self._lock:
-            is_changing = _overlaps(bases, self._changing.get(key, (0, 0)))
-            result: T | None = None if is_changing else self._results.get(key, {}).get((query, bases))
-        return result
+            return None if key in self._changing else next(iter(self._results.get(key, ())), None)
 
     def list_changing(self) -> list[tuple[Key, Span]]:
         """Return the base offsets that the open transaction may have changed."""
@@ -62,25 +55,19 @@ class SegmentRangeCache:
         self._on_change(*key, bases[1] - 1)
 
     def discard(self, key: Key) -> None:
-        """Discard all results for a partition, including those of the queries in progress."""
+        """Discard the result of a partition, also that of a query in progress."""
         with self._lock:
             self._results.pop(key, None)
 
     def on_transaction_end(self) -> None:
         """Call this after each commit or rollback, before the next transaction begins."""
         with self._lock:
-            for key, changed in self._changing.items():
-                results = self._results.pop(key, {})
-                if kept := {name: result for name, result in results.items() if not _overlaps(name[1], changed)}:
-                    self._results[key] = kept
-                self.on_changed(key, changed)
+            for key in self._changing:
+                self._results.pop(key, None)
+                self.on_changed(key)
             self._changing.clear()
 
     def _on_change(self, topic_id: bytes, partition: int, base: int) -> None:
         with self._lock:
             start, stop = self._changing.get((topic_id, partition), (base, base))
             self._changing[topic_id, partition] = min(start, base), max(stop, base + 1)
-
-
-def _overlaps(first: Span, second: Span) -> bool:
-    return first[0] < second[1] and second[0] < first[1]

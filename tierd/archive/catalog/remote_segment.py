@@ -1,6 +1,5 @@
-"""The description of a remote segment, and the interfaces between the catalog, the remote reader and the tierer."""
+"""The description of a remote segment, and the interface between the remote reader and the tierer."""
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -78,22 +77,6 @@ class RemoteSegment:
     @property
     def manifest_key(self) -> str:
         return self.stem + ".rsm-manifest"
-
-
-class SegmentSource(Protocol):
-    """Looks up committed segments; the catalog implements it. Thread-safe, with one short query per call.
-
-    Segments whose deletion has started are not returned. If two overlap, the higher base offset is preferred.
-    """
-
-    def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        """Return the segment with base <= *offset* < next_base."""
-
-    def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        """Return the first segment with base >= *offset*. Pass a segment's `next_base` to get its successor."""
-
-    def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
-        """Return the segments that overlap [start, stop), ascending."""
 
 
 class RemoteReads(Protocol):

@@ -4,19 +4,20 @@ import logging
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, takewhile
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment, layout_from_ranges
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import uncovered
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head
-from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, SegmentObject
+from tierd.remote.metadata.head_pages import HeadEntry, Page
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head
+from tierd.remote.object_keys import OFFSET_DIGITS, Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.segment.index_bundle import IndexLayout
 from tierd.remote.segment.manifest import Manifest, parse_manifest
 from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
@@ -46,6 +47,16 @@ def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str 
     return group_segments(keys, store.list(folder, start_after=start_after))
 
 
+def list_outside(store: ObjectStore, keys: Keys, folder: str, pages: Iterable[Page]) -> list[ListedSegment]:
+    """List the segments in a partition's *folder*, except those that begin at the offsets of *pages*."""
+    listed: list[ObjectInfo] = []
+    for start, stop in uncovered(((page.start, page.stop) for page in pages), 0, ALL_OFFSETS):
+        begin, end = (f"{folder}{offset:0{OFFSET_DIGITS}d}" for offset in (start, stop))
+        objects = store.list(folder, start_after=begin if start else None)
+        listed += objects if stop == ALL_OFFSETS else takewhile(partial(_is_before, end), objects)
+    return group_segments(keys, listed)
+
+
 def group_segments(keys: Keys, listed: Iterable[ObjectInfo]) -> list[ListedSegment]:
     """Group the *listed* objects by segment, in offset order. Other objects are ignored."""
     found: dict[SegmentName, ListedSegment] = {}
@@ -72,6 +83,10 @@ def load_row(
         manifest_bytes = found.objects[ObjectKind.MANIFEST].size
         return _from_entry(found.name, stem, entry, log_info, indexes, manifest_bytes)
     return _from_manifest(store, found.name, stem, log_info, indexes)
+
+
+def _is_before(key: str, info: ObjectInfo) -> bool:
+    return info.key < key
 
 
 def _log_bytes(entry: HeadEntry) -> int:

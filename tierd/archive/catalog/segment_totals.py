@@ -117,18 +117,18 @@ class Block(NamedTuple):
 class SegmentTotals:
     """The blocks of each partition. Thread-safe. Their boundaries affect only the speed."""
 
-    def __init__(self, query: Query, cache: SegmentRangeCache, pages: CatalogPages) -> None:
+    def __init__(self, query: Query, cache: SegmentRangeCache[Sequence[Block]], pages: CatalogPages) -> None:
         self._query = query
         self._cache = cache
         self._pages = pages
 
     def list_blocks(self, key: Key) -> Sequence[Block]:
         """Return blocks that together have all rows of the partition, ascending."""
-        return self._cache.get(self._read_blocks, key, _ALL_BASES)
+        return self._cache.get(key, self._read_blocks)
 
     def is_known_empty(self, key: Key) -> bool:
         """Return whether `list_blocks` has found no row in any state, and none was added since. This runs no query."""
-        blocks = self._cache.peek(self._read_blocks, key, _ALL_BASES)
+        blocks = self._cache.peek(key)
         return blocks is not None and not any(block.rows for block in blocks)
 
     def find_lowest_base(self, key: Key, offset: int) -> int:
@@ -136,13 +136,13 @@ class SegmentTotals:
         blocks = self.list_blocks(key)
         return next((block for block in blocks if block.end_offset > offset), blocks[-1]).start
 
-    def _read_blocks(self, key: Key, bases: Span) -> Sequence[Block]:
+    def _read_blocks(self, key: Key) -> Sequence[Block]:
         # The pages are read first, so that one that is being loaded is not counted twice.
         blocks = [Block.of_page(page) for page in self._pages.list_unloaded(key)]
         unloaded = merge_spans(block[:2] for block in blocks)
         stored = (Block.parse(text) for (text,) in self._query(f"SELECT totals FROM blocks {_OF}", key))  # noqa: S608
         blocks += [block for block in stored if uncovered(unloaded, block.start, block.stop) == [block[:2]]]
-        others = uncovered((block[:2] for block in blocks), *bases)
+        others = uncovered((block[:2] for block in blocks), *_ALL_BASES)
         return sorted([*blocks, *(Block.query(self._query, key, span) for span in others)])
 
 

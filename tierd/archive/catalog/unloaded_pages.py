@@ -18,6 +18,7 @@ from tierd.archive.catalog.range_cache import Key, SegmentRangeCache
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.json_document import DocumentCodec
@@ -36,7 +37,8 @@ class NotLoaded(RemoteUnavailable):
     """A query needs the segments of *page*. Load it, and repeat the query."""
 
     def __init__(self, part: PartitionId, page: Page) -> None:
-        super().__init__(f"the segments of {part} from offset {page.start} on are not loaded from the bucket yet")
+        offsets = f"offsets {page.start} to {page.stop - 1} of {part}"
+        super().__init__(f"the catalog lacks {offsets}; a running daemon loads them in the background")
         self.part = part
         self.page = page
 
@@ -61,7 +63,10 @@ class CatalogPages:
     """Records the unloaded and the unchanged pages. Thread-safe. Writes may raise DiskFull."""
 
     def __init__(
-        self, query: Callable[[str, Sequence[Any]], list[tuple[Any, ...]]], commit: Commit, cache: SegmentRangeCache
+        self,
+        query: Callable[[str, Sequence[Any]], list[tuple[Any, ...]]],
+        commit: Commit,
+        cache: SegmentRangeCache[Any],
     ) -> None:
         self._query = query
         self._commit = commit
@@ -101,7 +106,7 @@ class CatalogPages:
     def set_unloaded(self, part: PartitionId, pages: Sequence[Page]) -> None:
         """Replace the partition's unloaded pages. The offsets of the others must be loaded already."""
         key = _key(part)
-        if not pages and key not in self._unloaded:
+        if _describe(pages) == _describe(self.list_unloaded(key)):
             return
         with self._commit() as db:
             db.execute(f"{_DELETE} AND NOT is_loaded", key)
@@ -110,6 +115,12 @@ class CatalogPages:
                 values = (*key, page.start, page.stop, page.page_id.raw, _CODEC.encode(page).decode())
                 db.execute("INSERT INTO pages VALUES (?, ?, ?, ?, 0, ?, ?)", values)
         self._refresh(key)
+
+    def add_unloaded(self, part: PartitionId, pages: Sequence[Page]) -> None:
+        """Record *pages* before later rows are added, which must never seem to follow a gap."""
+        spans = [(page.start, page.stop) for page in pages]
+        others = (page for page in self.list_unloaded(_key(part)) if not intersect(spans, page.start, page.stop))
+        self.set_unloaded(part, sorted((*others, *pages), key=lambda page: page.start))
 
     def finish_load(self, part: PartitionId, page: Page, write: Callable[[sqlite3.Connection], None]) -> bool:
         """Atomically *write* the rows of an unloaded page. Return False, without that, if it is no longer unloaded."""
@@ -148,6 +159,10 @@ class CatalogPages:
             else:
                 self._unloaded.pop(key, None)
             self._cache.discard(key)
+
+
+def _describe(pages: Iterable[Page]) -> list[tuple[Page, int | None]]:
+    return [(page, page.listed_epoch) for page in pages]
 
 
 def _key(part: PartitionId) -> Key:

@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 _MAX_NOTICE_LISTINGS = 4
 """A scan of more topic names lists the notices of the whole bucket."""
-FOR_TABLES = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000, is_lazy=True)
+FOR_TABLES = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000)
 """For a caller of `load_tables`. Unlike other lazy scans, it finds all damaged claims and pages."""
 _TABLES_IN_FLIGHT = 16
 """Each takes about 4 MB while its partition is listed."""

@@ -5,22 +5,26 @@ It also reads the claims (the writers' fencing records) and the heads (the parti
 
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart, list_run_starts
+from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.segment_loader import ListedSegment
 from tierd.archive.inventory.claim_cache import ClaimCache
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.head_summary import HeadSummary, load_summary
 from tierd.archive.inventory.holder_index import HolderIndex
 from tierd.archive.inventory.object_lister import ObjectLister, SpilledListing, join_small_topics
+from tierd.archive.inventory.older_ranges import list_older_pages, load_older_page, may_defer, remove_unlisted
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
+from tierd.archive.inventory.segment_list import OlderSegments
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan, scan_end
 from tierd.archive.inventory.topic_history import find_recorded_end_ms
@@ -37,8 +41,9 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.displaced_topics import displaced_prefix, is_displaced_from
+from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
-from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, SegmentName, TopicFileKey
+from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, PageKey, SegmentName, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -145,13 +150,21 @@ class BucketInventory:
     holders: HolderIndex = field(default_factory=HolderIndex)
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
     damaged: set[PartitionId] = field(default_factory=set)
-    """The partitions in which a read has failed. The next scan lists them completely, unless it is incremental."""
+    """The partitions in which a read has failed. The next scan lists them completely."""
     unscanned_displaced: frozenset[str] = frozenset()
     """The names that the last scan has left out, although they keep displaced records of its topics."""
+    on_damaged: Callable[[], object] = lambda: None
+    """Called in any thread when a read waits for the scan of a damaged partition."""
+    pages: PageLoader = field(init=False)
+    """Loads the offsets that a scan for serving has left unloaded."""
     _claims: ClaimCache = field(init=False)
     _options: ScanOptions = DEFAULT_OPTIONS
     """Those of the scan in progress."""
-    _is_lazy: bool = False
+    _depth: ScanDepth | None = None
+    _suspect_heads: set[str] = field(default_factory=set)
+    """The keys of the heads in which a page was found corrupt. They are read with all pages."""
+    _deferring_heads: dict[PartitionId, HeadSummary] = field(default_factory=dict)
+    """The head from which each partition's unloaded pages were derived."""
     _files: DocumentCache[TopicFile] = field(init=False)
     _heads: DocumentCache[HeadSummary] = field(init=False)
     _lister: ObjectLister = field(init=False)
@@ -162,17 +175,22 @@ class BucketInventory:
         store, spill = self.bucket.store, SpillFile(self.catalog.directory)
         self._claims = ClaimCache(self.bucket)
         self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
-        self._heads = DocumentCache(
-            lambda key: load_summary(
-                self.bucket,
-                key,
-                spill,
-                self._heads.last(key),
-                is_lazy=self._is_lazy,
-                rebuilds_pages=self._options.rebuilds_pages,
-            )
-        )
+        self._heads = DocumentCache(partial(self._read_head, spill))
         self._lister = ObjectLister(self.bucket, spill)
+        self.pages = PageLoader(self.catalog, self.bucket.transfers, self._load_page)
+
+    def _read_head(self, spill: SpillFile, key: str) -> HeadSummary | None:
+        depth, before = self._depth, self._heads.last(key)
+        is_followed = depth is not None and depth.is_serving and before is not None
+        return load_summary(
+            self.bucket,
+            key,
+            spill,
+            before,
+            is_lazy=depth is not None and not is_followed and key not in self._suspect_heads,
+            downloads_pages=depth is not None and depth.downloads_pages,
+            rebuilds_pages=self._options.rebuilds_pages,
+        )
 
     def take_removed(self) -> list[Uuid]:
         """Return the segments that scans, even failed ones, have removed since the last call. Call it between scans."""
@@ -192,29 +210,44 @@ class BucketInventory:
         The inventory forgets the topics that a scan leaves out.
         With *incremental*, partitions with an unchanged head are not listed again, and those whose head has only grown
         are listed from their previous end, provided that every partition has a head.
-        With a *depth*, only the end of long partitions is listed. A lazy scan that finds a corrupt page is repeated
-        without it.
+        With a *depth*, only the end of long partitions is listed, unless they are `damaged`. If that finds a corrupt
+        page, it is repeated without deferring pages.
         Raises WrongBucket, RemoteUnavailable, DiskFull, OSError; the previous results then remain valid.
         """
-        self._options = options
-        was_lazy = self._is_lazy
-        self._is_lazy = depth is not None and depth.is_lazy
-        if was_lazy and not self._is_lazy:
+        if self._depth is not None and depth is None:
             self._heads = DocumentCache(self._heads.read)  # their pages have not been checked
-        try:
-            with stoppable_group(self.bucket) as (bucket, group):
-                return self._scan(bucket, group, names, depth, incremental=incremental)
-        except CorruptFile:
-            if not self._is_lazy:
+        self._options, self._depth = options, depth
+        damaged, self.damaged = self.damaged, set()
+        while True:
+            try:
+                with stoppable_group(self.bucket) as (bucket, group):
+                    return self._scan(bucket, group, names, damaged, incremental=incremental)
+            except CorruptFile as error:
+                if depth is not None and not depth.is_serving:
+                    return self.scan(options, names=names)
+                if not self._suspect_page(error.where):
+                    raise
+            except BaseException:
+                self.damaged |= damaged
                 raise
-        return self.scan(options, names=names)
+
+    def _suspect_page(self, key: str) -> bool:
+        """Have the head of a corrupt page read again. Return False if *key* is no page, or that has not helped."""
+        keys = self.bucket.keys
+        if not isinstance(page := keys.parse(key), PageKey):
+            return False
+        head_key = keys.head(page.topic, page.topic_id, page.partition)
+        is_new = head_key not in self._suspect_heads
+        self._suspect_heads.add(head_key)
+        self._heads.forget(head_key)
+        return is_new
 
     def _scan(
         self,
         bucket: Bucket,
         group: TaskGroup,
         names: Collection[str] | None,
-        depth: ScanDepth | None,
+        damaged: Set[PartitionId],
         *,
         incremental: bool,
     ) -> dict[Uuid, ArchivedTopic]:
@@ -225,7 +258,7 @@ class BucketInventory:
 
         # Objects are listed after the heads, which must not be newer.
         incremental = incremental and not self._partitions.keys() - metadata.heads.keys()
-        unchanged, tails = self._find_shortcuts(bucket, group, metadata, depth, incremental=incremental)
+        unchanged, tails = self._find_shortcuts(bucket, group, metadata, damaged, incremental=incremental)
         skipped = unchanged.keys() | tails.keys()
         listings = self._list_objects(group, metadata.heads, skipped, folders, incremental=incremental)
 
@@ -256,16 +289,21 @@ class BucketInventory:
         return any(row.part.topic_id not in topic_ids for row in self.catalog.partitions())
 
     def _find_shortcuts(
-        self, bucket: Bucket, group: TaskGroup, metadata: _Metadata, depth: ScanDepth | None, *, incremental: bool
+        self, bucket: Bucket, group: TaskGroup, metadata: _Metadata, damaged: Set[PartitionId], *, incremental: bool
     ) -> tuple[dict[PartitionId, PartitionInventory], dict[PartitionId, TailScan]]:
         """Return the partitions that need no complete listing: those with a result, and those with a tail to scan."""
-        heads, deleted_ids, damaged = metadata.heads, metadata.deleted_ids, self._take_damaged()
-        intact = {part: h for part, h in heads.items() if part.topic_id not in deleted_ids and part not in damaged}
-        long = {} if depth is None else depth.find_long(intact)
-        if self._is_lazy:
+        depth, deleted_ids = self._depth, metadata.deleted_ids
+        heads = {part: head for part, head in metadata.heads.items() if part not in damaged}
+        live = {part: head for part, head in heads.items() if part.topic_id not in deleted_ids}
+        long = {} if depth is None else depth.find_long(live, metadata.heads.values())
+        if depth is not None and not depth.is_serving:
             return self._scan_ends(bucket, group, long), {}
-        unchanged = self._unchanged(heads) if incremental else {}
-        return unchanged, self._plan_tail_scans(heads if incremental else long, unchanged)
+        unchanged, lost = self._unchanged(heads) if incremental else {}, self.list_lost()
+        continued = heads if incremental else {part: head for part, head in long.items() if part not in lost}
+        tails = self._plan_tail_scans(continued, unchanged)
+        known = unchanged.keys() | tails.keys() | lost
+        deferred = {part: head for part, head in long.items() if part not in known and may_defer(head)}
+        return unchanged | self._scan_ends(bucket, group, deferred), tails
 
     def _list_objects(
         self,
@@ -410,7 +448,7 @@ class BucketInventory:
     @property
     def error(self) -> str | None:
         """A description of what the last scan could not read, or None."""
-        if missing := sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids):
+        if missing := sorted(set(self.catalog.list_key_ids()).difference(self.bucket.ring.ids)):
             return f"cannot read segments encrypted with {', '.join(missing)}; check remote.encryption.key.files"
         if keys := self.unreadable:
             objects = counted(len(keys), "metadata object")
@@ -425,7 +463,8 @@ class BucketInventory:
         files = group.submit(self._list_topic_files, names)
         heads = group.submit(self._listed, keys.partitions_folder, HeadKey, self._heads, names)
         self._check_archive(archive.result())
-        read_claims = group.submit(self._claims.refresh, claims.result(), is_lazy=self._is_lazy)
+        is_lazy = self._depth is not None and not self._depth.is_serving
+        read_claims = group.submit(self._claims.refresh, claims.result(), is_lazy=is_lazy)
         read_files = group.submit(self._files.refresh, files.result(), group)
         read_heads = self._heads.refresh(heads.result(), group)
         read_claims.result()
@@ -468,18 +507,34 @@ class BucketInventory:
         self.unscanned_displaced = frozenset(displaced)
         return files
 
-    def _take_damaged(self) -> set[PartitionId]:
-        """Return the partitions to list completely. Lost objects can be put back without a change of the head."""
-        damaged, self.damaged = self.damaged, set()
-        scanned = {} if self._is_lazy else self._partitions
-        return damaged | {part for part, item in scanned.items() if _has_lost_objects(item.inventory)}
+    def list_lost(self) -> set[PartitionId]:
+        """Return the partitions with lost objects. Those can be put back without a change of the head."""
+        return {part for part, item in list(self._partitions.items()) if _has_lost_objects(item.inventory)}
+
+    def count_segments(self, *, only_unlisted: bool) -> dict[PartitionId, int]:
+        """Return the number of segments of each long partition, or of those of which only the end is listed."""
+        long = {} if self._depth is None else self._depth.find_long(self.heads, self.heads.values())
+        candidates = self.heads if only_unlisted else long
+        return {
+            part: head.entry_count for part, head in candidates.items() if not only_unlisted or self.listed_from(part)
+        }
 
     def _unchanged(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, PartitionInventory]:
-        return {
-            part: scanned.inventory
-            for part, scanned in self._partitions.items()
-            if heads[part] is self.heads.get(part) and not scanned.inventory.is_provisional
-        }
+        """Return the results that the same head has given, unless a new run has reused some of their offsets."""
+        unchanged = {}
+        for part, scanned in self._partitions.items():
+            found = scanned.inventory
+            if part not in heads or heads[part] is not found.head or found.is_provisional:
+                continue
+            if found.listed_from and self._depth is None:
+                continue
+            if scanned.claims is not self._claims.known:
+                runs = self._runs(part)
+                if any(run.first_append != found.view.log_end for run in set(runs) ^ set(scanned.runs)):
+                    continue
+                self._partitions[part] = replace(scanned, claims=self._claims.known, runs=runs)
+            unchanged[part] = found
+        return unchanged
 
     def _plan_tail_scans(
         self, heads: Mapping[PartitionId, HeadSummary], unchanged: Container[PartitionId]
@@ -500,11 +555,47 @@ class BucketInventory:
         scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self._options.reads_history)
 
         def scan(part: PartitionId) -> PartitionInventory | None:
+            if self._depth is not None and self._depth.is_serving:
+                return self._scan_served_end(scanner, part, heads[part])
             self._partitions.pop(part, None)  # a failed attempt changes the catalog too
             found = scan_end(scanner, heads[part], self.runs_of(part))
             return found and self._record(part, heads[part].topic, _Scanned(found, None, (), ()))
 
         return {part: found for part, found in zip(heads, group.imap(scan, heads), strict=True) if found}
+
+    def _scan_served_end(
+        self, scanner: PartitionScanner, part: PartitionId, head: HeadSummary
+    ) -> PartitionInventory | None:
+        """Scan the end of a partition, and record its other offsets in the catalog as unloaded."""
+        if (before := self._partitions.get(part)) is not None:  # a failed attempt changes the catalog too
+            self._partitions[part] = replace(before, inventory=replace(before.inventory, is_provisional=True))
+        pages: list[Page] = []
+
+        def defer(start: int) -> None:
+            pages.extend(list_older_pages(head, start))
+            self._deferring_heads[part] = head
+            self.catalog.pages.add_unloaded(part, pages)
+
+        runs = self._runs(part)
+        if (found := scan_end(scanner, head, self.runs_of(part), defer)) is None or found.view.awaited:
+            return None
+        self._removed += [
+            row.remote.segment_id for row in remove_unlisted(self.catalog, part, pages, found.listed_from)
+        ]
+        self.catalog.pages.set_unloaded(part, pages)
+        return self._record(part, head.topic, _Scanned(found, None, self._claims.known, runs))
+
+    def _load_page(self, part: PartitionId, page: Page) -> None:
+        """Load offsets for a read. Any thread may call this, also during a scan."""
+        if (head := self._deferring_heads.get(part)) is not None:
+            with suppress(CorruptFile):
+                scanner = PartitionScanner(self.bucket, self.catalog)
+                if load_older_page(self.catalog, OlderSegments(scanner, head, self.runs_of(part)), page):
+                    return
+        if page in self.catalog.pages.snapshot(part).pages:
+            self.damaged.add(part)
+            self.on_damaged()
+            raise RemoteUnavailable(f"offsets {page.start} to {page.stop - 1} of {part} wait for a scan of the bucket")
 
     def _current(
         self, part: PartitionId, listed: SpilledListing | None, head: HeadSummary | None
@@ -517,7 +608,9 @@ class BucketInventory:
             if before.runs != self._runs(part):
                 return None
             self._partitions[part] = replace(before, claims=self._claims.known)
-        return before.inventory
+        if before.inventory.head is not head:  # an equal one, which was read again
+            self._partitions[part] = replace(self._partitions[part], inventory=replace(before.inventory, head=head))
+        return self._partitions[part].inventory
 
     def _fingerprint(self, listed: SpilledListing | None, head: HeadSummary | None) -> int:
         head_etag = None
@@ -536,9 +629,14 @@ class BucketInventory:
             segments = _without_replaced(segments, head)
         scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self._options.reads_history)
         found = scanner.scan(part, segments, None if head is None else head.read_head(), self.runs_of(part))
+        self._forget_unloaded(part)
         inventory = replace(found, head=head)
         topic = listed.topic if listed else head.topic if head else ""
         return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._claims.known, runs))
+
+    def _forget_unloaded(self, part: PartitionId) -> None:
+        self.catalog.pages.set_unloaded(part, ())
+        self._deferring_heads.pop(part, None)
 
     def _scan_tail(self, bucket: Bucket, part: PartitionId, tail: TailScan) -> PartitionInventory:
         runs = self._runs(part)
@@ -567,10 +665,9 @@ class BucketInventory:
     def _drop(self, parts: Iterable[PartitionId]) -> None:
         """Remove partitions that are no longer in the bucket from the catalog."""
         for part in parts:
+            self._forget_unloaded(part)
             rows = self.catalog.segments(part)
-            if rows:
-                self.catalog.mark_delete_started(*rows)
-                self.catalog.mark_delete_finished(*rows)
+            self.catalog.replace_segments(rows, rows, ())
             self.catalog.drop_partition(part)
             self._partitions.pop(part, None)
             self._removed += [row.remote.segment_id for row in rows]

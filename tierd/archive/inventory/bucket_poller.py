@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,7 +10,8 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_depth import FOR_REFRESH, ScanDepth
+from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
+from tierd.archive.inventory.scan_schedule import DailyTurns, choose_unlisted
 from tierd.archive.inventory.served_topics import store_served_topics
 from tierd.base.errors import ArchiveNotFound, TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _DAY_S = 86_400
+_PROGRESS_INTERVAL_S = 60
 _MAX_TOPICS_PER_REPLY = 50
 """Limits the size of a reply, so that applying it does not block the broker's event loop for long."""
 
@@ -77,11 +79,13 @@ class BucketPoller:
         forget: Callable[[Uuid], None],
         purge_cache: Callable[[], Awaitable[None]] | None = None,
         wal: WalFollower | None = None,
+        depth: ScanDepth = FOR_SERVING,
     ) -> None:
         """*forget* receives each segment that is no longer readable. *purge_cache* is awaited after a scan that finds
         an erasure for the first time. With *wal*, the *inventory* must be that of its bucket."""
         self._inventory = inventory
         self._wal = wal
+        self._depth = depth
         self._interval_s = interval_ms / 1000
         self._forget = forget
         self._purge_cache = purge_cache
@@ -144,30 +148,44 @@ class BucketPoller:
         self._set_error(self._find_error())
         self._has_changes.set()  # the broker also needs to know that the bucket is empty
 
-    async def run(self, *, incremental: bool = False) -> None:
+    async def run(self, *, relists_lost: bool = False) -> None:
         """Rescan at the configured interval. Only unexpected errors are raised.
 
-        One scan a day lists all objects. The others list only the end of long partitions, or with *incremental* rely on
-        the partition heads to find changes.
+        A scan relies on the heads to find changes, and with *relists_lost* also searches for objects that were put
+        back. Each partition is listed completely once a day: the short ones together, and the long ones in turn. Those
+        of which only the end has been listed are completed without a pause.
         """
-        scans_per_day = max(1, round(_DAY_S / self._interval_s))
+        inventory, scans_per_day = self._inventory, max(1, round(_DAY_S / self._interval_s))
+        inventory.on_damaged = partial(asyncio.get_running_loop().call_soon_threadsafe, self._retry.set)
+        turns = DailyTurns(scans_per_day)
         for scans in count():
             if scans % scans_per_day == 0:
                 await self.bucket.transfers.run(self.log_config_warnings, Priority.BACKGROUND)
-            self._retry.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._interval_s):
                     await self._retry.wait()
+            self._retry.clear()
+            due = turns.take(inventory.count_segments(only_unlisted=False))
+            due |= inventory.list_lost() if relists_lost else set()
             try:
-                if (scans + 1) % scans_per_day == 0:
-                    await self._scan(Priority.BULK)
-                else:
-                    await self._scan(Priority.BULK, incremental=incremental, depth=None if incremental else FOR_REFRESH)
+                await self._scan(Priority.BULK, incremental=(scans + 1) % scans_per_day != 0, due=due)
+                await self._complete_unlisted()
             except TierdError as error:
                 self._on_scan_failed(error)
             else:
                 self._log_throttle.well("scan")
                 self._set_error(self._find_error())
+
+    async def _complete_unlisted(self) -> None:
+        inventory, reported_s = self._inventory, asyncio.get_running_loop().time()
+        while unlisted := inventory.count_segments(only_unlisted=True):
+            if (now_s := asyncio.get_running_loop().time()) - reported_s >= _PROGRESS_INTERVAL_S:
+                reported_s = now_s
+                log.info("loading the older segments in the background", extra={"partitions_left": len(unlisted)})
+            await self._scan(Priority.BACKGROUND, incremental=True, due=choose_unlisted(unlisted))
+            self._set_error(self._find_error())
+            if not inventory.count_segments(only_unlisted=True):
+                log.info("loaded the older segments of all partitions")
 
     def retry_failed_scan(self) -> None:
         if self._error is not None:
@@ -200,15 +218,10 @@ class BucketPoller:
             self._has_changes.clear()
         return topics, removed, self._error
 
-    async def _scan(
-        self,
-        priority: Priority,
-        *,
-        incremental: bool = False,
-        depth: ScanDepth | None = None,
-    ) -> None:
+    async def _scan(self, priority: Priority, *, incremental: bool = False, due: Iterable[PartitionId] = ()) -> None:
         async with self._scanning:
-            await self._scan_inventory(priority, partial(self._refresh, incremental, depth))
+            self._inventory.damaged.update(due)
+            await self._scan_inventory(priority, partial(self._refresh, incremental))
             heads = self._inventory.erased_heads
             versions = {part: _get_erasure_version(head) for part, head in heads.items()}
             if erased := {part: head for part, head in heads.items() if versions[part] != self._erased.get(part)}:
@@ -217,9 +230,9 @@ class BucketPoller:
                     await self._purge_cache()
                 self._erased.update(versions)
 
-    def _refresh(self, incremental: bool, depth: ScanDepth | None) -> dict[Uuid, ArchivedTopic]:
+    def _refresh(self, incremental: bool) -> dict[Uuid, ArchivedTopic]:
         with nullcontext() if self._wal is None else self._wal.refreshing():
-            topics = self._inventory.scan(incremental=incremental, depth=depth)
+            topics = self._inventory.scan(incremental=incremental, depth=self._depth)
         store_served_topics(self._inventory.catalog, topics.values())
         return topics
 

@@ -40,6 +40,9 @@ class DocumentCache[T]:
         self._entries, self.unreadable = current, tuple(key for key, (etag, _) in current.items() if etag is None)
         return {key: value for key, (_, value) in current.items() if value is not None}
 
+    def forget(self, key: str) -> None:
+        self._entries.pop(key, None)
+
     def last(self, key: str) -> T | None:
         """Return the most recently read value of *key*."""
         return self._entries.get(key, ("", None))[1]

@@ -13,8 +13,8 @@ from tierd.archive.inventory.rebuilt_pages import rebuild_page
 from tierd.archive.inventory.spill_file import Spilled, SpillFile
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span, merge_spans
-from tierd.remote.metadata.head_pages import HeadEntry, Page
-from tierd.remote.metadata.heads import Head, HeadFields, load_head_as, read_page
+from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
+from tierd.remote.metadata.heads import Head, HeadFields, download_page, load_head_as, page_key, read_page
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.store_factory import Bucket
@@ -128,11 +128,13 @@ def load_summary(
     before: HeadSummary | None,
     *,
     is_lazy: bool = False,
+    downloads_pages: bool = False,
     rebuilds_pages: bool = False,
 ) -> HeadSummary | None:
     """Read a head like `load_head`, one page at a time. The pages of its earlier version *before* are not read.
 
-    With *is_lazy*, a page is read only if its reference lacks totals or shows a gap.
+    With *is_lazy*, a page is read only if its reference lacks totals or shows a gap. With *downloads_pages*, the others
+    are downloaded too, but parsed on first use.
     """
     known = {block.page: block for block in before.blocks} if before else {}
 
@@ -142,6 +144,9 @@ def load_summary(
         load = partial(read_page, bucket.store, bucket.keys, replace(head, entries=()), page)
         if not is_lazy or page.totals is None or page.totals.offsets != page.stop - page.start:
             return EntryBlock.of(page, load(), spill)
+        if downloads_pages:
+            key = page_key(bucket.keys, head, page)
+            load = partial(_parse_spilled, spill.put(download_page(bucket.store, key)), page, key)
         return EntryBlock(page, page.entries, ((page.start, page.stop),), page.totals, 0, _DeferredPage(load, spill))
 
     def load_or_rebuild(head: Head, page: Page) -> EntryBlock:
@@ -156,6 +161,10 @@ def load_summary(
 
     summarize = partial(_summarize, load_or_rebuild if rebuilds_pages else load_page, spill)
     return load_head_as(bucket.store, key, summarize)[0]
+
+
+def _parse_spilled(stored: Spilled, page: Page, key: str) -> tuple[HeadEntry, ...]:
+    return parse_page(stored.read(), page, key)
 
 
 def _summarize(load_page: Callable[[Head, Page], EntryBlock], spill: SpillFile, stored: Head) -> HeadSummary:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.archive.catalog.epoch_history import epochs_from_manifests, last_epoch, missing_ranges, newest_segment
 from tierd.archive.catalog.lost_segments import find_fault
 from tierd.archive.catalog.overlap_resolution import (
@@ -104,7 +104,7 @@ class PartitionScanner:
         *listed* has the partition's segments. Catalog rows that start below *from_base* are ignored.
         Raises RemoteUnavailable.
         """
-        known = {row.remote.segment_id: row for row in self.catalog.segments_between(part, from_base)}
+        known = {row.remote.segment_id: row for row in self.catalog.segments_to_reload(part, from_base, MAX_OFFSET)}
         rows = self._rows(listed, head, known)
         runs = _find_runs(rows, head, runs_after)
         head = head and limit_to_own_run(head, runs)

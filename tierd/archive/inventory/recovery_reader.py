@@ -141,6 +141,7 @@ class RecoveryReader:
             part.log_start
             or part.remote.leader_epoch
             or any(item.epoch for item in part.epochs)
+            or not self._catalog.is_loaded(part.remote.id)
             or any(segment.append_ms < time_ms for segment in self._catalog.views(part.remote.id))
             for part in topic.partitions
         )

@@ -1,7 +1,7 @@
 """Decides which partitions a scan lists only at their end. No I/O."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.listing.request_plan import PAGE_SEGMENTS
@@ -14,18 +14,24 @@ class ScanDepth:
 
     partition_entries: int
     total_entries: int = 0
-    is_lazy: bool
-    """Whether claims, pages and the older segments of long partitions are left to be loaded on demand.
+    is_serving: bool = False
+    """Whether the catalog records the older offsets of long partitions as unloaded, and later scans continue this one.
 
-    Otherwise an earlier scan has loaded them, and they are assumed to be unchanged unless the head has changed.
+    Otherwise the caller lists those offsets itself, and claims are read on demand too.
     """
+    downloads_pages: bool = False
+    """Whether the pages of the heads are downloaded at once, so that their entries can be read during an outage."""
 
-    def find_long(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, HeadSummary]:
-        if sum(head.entry_count for head in heads.values()) <= self.total_entries:
+    def find_long(
+        self, heads: Mapping[PartitionId, HeadSummary], all_heads: Iterable[HeadSummary]
+    ) -> dict[PartitionId, HeadSummary]:
+        if sum(head.entry_count for head in all_heads) <= self.total_entries:
             return {}
         return {part: head for part, head in heads.items() if head.entry_count > self.partition_entries}
 
 
-FOR_READING = ScanDepth(partition_entries=64, is_lazy=True)
-FOR_LISTING = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000, is_lazy=True)
-FOR_REFRESH = ScanDepth(partition_entries=64, is_lazy=False)
+FOR_READING = ScanDepth(partition_entries=64)
+FOR_LISTING = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000)
+FOR_SERVING = ScanDepth(partition_entries=64, total_entries=3_000, is_serving=True)
+FOR_WATCHING = replace(FOR_SERVING, downloads_pages=True)
+"""Pinning compares Kafka's files with the heads, and must never wait for the bucket."""

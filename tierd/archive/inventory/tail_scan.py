@@ -4,7 +4,7 @@ Watch mode can add a segment to a partition every minute. Damage to its older ob
 """
 
 from bisect import bisect_left
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -12,7 +12,7 @@ from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.head_summary import HeadSummary, parse_entry
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import merge_spans, uncovered
+from tierd.base.offset_ranges import intersect, merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.loss_map import LossMap
 
@@ -61,9 +61,15 @@ class TailScan:
         )
 
 
-def scan_end(scanner: PartitionScanner, head: HeadSummary, runs_after: RunsAfter) -> PartitionInventory | None:
+def scan_end(
+    scanner: PartitionScanner,
+    head: HeadSummary,
+    runs_after: RunsAfter,
+    on_start: Callable[[int], None] = lambda _: None,
+) -> PartitionInventory | None:
     """Scan the last segments of a partition, and describe the others from its head.
 
+    *on_start* receives the offset from which it is scanned, before the catalog changes.
     Return None if that could differ from a complete scan. Raises CorruptFile for a page, and RemoteUnavailable.
     """
     entries: list[HeadEntry] = []
@@ -75,8 +81,10 @@ def scan_end(scanner: PartitionScanner, head: HeadSummary, runs_after: RunsAfter
     has_overlaps = sum(block.totals.offsets for block in head.blocks) != sum(stop - at for at, stop in head.spans)
     if has_overlaps or _has_reused_offsets(head, runs_after):
         return None
-    tail, start = _scan_from(scanner, head, tuple(entries), runs_after), entries[0].base
-    readable = scanner.catalog.ids_in(PartitionId(head.topic_id, head.partition), start, entries[-1].next_base)
+    on_start(start := entries[0].base)
+    tail = _scan_from(scanner, head, tuple(entries), runs_after)
+    rows = scanner.catalog.segments_to_reload(PartitionId(head.topic_id, head.partition), start, entries[-1].next_base)
+    readable = {row.remote.segment_id for row in rows if row.state is CopyState.COPY_FINISHED}
     if any(entry.segment_id not in readable for entry in entries):
         return None
     live = [block for block in head.blocks if block.overlaps(head.log_start, tail.view.log_end)]
@@ -92,7 +100,9 @@ def scan_end(scanner: PartitionScanner, head: HeadSummary, runs_after: RunsAfter
         view=replace(tail.view, remote=remote, log_start=head.log_start),
         newest_ms=max([tail.newest_ms, *(block.totals.append_ms or 0 for block in live)]),
         head=head,
-        is_provisional=True,
+        durable_ranges=tuple(
+            merge_spans([(0, head.released_to), *intersect(head.spans, 0, start), *tail.durable_ranges])
+        ),
         listed_from=start,
     )
 
@@ -118,7 +128,7 @@ def _has_reused_offsets(head: HeadSummary, runs_after: RunsAfter) -> bool:
 def plan_tail_scan(before: PartitionInventory, head: HeadSummary, runs_after: RunsAfter) -> TailScan | None:
     """Return a scan of the tail, or None unless the same writer has only appended segments and applied retention."""
     old = before.head
-    if old is None or before.is_provisional or before.view.awaited or not head.spans:
+    if old is None or before.is_provisional or before.listed_from or before.view.awaited or not head.spans:
         return None
     has_same_writer = (old.topic, old.epoch, old.node) == (head.topic, head.epoch, head.node)
     if not has_same_writer or LossMap.of(old).gaps != LossMap.of(head).gaps:

@@ -25,9 +25,15 @@ _MAX_REPLAYED_SEGMENTS = 3
 """The maximum number of segments to replay when their producer snapshots are lost."""
 
 
-def load_seed(bucket: Bucket, segments: Sequence[RemoteSegment], cache: SegmentCache = NO_CACHE) -> LogSeed:
+def load_seed(
+    bucket: Bucket,
+    segments: Sequence[RemoteSegment],
+    cache: SegmentCache = NO_CACHE,
+    list_all: Callable[[], Sequence[RemoteSegment]] | None = None,
+) -> LogSeed:
     """Return the state at the end of *segments*, which are all committed segments of a partition, ascending.
 
+    With *list_all*, they need only be the last ones. It is called if the leader epochs must be rebuilt.
     If the last snapshot is missing or corrupt, replay the batches since an earlier one. Blocking. Raises
     RemoteUnavailable (including KeyMissing) and ObjectArchived.
     """
@@ -39,7 +45,7 @@ def load_seed(bucket: Bucket, segments: Sequence[RemoteSegment], cache: SegmentC
     entries = [] if seed is None else parse_snapshot(seed.snapshot)
     for segment in later:
         entries = _unless_lost(partial(retry_if_corrupt, partial(_replay_segment, bucket, segment, entries))) or entries
-    return build_seed(entries, with_objects)
+    return build_seed(entries, with_objects if list_all is None else list_all())
 
 
 def build_seed(producers: Iterable[ProducerEntry], segments: Sequence[RemoteSegment]) -> LogSeed:

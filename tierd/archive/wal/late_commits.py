@@ -32,13 +32,15 @@ class _LastCut(NamedTuple):
 
 
 def check_for_late_commits(
-    bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], segments: Iterable[RemoteSegment]
+    bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], list_since: Callable[[int], Iterable[RemoteSegment]]
 ) -> WalTail:
-    """Return *tail*, with an unknown end if one of the *segments* has such a marker. Raise RemoteUnavailable."""
+    """Return *tail*, with an unknown end if a segment has such a marker. Raise RemoteUnavailable.
+
+    *list_since* returns the segments that may be late, and have a timestamp from the given time on.
+    """
     if (cut := _find_last_cut(tail, claims)) is None:
         return tail
-    recent = (segment for segment in segments if (segment.largest_timestamp_ms or 0) >= cut.time_ms)
-    late = [segment for segment in recent if segment.size_bytes and segment.next_base > cut.find_end(segment.part)]
+    late = [segment for segment in list_since(cut.time_ms) if segment.next_base > cut.find_end(segment.part)]
     if not late:
         return tail
     has_writer_continued = read_wal_tail(bucket, claims).last > tail.last

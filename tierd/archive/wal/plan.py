@@ -37,6 +37,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.wal.late_commits import check_for_late_commits
 from tierd.archive.wal.later_runs import LaterRuns
@@ -145,8 +146,14 @@ def read_plan(
     keys = [PartitionKey(state.topic, part.topic_id, part.partition) for part, state in tail.state.items()]
     keys += (key for key in existing if key.part not in tail.state)
     stored = read_stored_logs(bucket, [key for key in keys if wants(key.topic, key.part)], claims)
-    segments = (row.remote for stored_log in stored.values() for row in stored_log.segments)
-    return build_plan(check_for_late_commits(bucket, tail, claims, segments), claims, stored)
+
+    def list_since(time_ms: int) -> list[RemoteSegment]:
+        segments = (row.remote for stored_log in stored.values() for row in stored_log.segments)
+        return [
+            segment for segment in segments if segment.size_bytes and (segment.largest_timestamp_ms or 0) >= time_ms
+        ]
+
+    return build_plan(check_for_late_commits(bucket, tail, claims, list_since), claims, stored)
 
 
 def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[PartitionId, StoredLog]) -> WalPlan:

@@ -22,7 +22,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, subtract, uncovered
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
-from tierd.remote.metadata.heads import HEAD, Gap, Head, load_head
+from tierd.remote.metadata.heads import HEAD, Gap, Head, read_page
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.metadata.topic_files import read_topic
@@ -146,10 +146,12 @@ def _read_recent_head(
     """Return the head without its older entries, and the offset from which it has all."""
     head_key = bucket.keys.head(key.topic, key.topic_id, key.partition)
     head, _ = HEAD.now(bucket.store, head_key, None)
-    if head is not None and head.pages and not _find_recent_start(head, runs, count):
-        head, _ = load_head(bucket.store, bucket.keys, head_key)
     if head is None:
         return None, 0
+    for page in reversed(head.pages):
+        if _find_recent_start(head, runs, count):
+            break
+        head = replace(head, entries=(*read_page(bucket.store, bucket.keys, head, page), *head.entries))
     start = _find_recent_start(head, runs, count)
     recent = tuple(entry for entry in head.entries if entry.base >= start)
     return replace(limit_to_own_run(head, runs), entries=recent), start

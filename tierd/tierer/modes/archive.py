@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
+from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.tierer.modes.shared import GapPredicate, call_after_outages, open_reader, serve_recovery_status
 from tierd.tierer.poller_handlers import register_archive_handlers, register_poller_handlers
@@ -40,6 +41,7 @@ def serve_inventory(
     *,
     skip_gaps: bool = True,
     wal: WalFollower | None = None,
+    depth: ScanDepth = FOR_SERVING,
 ) -> tuple[RemoteReader, BucketPoller]:
     """Serve reads of all partitions in the bucket, and create the poller that keeps *inventory* up to date."""
     process.cleanup.callback(inventory.catalog.close)
@@ -50,7 +52,9 @@ def serve_inventory(
         forget=reader.forget,
         purge_cache=partial(reader.purge, inventory.catalog.find_committed),
         wal=wal,
+        depth=depth,
     )
+    reader.pages = inventory.pages
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)

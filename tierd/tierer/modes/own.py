@@ -36,6 +36,7 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
         fatal=process.fatal,
     )
     process.cleanup.push_async_callback(tierer.close)
+    reader.pages = tierer.context.pages
     ReadHandlers(reader, on_corrupt=tierer.recheck_object).register(process.rpc)
     register_uploader_handlers(process, tierer)
     connect_outages(resources, tierer)

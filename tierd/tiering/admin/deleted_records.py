@@ -43,14 +43,14 @@ def list_from_catalog(catalog: Catalog) -> tuple[DeletedRecords, ...]:
         _Deletions(
             topic=row.topic,
             part=row.part,
-            first_offset=max(oldest.base, catalog.erased.of(row.part)),
+            first_offset=max(spans[0][0], catalog.erased.of(row.part)),
             log_start=row.log_start,
             pending=pending_deletes(catalog, row),
             expiry=catalog.expiries.get(row.part),
             kept_from=catalog.expiries.find_kept_from(row.part),
         )
         for row in catalog.partitions()
-        if row.log_start and row.part.topic_id not in deleted and (oldest := catalog.oldest_above(row.part, 0))
+        if row.log_start and row.part.topic_id not in deleted and (spans := catalog.list_spans(row.part))
     )
 
 

@@ -72,6 +72,7 @@ class KeyRotation:
 
     async def read_keys(self) -> tuple[KeyUsage, ...]:
         """Like `list_keys`, with any uses that only the bucket shows."""
+        await self._context.pages.load_all()
         return self.list_keys()
 
     async def plan(self) -> CommandResult:
@@ -88,6 +89,7 @@ class KeyRotation:
         if refusal is not None:
             return refusal
         try:
+            await self._context.pages.load_all()
             await self._begin(active)
             return await work(active)
         except RemoteUnavailable as error:

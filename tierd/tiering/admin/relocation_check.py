@@ -8,15 +8,17 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.archive.catalog.catalog import HELD_EPOCH, MAX_OFFSET, Catalog
 from tierd.archive.catalog.lost_segments import LostSegments, find_faults
 from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.archive.catalog.segment_memory import reserve_for_segments
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.known_segments import list_pages
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import covers, intersect, merge_spans, uncovered
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import check_archive, read_archive
 from tierd.remote.metadata.heads import Head, read_head
@@ -50,10 +52,9 @@ def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *,
             problems += (f"{key} is missing" for key in find_missing_snapshots(bucket, catalog))
             topics = [topic for topic in catalog.topics() if not catalog.is_topic_dirty(topic.topic_id)]
             problems += filter(None, group.imap(partial(_topic_problem, bucket, is_owner=is_owner), topics))
-    partitions, segments, size_bytes = catalogs[0].partitions(), 0, 0
-    for partition in partitions:
-        live = [row for row in catalogs[0].segments(partition.part, CopyState.COPY_FINISHED) if row.released_ms is None]
-        segments, size_bytes = segments + len(live), size_bytes + sum(row.remote.size_bytes for row in live)
+    partitions = catalogs[0].partitions()
+    blocks = [block for partition in partitions for block in catalogs[0].list_blocks(partition.part)]
+    segments, size_bytes = sum(block.live for block in blocks), sum(block.live_bytes for block in blocks)
     return CopyReport(len(partitions), segments, size_bytes, tuple(dict.fromkeys(problems)))
 
 
@@ -76,6 +77,16 @@ def _check_partition(
         return _partition_problems(bucket, catalog, losses, partition, is_owner=is_owner)
 
 
+def _list_committed(bucket: Bucket, catalog: Catalog, part: PartitionId, head: Head | None) -> list[CatalogSegment]:
+    """Return the catalog's segments, and those of the copy's *head* in place of the unloaded pages."""
+    unloaded = [(page.start, page.stop) for page in catalog.pages.snapshot(part).pages]
+    rows = [row for span in uncovered(unloaded, 0, MAX_OFFSET) for row in catalog.segments_between(part, *span)]
+    if head is not None and unloaded:
+        entries = tuple(entry for entry in head.entries if intersect(unloaded, entry.base, entry.next_base))
+        rows += rows_from_head(bucket.keys, replace(head, entries=entries), except_for=())
+    return sorted((row for row in rows if row.state is CopyState.COPY_FINISHED), key=lambda row: row.remote.base)
+
+
 def _partition_problems(
     bucket: Bucket, catalog: Catalog, losses: LostSegments, partition: CatalogPartition, *, is_owner: bool
 ) -> list[str]:
@@ -92,9 +103,13 @@ def _partition_problems(
     lost = {loss.segment_id for loss in losses.of(part)}  # already missing in the original
     rows = [
         _in_bucket(bucket, row)
-        for row in catalog.segments(part, CopyState.COPY_FINISHED)
+        for row in _list_committed(bucket, catalog, part, head)
         if row.released_ms is None and row.remote.next_base > log_start and row.remote.segment_id not in lost
     ]
+    listed = merge_spans((entry.base, entry.next_base) for entry in (head.entries if head else ()))
+    for page in catalog.pages.snapshot(part).pages:
+        if page.stop > log_start and not covers(listed, max(page.start, log_start), page.stop):
+            problems.append(f"{name}: the partition head lacks offsets {page.start} to {page.stop - 1}")
     if not is_owner and head is None and rows:
         problems.append(f"{name}: the partition head is missing")
     faults = find_faults(rows, list_pages(bucket, rows))

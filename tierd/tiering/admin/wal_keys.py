@@ -29,11 +29,11 @@ class WalKeyRotation(KeyRotation):
         self._has_checked_keys = True
 
     async def read_keys(self) -> tuple[KeyUsage, ...]:
-        keys = {key.key_id: key for key in self.list_keys()}
         try:
+            keys = {key.key_id: key for key in await super().read_keys()}
             by_key = await self._group_objects()
         except BUCKET_ERRORS:
-            return tuple(replace(key, complete=False) for key in keys.values())
+            return tuple(replace(key, complete=False) for key in self.list_keys())
         for key_id, positions in by_key.items():
             key = keys.get(key_id) or KeyUsage(key_id=key_id, file=None, active=False, segments=0, bytes=0)
             keys[key_id] = replace(key, wal_objects=len(positions))

@@ -8,17 +8,19 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.kept_segments import without_kept
+from tierd.archive.catalog.kept_segments import is_only_copy
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.base.clock import format_utc
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.units import show_bytes, show_ms
 from tierd.remote.status.remedies import next_step
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.outage import Outage, describe_detail
-from tierd.storage.retention import SegmentRemoval, plan_local_retention, plan_total_retention
+from tierd.storage.retention import SegmentRemoval, plan_local_retention
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.core.expiry_plan import iter_expiring
 from tierd.tiering.retention.preview import delete_delay_ms, intact_copies
 
 _FOREVER_MS = 2**62
@@ -62,6 +64,7 @@ def explain_retention(
     """Explain the next eviction and the next remote delete, for a running or a stopped daemon.
 
     *lost* are the partition's lost segments. *blocker* suspends both steps, and *waiting* delays the next upload.
+    Without a *blocker*, it raises NotLoaded.
     """
     local = None
     if view is not None:
@@ -70,10 +73,12 @@ def explain_retention(
         local = explain_local_segment(view, committed, now_ms=now_ms, blocker=blocker, waiting=waiting)
     if catalog is None:
         return local, None
-    rows = without_kept(catalog, catalog.segments(part))
-    delay_ms = delete_delay_ms(catalog.partition(part))
-    remote = explain_remote_segment(view, rows, now_ms=now_ms, bucket_ms=bucket_ms, delay_ms=delay_ms, blocker=blocker)
-    return local, remote
+    try:
+        return local, _explain_remote_segment(catalog, part, view, now_ms=now_ms, bucket_ms=bucket_ms, blocker=blocker)
+    except NotLoaded as error:
+        if blocker is None:
+            raise
+        return local, Explanation(reason=blocker.reason, detail=f"{blocker.detail}; {error}")
 
 
 def explain_upload(view: PartitionView, waiting: Waiting | None, uncopied: Sequence[SegmentView]) -> Explanation | None:
@@ -128,35 +133,35 @@ def explain_local_segment(
     return _for_segment(first.segment, "due", f"the segment has exceeded {first.rule}")
 
 
-def explain_remote_segment(
+def _explain_remote_segment(
+    catalog: Catalog,
+    part: PartitionId,
     view: PartitionView | None,
-    rows: Iterable[CatalogSegment],
     *,
     now_ms: int,
     bucket_ms: int,
-    delay_ms: int,
     blocker: Waiting | None,
 ) -> Explanation | None:
     """Explain why the oldest remote segment has not been deleted, if there is one. *bucket_ms* is the server's time."""
-    stored = sorted((row for row in rows if row.state is not CopyState.COPY_STARTED), key=lambda row: row.remote.base)
-    if not stored:
+    rows = (
+        row for block in catalog.list_blocks(part) for row in catalog.segments_between(part, block.start, block.stop)
+    )
+    stored = (row for row in rows if row.state is not CopyState.COPY_STARTED and not is_only_copy(catalog, row))
+    if (first := next(stored, None)) is None:
         return None
-    first = stored[0]
     segment = first.remote.view
     if first.is_kept:
         detail = "it had expired, but the current limits keep it; --include-deleted reads it"
         return _for_segment(segment, "within limits", detail)
     if first.state is CopyState.DELETE_STARTED or first.released_ms is not None:
-        return _explain_pending_delete(first, bucket_ms, delay_ms, blocker)
+        return _explain_pending_delete(first, bucket_ms, delete_delay_ms(catalog.partition(part)), blocker)
     if view is None:
         return _for_segment(segment, "due", "the topic has been deleted")
-    committed = [row.remote.view for row in stored if row.state is CopyState.COPY_FINISHED and row.released_ms is None]
-    expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
-    if not expiring:
+    if (expiring := next(iter_expiring(catalog, view, now_ms=now_ms, until_ms=_FOREVER_MS), None)) is None:
         return _for_segment(segment, "within limits", _describe_total_limits(view))
-    if expiring[0].at_ms > now_ms:
-        return _for_segment(segment, "within limits", _describe_expiry(view, expiring[0]))
-    due = Waiting(WaitReason.DUE, f"the segment has exceeded {expiring[0].rule}") if blocker is None else blocker
+    if expiring.at_ms > now_ms:
+        return _for_segment(segment, "within limits", _describe_expiry(view, expiring))
+    due = Waiting(WaitReason.DUE, f"the segment has exceeded {expiring.rule}") if blocker is None else blocker
     return _for_wait(segment, due)
 
 

@@ -14,8 +14,10 @@ from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPage, PartitionLoader
 from tierd.archive.listing.known_segments import list_bases
 from tierd.base.ids import PartitionId
+from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
 from tierd.remote.metadata.head_pages import Page
+from tierd.remote.status.failures import Operation
 from tierd.remote.transfer.priority import Priority
 
 if TYPE_CHECKING:
@@ -111,6 +113,9 @@ class OwnedPages(PageLoader):
             faults = {segment.row.remote.segment_id: segment.fault for segment in found.faulty}
             rows = [segment.row for segment in found.faulty]
             context.losses.record_listing(part, context.views.name_of(part), rows, faults)
+            if missing := sorted(set(context.catalog.list_key_ids()).difference(context.bucket.ring.ids)):
+                why = f"cannot read segments encrypted with {', '.join(missing)}; check remote.encryption.key.files"
+                context.failures.failed(Operation.MAINTENANCE, KeyMissing(why), KeyMissing)
             if found.faulty and self.repair is not None:
                 await self.repair(found.faulty)
             if found.faulty or context.catalog.is_loaded(part):

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID
+from tierd.archive.catalog.partition_loader import FaultySegment
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.wal.tail import WalTail
 from tierd.base.clock import format_utc
@@ -87,6 +88,7 @@ class OwnStartup:
     async def open(self, request: OpenRequest) -> OpenReport:
         """Raises StartRefused. If the bucket is unreachable, returns with the claim pending."""
         self._prepare_state_directory()
+        self.context.pages.repair = self._repair_manifests
         timer = ResponseTimer(self.context.bucket, self.context.clock)
         reconciler = self._create_reconciler(timer.bucket)
 
@@ -102,7 +104,7 @@ class OwnStartup:
         self._report_merged_topics(from_catalog)
 
         if result.reconciliation is not None:
-            await self._repair_manifests(result.reconciliation)  # before any offsets are reported as lost
+            await self._repair_manifests(result.reconciliation.faulty)  # before any offsets are reported as lost
             await self._record_reused_offsets(result.repairs)
             await self._report_wal(result.reconciliation.wal.tail)
         return self._build_report(request, result, from_catalog)
@@ -154,6 +156,7 @@ class OwnStartup:
             is_mirror=context.options.mirror is not None,
             read_group_backup=partial(describe_groups_backup, bucket),
             read_access_backup=partial(describe_access_backup, bucket),
+            pages=context.pages,
         )
 
     def _record_local_state(self, request: OpenRequest) -> None:
@@ -257,7 +260,7 @@ class OwnStartup:
             due_ms = context.now_ms() + context.options.age_guard_ms
             context.catalog.mark_delete_started(*found.superseded, due_ms=due_ms)
         self._record_losses(found)
-        self.wal_record.claims = found.claims
+        self.wal_record.claims = context.pages.claims = found.claims
         self.wal_groups.load(found, context.claim.epoch)
         self._drop_retired_topics(found)
         self._drop_diverged_logs(found)
@@ -305,8 +308,8 @@ class OwnStartup:
         is_readopted = old.created_ms != new.created_ms
         self.context.local.topic_is_newer(new.topic_id, new.settings, origin if is_readopted else None)
 
-    async def _repair_manifests(self, reconciliation: Reconciliation) -> None:
-        for segment in reconciliation.faulty:
+    async def _repair_manifests(self, faulty: Sequence[FaultySegment]) -> None:
+        for segment in faulty:
             view = self.context.views.get(segment.row.remote.part)
             if view is not None and await self.integrity.repair_manifest(view, segment.row, segment.fault):
                 self.context.losses.clear(view.id, [segment.row])

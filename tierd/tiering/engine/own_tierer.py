@@ -6,7 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
 
-from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.catalog import MAX_OFFSET
+from tierd.archive.catalog.head_end import END_SEGMENTS
+from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_totals import HAS_RECORDS
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.segments.producer_state import build_seed, load_seed
 from tierd.archive.segments.recent_batches import read_recent_batches
@@ -14,6 +17,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import ObjectArchived
+from tierd.storage.state.producer_state import RETAINED_BATCHES
 from tierd.storage.view import ComparedSegment, LogSeed, PartitionView
 from tierd.tiering.admin.wal_keys import WalKeyRotation
 from tierd.tiering.core.fan_out import require_ownership
@@ -112,7 +116,7 @@ class OwnTierer(BaseTierer):
         wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
         for job in (self.wal_keys.check_keys, self.wal_cleaner.tick, self.wal_eraser.tick):
             wal_jobs.append((job, self.context.options.delete_interval_ms))
-        super().schedule(*wal_jobs, *extra_jobs)
+        super().schedule((self.context.pages.tick, self.context.options.owner_interval_ms), *wal_jobs, *extra_jobs)
 
     def recheck_range(self, part: PartitionId, start: int, stop: int) -> int:
         """The offsets that only the WAL has count as one segment."""
@@ -185,16 +189,23 @@ class OwnTierer(BaseTierer):
 
     async def seed(self, part: PartitionId) -> LogSeed:
         """Return the producer snapshot and leader epochs at the remote end offset. Raises RemoteUnavailable."""
-        segments = [row.remote for row in self.context.catalog.segments(part, CopyState.COPY_FINISHED)]
+        context = self.context
+
+        def list_last(count: int) -> list[RemoteSegment]:
+            return context.pages.read(partial(context.catalog.find_last, part, condition=HAS_RECORDS, limit=count))
+
+        list_all = partial(list_last, MAX_OFFSET)
         try:
-            seed = await self.context.blocking(lambda: load_seed(self.context.bucket, segments))
+            seed = await context.blocking(lambda: load_seed(context.bucket, list_last(END_SEGMENTS), list_all=list_all))
         except ObjectArchived as error:
             log.error("cannot restore the producer state; existing producers are treated as new ones: %s", error)
-            return replace(build_seed((), segments), needs_thaw=True)
+            return replace(build_seed((), await context.blocking(list_all)), needs_thaw=True)
         if not self._resolve_durability(part.topic_id).waits_for_bucket:
             return seed
-        read = partial(read_recent_batches, self.context.bucket, segments, seed.snapshot)
-        return replace(seed, recent_headers=await self.context.blocking(read))
+        recent = await context.blocking(
+            lambda: read_recent_batches(context.bucket, list_last(RETAINED_BATCHES), seed.snapshot)
+        )
+        return replace(seed, recent_headers=recent)
 
     async def compare_segments(self, view: PartitionView) -> tuple[ComparedSegment, ...]:
         """Return what the bucket lacks of each local segment. Raises RemoteUnavailable."""

@@ -72,6 +72,7 @@ class OwnEraser:
         planned: dict[PartitionId, tuple[ErasedPartition, list[Remainder]]] = {}
 
         async def plan(part: PartitionId) -> None:
+            await context.pages.load(part)
             work = partial(self._plan_partition, objects, topic, part, before_ms, by_part.get(part))
             erased, found = await context.blocking(work, Priority.BULK)
             if part not in by_part and self.wal.has_wal:
@@ -131,6 +132,7 @@ class OwnEraser:
         stops = {p.part: p.stop for p in erasure.partitions if p.stop}
         await asyncio.to_thread(context.catalog.erased.advance, stops)  # the WAL can outlive a partition's row
         stops = {part: stop for part, stop in stops.items() if context.catalog.partition(part) is not None}
+        await context.bucket.transfers.for_each(stops, context.pages.load)
         await asyncio.to_thread(self._record_in_catalog, stops)
         for part in stops:
             context.notify_broker(part)
@@ -176,7 +178,7 @@ class OwnEraser:
 
     async def _erase_partition(self, objects: TopicObjects, erasure: Erasure, erased: ErasedPartition) -> EraseResult:
         context, part, now_ms = self.context, erased.part, self.context.now_ms()
-        rows = await asyncio.to_thread(context.catalog.segments, part)
+        rows = await context.pages.query(partial(context.catalog.segments, part))
         kept = [r.remote for r in rows if r.state is not CopyState.DELETE_STARTED and r.remote.next_base > erased.stop]
         kept_ids, strays = {segment.segment_id for segment in kept}, set(erased.strays)
         selected = [row for row in rows if row.remote.base < erased.stop or row.remote.segment_id in strays]

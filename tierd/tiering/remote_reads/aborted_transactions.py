@@ -9,27 +9,20 @@ A client ignores a listed producer's batches up to its next ABORT marker in the 
 end with the last record of a listed transaction that has no marker, or before the hole in which its marker was lost.
 """
 
-import asyncio
-from array import array
-from bisect import bisect_left, bisect_right
-from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
-from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_search import find_txn_index
+from tierd.archive.catalog.segment_totals import HAS_RECORDS
+from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.archive.segments.transaction_history import is_markerless, select_aborts
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.view import AbortedTxn
 from tierd.tiering.remote_reads.index_cache import RemoteIndexCache
-
-MAX_CACHED_PARTITIONS = 1024
-LOOKUPS_PER_YIELD = 64
-"""This many catalog lookups take about a millisecond."""
-_MAX_CHANGES = 64
-"""A partition that changes this often between two reads is scanned again."""
 
 
 @dataclass(slots=True)
@@ -61,134 +54,68 @@ class AbortedTxnCollector:
         return is_complete
 
 
-@dataclass(slots=True)
-class _ScannedRange:
-    """The base offsets in [start, stop) of the segments that have a transaction index."""
+class AbortedTxnFinder:
+    """Reads the transaction indexes that a response needs. Call `invalidate` for every change of the segments."""
 
-    start: int
-    stop: int
-    bases: array[int]
-    end: int
-    """The highest end offset of the scanned segments."""
-    last: RemoteSegment | None = None
-    """The last scanned segment that has records."""
-    before_gaps: list[RemoteSegment] = field(default_factory=list)
-    changes: deque[Span] = field(default_factory=lambda: deque(maxlen=_MAX_CHANGES))
-    """The base offsets of the segments that have changed since `is_valid_from`. Other threads append to it."""
-
-    def is_valid_from(self, base: int) -> bool:
-        """Return whether no scanned segment from *base* on has changed, and none was added among them."""
-        if len(self.changes) == _MAX_CHANGES:  # earlier ones may be lost
-            return False
-        while self.changes:
-            start, stop = self.changes.popleft()
-            if start < self.stop:
-                self.start = max(self.start, stop)
-        return self.start <= base and self.start < self.stop
-
-    def add(self, segment: RemoteSegment) -> None:
-        if segment.layout.transaction is not None:
-            self.bases.append(segment.base)
-        if self.last is not None and segment.base > self.end:
-            self.before_gaps.append(self.last)
-        self.end = max(self.end, segment.next_base)
-        if segment.size_bytes:
-            self.last = segment
-        self.stop = segment.base + 1  # in archive mode, segments may overlap
-
-
-class LocatedIndexes(NamedTuple):
-    bases: list[int]
-    """The ascending base offsets of the segments that have a transaction index."""
-    before_gap: RemoteSegment | None
-    """The first segment that is followed by a gap."""
-
-
-class TxnIndexLocator:
-    """Caches which segments have a transaction index, to avoid a catalog query for every segment on every fetch.
-
-    Call `invalidate` for every change of the segments. An outdated result could make aborted records visible.
-    """
-
-    def __init__(self, source: SegmentSource, is_skippable_gap: Callable[[PartitionId, int, int], bool]) -> None:
+    def __init__(
+        self, catalog: Catalog, indexes: RemoteIndexCache, is_skippable_gap: Callable[[PartitionId, int, int], bool]
+    ) -> None:
+        self._catalog = catalog
+        self._indexes = indexes
         self._is_skippable_gap = is_skippable_gap
-        self._source = source
-        self._scanned: OrderedDict[PartitionId, _ScannedRange] = OrderedDict()
-        self.versions: dict[PartitionId, object] = {}
+        self._versions: dict[PartitionId, object] = {}
         """A partition's value is replaced whenever its segments change."""
 
-    async def locate(self, part: PartitionId, base: int) -> LocatedIndexes:
-        """Describe the segments from *base* on."""
-        scanned, lookups = self._find_valid(part, base), 0
-        while (segment := self._source.next_after(part, scanned.stop)) is not None:
-            scanned.add(segment)
-            lookups += 1
-            if lookups % LOOKUPS_PER_YIELD == 0:
-                await asyncio.sleep(0)
-                if not scanned.is_valid_from(base):
-                    scanned = self._find_valid(part, base)
-        last = scanned.last if self._is_skippable_gap(part, scanned.end, scanned.end + 1) else None
-        before_gap = next((segment for segment in scanned.before_gaps if segment.base >= base), last)
-        return LocatedIndexes(scanned.bases[bisect_left(scanned.bases, base) :].tolist(), before_gap)
+    def invalidate(self, part: PartitionId) -> None:
+        """Record that segments were added, changed or removed. Thread-safe."""
+        self._versions[part] = object()
 
-    def _find_valid(self, part: PartitionId, base: int) -> _ScannedRange:
-        scanned = self._scanned.get(part)
-        if scanned is None or not scanned.is_valid_from(base):
-            scanned = self._scanned[part] = _ScannedRange(base, base, array("q"), base)
-        self._scanned.move_to_end(part)
-        while len(self._scanned) > MAX_CACHED_PARTITIONS:
-            self._scanned.popitem(last=False)
-        return scanned
+    async def collect(
+        self, first: RemoteSegment, start: int, stop: int, holes: Sequence[Span] = ()
+    ) -> AbortedTxnCollector:
+        """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*.
 
-    def invalidate(self, part: PartitionId, bases: Span) -> None:
-        """Record that segments with these base offsets were added, changed or removed. Thread-safe."""
-        self.versions[part] = object()
-        if (scanned := self._scanned.get(part)) is not None:
-            scanned.changes.append(bases)
+        Segments with other bounds may replace those of the write-ahead log at any time. The search is then repeated, so
+        that it misses no index. Raises NotLoaded.
+        """
+        while True:
+            version = self._versions.get(first.part)
+            current = self._catalog.covering(first.part, first.base) or first
+            collected = AbortedTxnCollector(start, stop, holes=holes)
+            await self._collect_once(current, collected)
+            if self._versions.get(first.part) is version:
+                return collected
 
-
-async def collect_aborted(
-    first: RemoteSegment,
-    start: int,
-    stop: int,
-    locator: TxnIndexLocator,
-    source: SegmentSource,
-    indexes: RemoteIndexCache,
-    holes: Sequence[Span] = (),
-) -> AbortedTxnCollector:
-    """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*.
-
-    Segments with other bounds may replace those of the write-ahead log at any time. The search is then repeated, so
-    that it misses no index.
-    """
-    while True:
-        version = locator.versions.get(first.part)
-        current = source.covering(first.part, first.base) or first
-        collected = AbortedTxnCollector(start, stop, holes=holes)
-        await _collect_once(current, collected, locator, source, indexes)
-        if locator.versions.get(first.part) is version:
-            return collected
-
-
-async def _collect_once(
-    first: RemoteSegment,
-    collected: AbortedTxnCollector,
-    locator: TxnIndexLocator,
-    source: SegmentSource,
-    indexes: RemoteIndexCache,
-) -> None:
-    load = indexes.aborted
-    if first.layout.transaction is not None and collected.add(await load(first)):
-        return
-    bases, before_gap = await locator.locate(first.part, first.base)
-    for base in bases[bisect_right(bases, first.base) :]:
-        segment = source.covering(first.part, base)
-        if segment is None:  # it was removed during this call, and may have left a gap
-            locator.invalidate(first.part, (base, base + 1))
+    async def _collect_once(self, first: RemoteSegment, collected: AbortedTxnCollector) -> None:
+        catalog, part, load = self._catalog, first.part, self._indexes.aborted
+        if first.layout.transaction is not None and collected.add(await load(first)):
             return
-        if segment.layout.transaction is not None and collected.add(await load(segment)):
-            if before_gap is None or base <= before_gap.base:
-                return
-            break
-    if before_gap is not None:
-        collected.add(await indexes.aborted_by_gap(before_gap))
+        ends = [stop for _, stop in catalog.list_spans(part) if stop > first.base] or [first.next_base]
+        position = first.base + 1
+        while True:
+            try:
+                segment = find_txn_index(catalog, part, position)
+            except NotLoaded as needed:
+                if needed.page.start < ends[0] and await self._is_decided_before(part, needed.page.start, collected):
+                    return
+                raise
+            if segment is None:
+                break
+            if collected.add(await load(segment)):
+                if segment.base < ends[0]:
+                    return
+                break
+            position = segment.base + 1
+        if len(ends) > 1 or self._is_skippable_gap(part, ends[0], ends[0] + 1):
+            for before_gap in catalog.find_last(part, first.base, ends[0], HAS_RECORDS):
+                collected.add(await self._indexes.aborted_by_gap(before_gap))
+
+    async def _is_decided_before(self, part: PartitionId, offset: int, collected: AbortedTxnCollector) -> bool:
+        """Return whether the producer snapshot at *offset* has none of the response's transactions as open.
+
+        That saves loading all later pages, because a head does not say which of them have a transaction index.
+        """
+        last = next(iter(self._catalog.find_last(part, 0, offset, HAS_RECORDS)), None)
+        if last is None or offset < collected.stop or not last.layout.producer_snapshot.length:
+            return False
+        return all(entry.first_offset >= collected.stop for entry in await self._indexes.aborted_by_gap(last))

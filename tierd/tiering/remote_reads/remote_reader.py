@@ -2,22 +2,27 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
-from tierd.archive.catalog.etag_check import EtagRecorder
-from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.page_loader import PageLoader
+from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store import ObjectStore
+from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice, TimestampOffset
-from tierd.tiering.remote_reads.aborted_transactions import AbortedTxnCollector, TxnIndexLocator, collect_aborted
+from tierd.tiering.remote_reads.aborted_transactions import AbortedTxnCollector, AbortedTxnFinder
 from tierd.tiering.remote_reads.batch_table import ExtentBatchTable
 from tierd.tiering.remote_reads.disk_cache import CacheFile, DiskCache
 from tierd.tiering.remote_reads.download_queue import DownloadQueue
@@ -80,7 +85,7 @@ class RemoteReader:
     def __init__(
         self,
         store: ObjectStore,
-        source: SegmentSource,
+        catalog: Catalog,
         directory: Path,
         clock: Clock,
         options: ReaderOptions | None = None,
@@ -95,16 +100,17 @@ class RemoteReader:
         """
         self._is_skippable_gap = is_skippable_gap
         self._options = options = options or ReaderOptions()
-        self._source = source
+        self._catalog = catalog
+        self.pages: PageLoader | None = None
+        """Loads the pages that a request needs. Set it if the catalog can have unloaded ones."""
         self._clock = clock
         self._downloads = DownloadQueue(transfers or TransferScheduler(), options.threads, clock)
         self._cache = DiskCache(directory, options.cache_bytes, options.open_files)
-        etags = source if isinstance(source, EtagRecorder) else None
-        self._fetcher = fetcher = RangeFetcher(store, self._cache, ring, clock, etags)
+        self._fetcher = fetcher = RangeFetcher(store, self._cache, ring, clock, catalog)
         self._indexes = RemoteIndexCache(fetcher, self._cache, self._downloads, options)
         self._pool = ExtentPool(self._cache, fetcher, self._indexes, self._downloads, options)
-        self._times = TimestampLookup(source, self._pool, self._indexes, self._cache, options.first_bytes)
-        self._txn_segments = TxnIndexLocator(source, is_skippable_gap)
+        self._times = TimestampLookup(catalog, self._pool, self._indexes, self._cache, options.first_bytes)
+        self._aborted = AbortedTxnFinder(catalog, self._indexes, is_skippable_gap)
         self._streams = ReadStreams(options.streams)
         self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
         self._load_existing_files()
@@ -120,6 +126,17 @@ class RemoteReader:
 
         With *following*, the result may include the next responses, and the next read is expected after the last one.
         """
+        read = partial(
+            self._read, part, offset, max_bytes=max_bytes, stop=stop, committed=committed, following=following
+        )
+        return await self._with_pages(read)
+
+    def _with_pages[T](self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        return work() if self.pages is None else self.pages.retry(work, Priority.CONSUMER)
+
+    async def _read(
+        self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool, following: bool
+    ) -> LogSlice:
         requested_ms = self._clock.monotonic_ms()
         stream = self._streams.at(part, offset)
         if stream is not None:
@@ -158,11 +175,11 @@ class RemoteReader:
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
-        return await self._times.first_at(part, timestamp_ms, start, stop)
+        return await self._with_pages(partial(self._times.first_at, part, timestamp_ms, start, stop))
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the earliest record with the largest timestamp in [start, stop)."""
-        return await self._times.largest(part, start, stop)
+        return await self._with_pages(partial(self._times.largest, part, start, stop))
 
     def forget(self, segment_id: Uuid) -> None:
         """Drop the cached data of a segment that is being deleted. Files in use stay readable."""
@@ -190,15 +207,17 @@ class RemoteReader:
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(self._cache.directory)})
 
-    def invalidate_segments(self, part: PartitionId, bases: Span) -> None:
-        """Invalidate the cached metadata of the segments with these base offsets, which have changed. Thread-safe."""
-        self._txn_segments.invalidate(part, bases)
+    def invalidate_segments(self, part: PartitionId) -> None:
+        """Report that segments of the partition have changed. Thread-safe."""
+        self._aborted.invalidate(part)
 
     async def close(self) -> None:
         """Cancel downloads, and keep the cache for the next run. Close the store first."""
         for task in self._index_loads.values():
             task.cancel()
         await asyncio.gather(*self._index_loads.values(), return_exceptions=True)
+        if self.pages is not None:
+            await self.pages.close()
         await self._pool.close()
         await self._downloads.close()
         await self._indexes.close()
@@ -231,7 +250,7 @@ class RemoteReader:
             try:
                 located = await self._pool.locate(segment, offset, want_bytes, begin) if segment.size_bytes else None
             except SegmentGone:
-                if self._source.covering(part, segment.base) == segment:
+                if self._catalog.covering(part, segment.base) == segment:
                     raise
             else:
                 if located is not None:
@@ -248,8 +267,8 @@ class RemoteReader:
 
     def _segment_at(self, part: PartitionId, offset: int) -> RemoteSegment | None:
         """Return the segment with *offset*, or None past the end. A gap is skipped if allowed, else CorruptFile."""
-        segment = self._source.covering(part, offset)
-        if segment is None and (segment := self._source.next_after(part, offset)) is not None:
+        segment = self._catalog.covering(part, offset)
+        if segment is None and (segment := self._catalog.next_after(part, offset)) is not None:
             was_just_committed = segment.base == offset  # by an upload thread, between the two lookups
             if was_just_committed or self._options.skip_gaps or self._is_skippable_gap(part, offset, segment.base):
                 return segment
@@ -288,8 +307,7 @@ class RemoteReader:
 
         async def collect(first: _Response, start: int, stop: int) -> AbortedTxnCollector:
             start = max(start, first.start.table.base_offset(first.start.number))  # a marker before it is lost
-            sources = self._txn_segments, self._source, self._indexes
-            return await collect_aborted(first.start.segment, start, stop, *sources, first.holes)
+            return await self._aborted.collect(first.start.segment, start, stop, first.holes)
 
         if len(responses) > 1:
             try:
@@ -347,13 +365,14 @@ class RemoteReader:
         return self._pool.slots(response.segment.segment_id).at(response.position)
 
     def _next_nonempty(self, segment: RemoteSegment) -> RemoteSegment | None:
-        """Return the next non-empty segment, or None at the end of the log or at a gap."""
-        while (after := self._source.next_after(segment.part, segment.next_base)) is not None:
-            if after.base != segment.next_base:
-                return None
-            if after.size_bytes:
-                return after
-            segment = after
+        """Return the next non-empty segment, or None at the end of the log, at a gap, or at an unloaded page."""
+        with suppress(NotLoaded):
+            while (after := self._catalog.next_after(segment.part, segment.next_base)) is not None:
+                if after.base != segment.next_base:
+                    return None
+                if after.size_bytes:
+                    return after
+                segment = after
         return None
 
     def _advance_stream(

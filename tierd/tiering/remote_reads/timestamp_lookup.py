@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
-from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_search import list_for_time, list_largest, sort_segments
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader, parse_header
@@ -47,6 +49,7 @@ class _HiddenTimes:
     """The hidden timestamps (record timestamps that batch headers lack) in the part of a segment that has been read. A
     search that times out keeps its progress here, and the client's retry continues it."""
 
+    segment: RemoteSegment
     next_offset: int
     """Batches below this offset have been read."""
     peaks: list[tuple[int, int]] = field(default_factory=list)
@@ -70,13 +73,13 @@ class TimestampLookup:
 
     def __init__(
         self,
-        source: SegmentSource,
+        catalog: Catalog,
         pool: ExtentPool,
         indexes: RemoteIndexCache,
         cache: DiskCache,
         want_bytes: int,
     ) -> None:
-        self._source = source
+        self._catalog = catalog
         self._pool = pool
         self._indexes = indexes
         self._cache = cache
@@ -88,7 +91,17 @@ class TimestampLookup:
 
     async def first_at(self, part: PartitionId, timestamp_ms: int, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*, including control records."""
-        segments = await self._segments(part, start, stop)
+        while start < stop:
+            segments, first = await asyncio.to_thread(list_for_time, self._catalog, part, timestamp_ms, start, stop)
+            segments = self._add_known_hidden(segments, part, start, stop if first is None else first.base)
+            if (found := await self._first_among(segments, timestamp_ms, start, stop)) is not None or first is None:
+                return found
+            start = first.next_base  # its later records are outside the range, or its manifest is wrong
+        return None
+
+    async def _first_among(
+        self, segments: list[RemoteSegment], timestamp_ms: int, start: int, stop: int
+    ) -> TimestampOffset | None:
         checks = remote_checks(segments, timestamp_ms)
         search = partial(self._search, segments, checks, timestamp_ms, start, stop)
         found, _ = await asyncio.gather(search(), self._check_dated(segments, checks))
@@ -111,7 +124,8 @@ class TimestampLookup:
     async def largest(self, part: PartitionId, start: int, stop: int) -> TimestampOffset | None:
         """The earliest record with offset in [start, stop) that has the largest timestamp there. This needs no request
         unless a segment has no timestamp at all in its manifest."""
-        segments = await self._segments(part, start, stop)
+        segments = await asyncio.to_thread(self._list_for_largest, part, start, stop)
+        segments = self._add_known_hidden(segments, part, start, stop)
         undated = [segment for segment in segments if not segment.largest_timestamp_ms]
         if undated:
             known_ms = max(map(self._largest_ms, segments))
@@ -130,7 +144,7 @@ class TimestampLookup:
         return best
 
     def _hidden_of(self, segment: RemoteSegment) -> _HiddenTimes:
-        return self._hidden.get(segment.segment_id) or _HiddenTimes(segment.base)
+        return self._hidden.get(segment.segment_id) or _HiddenTimes(segment, segment.base)
 
     def _largest_ms(self, segment: RemoteSegment) -> int:
         """Return the segment's largest known timestamp, including any that batch headers lack; -1 if there is none."""
@@ -173,7 +187,7 @@ class TimestampLookup:
 
         Stop early at one that reaches *until_ms*.
         """
-        hidden = self._hidden.setdefault(segment.segment_id, _HiddenTimes(segment.base))
+        hidden = self._hidden.setdefault(segment.segment_id, _HiddenTimes(segment, segment.base))
         scan, want_bytes = partial(_hidden_in, check is TimestampCheck.IF_FIRST), _FULL_SCAN_FACTOR * self._want_bytes
         while (begin := hidden.next_offset) < segment.next_base:
             if until_ms is not None and hidden.first_offset_at(until_ms) is not None:
@@ -186,9 +200,21 @@ class TimestampLookup:
                 hidden.peaks.append((hidden_ms, begin))
             hidden.next_offset = segment.next_base if next_offset is None else next_offset
 
-    async def _segments(self, part: PartitionId, start: int, stop: int) -> list[RemoteSegment]:
-        rows = await asyncio.to_thread(self._source.in_range, part, start, stop)
-        return [segment for segment in rows if segment.size_bytes]
+    def _list_for_largest(self, part: PartitionId, start: int, stop: int) -> list[RemoteSegment]:
+        """Return the segments with the largest timestamps, and those that may hide a larger one. Blocking."""
+        largest = list_largest(self._catalog, part, start, stop)
+        known_ms = max((segment.largest_timestamp_ms or 0 for segment in largest), default=-1)
+        blocks = (block for block in self._catalog.list_blocks(part) if block.end_offset > start and block.start < stop)
+        if all(block.undated_append_ms is None for block in blocks):
+            return largest
+        return [*largest, *list_for_time(self._catalog, part, known_ms + 1, start, stop)[0]]
+
+    def _add_known_hidden(
+        self, segments: list[RemoteSegment], part: PartitionId, start: int, stop: int
+    ) -> list[RemoteSegment]:
+        """Add the segments in [start, stop) in which an earlier search has found hidden timestamps."""
+        known = (hidden.segment for hidden in self._hidden.values() if hidden.peaks and hidden.segment.part == part)
+        return sort_segments([*(item for item in known if start < item.next_base and item.base < stop), *segments])
 
     async def _first_in(
         self, segment: RemoteSegment, timestamp_ms: int, start: int, stop: int

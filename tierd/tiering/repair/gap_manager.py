@@ -161,11 +161,12 @@ class GapManager:
         """Apply the *gaps* of the partition's head to the catalog, and remove the lost segments inside them."""
         context = self._context
         new = [gap for gap in gaps if not context.catalog.is_known_gap(part, gap.start, gap.stop)]
-        lost = {loss.segment_id for loss in context.losses.of(part) if _is_in(loss, gaps)}
+        lost = [loss for loss in context.losses.of(part) if _is_in(loss, gaps)]
+        lost_ids = {loss.segment_id for loss in lost}
         if not new and not lost:
             return
-        rows = context.catalog.segments(part, CopyState.COPY_FINISHED) if lost else []
-        inside = [row for row in rows if row.remote.segment_id in lost]
+        rows = (row for loss in lost for row in context.catalog.segments_to_reload(part, loss.base, loss.base + 1))
+        inside = [row for row in rows if row.state is CopyState.COPY_FINISHED and row.remote.segment_id in lost_ids]
         context.catalog.purged.add(part, [(gap.start, gap.stop) for gap in new if gap.purged_by is not None])
         context.catalog.accept_gaps(part, [(gap.start, gap.stop) for gap in new], inside)
         for row in inside:
@@ -294,10 +295,14 @@ class GapManager:
         return found[0]
 
     async def _read_accepted(self, row: CatalogPartition) -> tuple[Gap, ...]:
+        """Load the whole partition, which finds its lost segments, and return the gaps in its head."""
+        await self._context.pages.load(row.part)
         bucket = self._context.bucket
         place = row.topic, row.part.topic_id, row.part.partition
         try:
-            stored = await self._context.blocking(lambda: read_head(bucket.store, bucket.keys, *place))
+            stored = await self._context.blocking(
+                lambda: read_head(bucket.store, bucket.keys, *place, omits=lambda page: True)
+            )
         except CorruptFile:
             return ()
         if stored is not None:

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from tierd.archive.catalog.head_end import END_SEGMENTS
+from tierd.archive.catalog.segment_totals import HAS_RECORDS
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, covers
@@ -157,7 +159,8 @@ class PurgeCheck:
     def _open_inquiry(self, view: PartitionView, span: Span) -> _Inquiry:
         if (known := self._inquiries.get((view.id, span))) is not None:
             return known
-        archived = (segment.append_ms for segment in self.context.catalog.views(view.id) if segment.size_bytes)
+        last = self.context.catalog.find_last(view.id, condition=HAS_RECORDS, limit=END_SEGMENTS)
+        archived = (segment.append_ms for segment in last)
         return _Inquiry(view, span, max(archived, default=0), self.context.clock.monotonic_ms() + MAX_PENDING_MS)
 
     async def _check(self, inquiries: Sequence[_Inquiry]) -> None:

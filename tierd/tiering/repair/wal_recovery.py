@@ -30,6 +30,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.overlap_resolution import list_run_starts
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
@@ -126,7 +127,9 @@ class WalRecovery:
 
     def _add_recent_segments(self, part: PartitionId, stored: StoredLog) -> StoredLog:
         """Return *stored* with the last intact segments, and the holes among them that the WAL may fill."""
-        committed = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
+        catalog, count = self._context.catalog, _RECENT_SEGMENTS
+        last = self._context.pages.read(partial(catalog.find_last, part, limit=count))
+        committed = catalog.committed(part, last[0].base, MAX_OFFSET) if last else []
         current = [row for row in committed if row.remote.segment_id not in self._superseded]
         recent = current[-_RECENT_SEGMENTS:]
         intact = [row for row in recent if row.remote.segment_id not in self._faulty]
@@ -233,19 +236,26 @@ class WalRecovery:
         update_head(
             bucket.store,
             bucket.keys,
-            partial(self._build_head, plan, continues_at),
+            lambda old: self._context.pages.read(partial(self._build_head, plan, continues_at, old)),
             topic=plan.topic,
             topic_id=plan.part.topic_id,
             partition=plan.part.partition,
             on_rotten=partial(self._on_corrupt_head, TopicPartition(plan.topic, plan.part.partition)),
+            omits=lambda page: page in self._context.catalog.pages.snapshot(plan.part).pages,
         )
         self._with_head.add(plan.part)
 
     def _build_head(self, plan: PartitionPlan, continues_at: int, old: Head | None) -> Head:
-        committed = self._context.catalog.segments(plan.part, CopyState.COPY_FINISHED)
+        """Build the head from the catalog. It keeps the unloaded pages that do not expire. Raises NotLoaded."""
+        catalog, old_pages = self._context.catalog, () if old is None else old.pages
+        unloaded = catalog.pages.snapshot(plan.part).pages
+        kept = tuple(page for page in unloaded if page in old_pages and page.start >= plan.log_start)
+        loaded = uncovered(((page.start, page.stop) for page in kept), 0, MAX_OFFSET)
+        rows = (row for span in loaded for row in catalog.segments_between(plan.part, *span))
+        committed = (row for row in rows if row.state is CopyState.COPY_FINISHED)
         current = [row for row in committed if row.remote.segment_id not in self._superseded]
         entries = tuple(map(to_head_entry, current))
-        spans = [(entry.base, entry.next_base) for entry in entries]
+        spans = [*((entry.base, entry.next_base) for entry in entries), *((page.start, page.stop) for page in kept)]
         passed = intersect(plan.added, 0, continues_at)
         lost = subtract(passed, spans)
         uploaded_end = max([plan.stored.end, *(entry.next_base for entry in entries)])
@@ -263,6 +273,7 @@ class WalRecovery:
             copied_to=uploaded_end or None,
             lost=tuple(merge_spans([*old.lost, *lost])),
             entries=entries,
+            omitted_pages=kept,
         )
 
     def _build_first_head(self, plan: PartitionPlan) -> Head:

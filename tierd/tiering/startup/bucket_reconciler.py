@@ -1,33 +1,28 @@
 """Reconciles the catalog with the bucket at startup, before the claim (the fencing record) is written.
 
-The steps are: check the archive id, read the claims, list every partition's folder, resolve interrupted uploads,
-and compare the result with the local state.
+The steps are: check the archive id, read the claims, list the partitions (bucket_loader.py), resolve interrupted
+uploads, and compare the result with the local state.
 Everything here blocks; `ClaimAcquirer` runs it in a thread and handles an unreachable bucket.
 """
 
 import heapq
 import logging
 import os
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
 from types import MappingProxyType
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, OTHER_OWNER, Catalog
 from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
-from tierd.archive.catalog.lost_segments import LostSegments
-from tierd.archive.catalog.overlap_resolution import list_run_starts
+from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import ListedSegment, group_segments
 from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.archive.catalog.topic_state import TopicState
-from tierd.archive.listing.folders import list_partitions, list_topics
-from tierd.archive.listing.request_plan import is_small_topic
+from tierd.archive.listing.folders import list_topics
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
 from tierd.archive.wal.late_commits import check_for_late_commits
@@ -46,14 +41,14 @@ from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_claimed_ep
 from tierd.remote.metadata.heads import Head, StoredHead, read_head
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
-from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
+from tierd.remote.object_keys import HeadKey, TopicFileKey
 from tierd.remote.status.views import ClaimState
-from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.options import OpenRequest, Role
 from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.startup.bucket_loader import BucketLoader
 from tierd.tiering.startup.comparison import compare, correct_head, find_retired
 from tierd.tiering.startup.encryption_key_check import require_intended_plain_text, require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
@@ -162,7 +157,8 @@ class BucketReconciler:
     read_access_backup: Callable[[], StoredAccessBackup | None] = lambda: None
     recovered: Reconciliation | None = None
     """The result from which this run has recovered the WAL. Objects that have arrived since then are void."""
-    _correct_head: Callable[[Head], Head] = lambda head: head
+    pages: PageLoader | None = None
+    """Loads the older pages of long partitions when they are needed. Without it, all are loaded at once."""
     _corrected_heads: dict[PartitionId, StoredHead] = field(default_factory=dict)
     _restored_objects: list[Repair] = field(default_factory=list)
     _retired: dict[Uuid, int] = field(default_factory=dict)
@@ -173,12 +169,14 @@ class BucketReconciler:
 
         *written* are the heads that an earlier catalog has recorded.
         """
-        self._correct_head = partial(self._check_head, written or {}, {})
         check_archive(read_archive(self.bucket.store, self.bucket.keys), archive_id, self.bucket.url)
         if archive_id is not None:
             self.catalog.put(ARCHIVE_ID, str(archive_id))
         self._load_topics()
-        self._lower_end_offsets(self._load_all_segments(self._read_claims(), self._list_heads()))
+        loader = self._create_loader(
+            self._read_claims(), self._list_heads(), partial(self._check_head, written or {}, {})
+        )
+        self._lower_end_offsets(loader.load_all())
 
     def run(self, request: OpenRequest) -> Reconciliation:
         """Check the bucket's identity and owner, then load its claims, topics and segments into the catalog.
@@ -190,14 +188,14 @@ class BucketReconciler:
         metadata = self._read_metadata(request, claims)
         segments = self._load_segments(request, claims, metadata)
         topics = self._list_unretired_topics(metadata)
-        wal = self._compare_wal(request, claims, metadata.wal_tail, topics, segments.faulty)
+        wal = self._with_pages(partial(self._compare_wal, request, claims, metadata.wal_tail, topics, segments.faulty))
         groups_in_wal = self._describe_wal_groups(metadata.wal_tail, claims, metadata.groups)
         bucket = BucketWitness(
             topics=topics,
             retired=set(self._retired),
             files=metadata.topic_files,
             claims=[claim for claim in claims if claim.incarnation != request.identity.incarnation],
-            diverged=self._check_divergence(request, claims),
+            diverged=self._with_pages(partial(self._check_divergence, request, claims)),
             assigned=wal.assigned,
             groups=groups_in_wal or metadata.groups,
             group_file=metadata.groups,
@@ -206,7 +204,7 @@ class BucketReconciler:
         found = Reconciliation(
             claims=tuple(claims),
             superseded=segments.superseded,
-            repairs=self._list_repairs(request, bucket),
+            repairs=self._with_pages(partial(self._list_repairs, request, bucket)),
             faulty=segments.faulty,
             corrupt_heads=self._corrupt_heads,
             heads=segments.heads,
@@ -263,7 +261,6 @@ class BucketReconciler:
         self, request: OpenRequest, claims: list[OwnerClaim], metadata: _BucketMetadata
     ) -> _LoadedSegments:
         """List the segments into the catalog, and resolve the uploads that a crash has interrupted."""
-        self._corrupt_heads = {}
         partitions, heads = self._load_partitions(
             request, claims, metadata.heads, is_known=metadata.are_partitions_known
         )
@@ -287,7 +284,9 @@ class BucketReconciler:
     ) -> WalComparison:
         """Find what only the WAL has. If that cannot be decrypted, raise before a fence stops its writer."""
         damaged = {segment.row.remote.part for segment in faulty}
-        tail = check_for_late_commits(self.bucket, tail, claims, list_late_segments(self.catalog, request, tail))
+        tail = check_for_late_commits(
+            self.bucket, tail, claims, partial(list_late_segments, self.catalog, request, tail)
+        )
         wal = compare_wal(self.catalog, request, tail, claims, topics=topics, retired=self._retired, damaged=damaged)
         if _is_resumed(request) or self._is_wal_recovered(claims):
             return replace(wal, lacking={}, unverified=())
@@ -447,7 +446,7 @@ class BucketReconciler:
         """Raise StartRefused if existing segments cannot be continued, before the bucket or the catalog is changed."""
         if next(list_topics(self.bucket), None) is not None:
             with closing(Catalog.open(IN_MEMORY)) as scratch:
-                replace(self, catalog=scratch)._load_all_segments(self._read_claims(), self._list_heads())
+                replace(self, catalog=scratch)._create_loader(self._read_claims(), self._list_heads()).load_all()
 
     def _create_archive(self, offered: str | None) -> Archive:
         """Save the id before writing it, so that the archive is still recognized as ours after a crash in between."""
@@ -485,17 +484,17 @@ class BucketReconciler:
         written = catalog.heads.written()
         unchanged = find_unchanged(self.bucket.keys, listing, written.values())
         latest_starts = self._find_latest_starts(request, claims)
-        self._correct_head = partial(self._check_head, written, latest_starts)
-        self._corrected_heads = {}
+        loader = self._create_loader(claims, listing, partial(self._check_head, written, latest_starts), request)
+        self._corrected_heads, self._corrupt_heads = loader.corrected_heads, loader.corrupt_heads
         if has_holes := _has_holes(catalog, tiered):
             catalog.check_integrity()
         if is_known and not has_holes and self._is_last_writer(claims, request, listing, unchanged):
             changed = {*written, *latest_starts} - unchanged.keys()
-            self._map_parallel(self._read_head, [key for key in listing.heads if _part_of(key) in changed])
-            parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
+            changed_keys = [key for key in listing.heads if _part_of(key) in changed]
+            parts = loader.load_new({view.id: view.name.topic for view in tiered}, changed_keys)
             must_fence = catalog.get(HEADS_EPOCH) != catalog.get(HELD_EPOCH)
         else:
-            parts = self._load_all_segments(claims, listing)
+            parts = loader.load_all()
             must_fence = bool(claims or listing.heads)
         self._lower_end_offsets(parts)
         if request.role is not Role.MIRROR:
@@ -505,6 +504,32 @@ class BucketReconciler:
         claimed = [claim.epoch for claim in claims]
         plan = plan_heads(catalog, listing, unchanged, tiered, must_fence=must_fence, claimed=claimed)
         return parts, replace(plan, known={**plan.known, **self._corrected_heads})
+
+    def _create_loader(
+        self,
+        claims: Sequence[OwnerClaim],
+        listing: HeadListing,
+        correct: Callable[[Head], Head] = lambda head: head,
+        request: OpenRequest | None = None,
+    ) -> BucketLoader:
+        local = None
+        if request is not None and request.role is not Role.IMPORT and self.pages is not None:
+            local = {view.id: [(0, view.log_start), (view.local_start, view.log_end)] for view in request.views}
+        return BucketLoader(
+            bucket=self.bucket,
+            catalog=self.catalog,
+            partitions=PartitionLoader(
+                self.bucket, self.catalog, self._server_ms, read_epoch_checkpoint, self.is_read_only
+            ),
+            claims=claims,
+            listing=listing,
+            correct_head=correct,
+            local=local,
+            on_progress=self.on_progress,
+        )
+
+    def _with_pages[T](self, work: Callable[[], T]) -> T:
+        return work() if self.pages is None else self.pages.read(work)
 
     def _find_latest_starts(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> dict[PartitionId, int]:
         """Return the log start offsets of the logs that the bucket's last run has closed cleanly."""
@@ -572,7 +597,8 @@ class BucketReconciler:
     def _is_head_known(self, key: HeadKey, written_ms: int) -> bool:
         """Return whether the head at *key* is no newer than this catalog. A corrupt head is assumed to be newer."""
         try:
-            stored = read_head(self.bucket.store, self.bucket.keys, key.topic, key.topic_id, key.partition)
+            place = key.topic, key.topic_id, key.partition
+            stored = read_head(self.bucket.store, self.bucket.keys, *place, omits=lambda page: True)
         except CorruptFile:
             return False
         return stored is None or stored.head.updated_ms <= written_ms
@@ -619,86 +645,6 @@ class BucketReconciler:
                 self.catalog.mark_topic_dirty(key.topic_id)
             return None
 
-    def _load_new_segments(self, claims: list[OwnerClaim], tiered: Mapping[PartitionId, str]) -> list[LoadedPartition]:
-        """Load incrementally: this catalog was the last writer, so only look at each partition's last segments."""
-        keys, catalog = self.bucket.keys, self.catalog
-        parts = {**tiered, **{row.part: row.topic for row in catalog.partitions()}}
-        lost = LostSegments(catalog)
-        interrupted = {row.remote.part for row in catalog.in_state(CopyState.COPY_STARTED)}
-        segments = {topic: count for topic, count, _ in catalog.stored_by_topic()}
-        sizes = Counter((topic, part.topic_id) for part, topic in parts.items())
-        small = {key for key, size in sizes.items() if size > 1 and is_small_topic(segments.get(key[0], 0), size)}
-        lasts = {part: (row.remote.base, row.remote.segment_id) for part in parts if (row := catalog.last(part))}
-
-        def is_new(info: ObjectInfo) -> bool:
-            if not isinstance(key := keys.parse(info.key), SegmentObject):
-                return False
-            last = lasts.get(PartitionId(key.name.topic_id, key.name.partition))
-            return last is None or (key.name.base >= last[0] and key.name.segment_id != last[1])
-
-        places: list[tuple[str, str | None]] = [(keys.topic_folder(*topic), None) for topic in small]
-        for part, topic in parts.items():
-            if (topic, part.topic_id) not in small:
-                name, last = (topic, part.topic_id, part.partition), lasts.get(part)
-                places.append((keys.partition_folder(*name), None if last is None else keys.at_base(*name, last[0])))
-        by_part = self._list_segments(places, is_new)
-
-        def load(part: PartitionId) -> LoadedPartition:
-            faults = {loss.segment_id: loss.fault for loss in lost.of(part)}
-            return self._loader.load(part, by_part.get(part, ()), None, list_run_starts(claims, part), faults=faults)
-
-        return self._map_parallel(
-            load, [part for part in parts if part in by_part or part in interrupted or lost.of(part)]
-        )
-
-    def _load_all_segments(self, claims: list[OwnerClaim], listing: HeadListing) -> list[LoadedPartition]:
-        """Load every partition folder and head, because another run has written since or the catalog is new."""
-        log.info("loading the catalog from the whole bucket", extra={"url": self.bucket.url})
-        heads = dict(self._map_parallel(self._read_head, listing.heads))
-        segments: Counter[tuple[str, Uuid]] = Counter()
-        for head in filter(None, heads.values()):
-            segments[head.topic, head.topic_id] += len(head.entries)
-        keys, sizes = self.bucket.keys, Counter((key.topic, key.topic_id) for key in listing.heads)
-
-        def split(topic: tuple[str, Uuid]) -> list[str]:
-            if sizes[topic] < 2 or is_small_topic(segments[topic], sizes[topic]):
-                return [keys.topic_folder(*topic)]
-            return [key.folder(keys) for key in list_partitions(self.bucket, *topic)]
-
-        folders = chain.from_iterable(self._map_parallel(split, list_topics(self.bucket)))
-        by_part = self._list_segments((folder, None) for folder in folders)
-        by_part.update((part, []) for part in heads.keys() - by_part.keys())
-
-        def load(part: PartitionId) -> LoadedPartition:
-            runs, is_corrupt = list_run_starts(claims, part), part in self._corrupt_heads
-            return self._loader.load(part, by_part[part], heads.get(part), runs, is_head_corrupt=is_corrupt)
-
-        return self._map_parallel(load, by_part, lambda done: self.on_progress(done, len(by_part)))
-
-    def _read_head(self, key: HeadKey) -> tuple[PartitionId, Head | None]:
-        """Read a partition's head (its metadata object).
-
-        Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data.
-        """
-        part = PartitionId(key.topic_id, key.partition)
-        try:
-            stored = read_head(self.bucket.store, self.bucket.keys, key.topic, key.topic_id, key.partition)
-        except NewerFormat:
-            raise
-        except CorruptFile as error:
-            log.error("a head is corrupt; loading its partition from the manifests: %s", error)
-            self._corrupt_heads[part] = str(error)
-            return part, None
-        if stored is None:
-            return part, None
-        if (head := self._correct_head(stored.head)) != stored.head:
-            self._corrected_heads[part] = StoredHead(head, stored.etag)
-        return part, head
-
-    @property
-    def _loader(self) -> PartitionLoader:
-        return PartitionLoader(self.bucket, self.catalog, self._server_ms, read_epoch_checkpoint, self.is_read_only)
-
     def _server_ms(self) -> int:
         return server_time_ms(self.bucket.store, self.clock)
 
@@ -709,29 +655,9 @@ class BucketReconciler:
         resolve = partial(resolve_interrupted_upload, self.bucket, self.catalog, self.clock, settle_ms=self.settle_ms)
         self._map_parallel(resolve, unresolved)
 
-    def _list_segments(
-        self, places: Iterable[tuple[str, str | None]], is_wanted: Callable[[ObjectInfo], bool] | None = None
-    ) -> dict[PartitionId, list[ListedSegment]]:
-        """List the *places* in parallel. Each is a folder, and the key after which to start."""
-
-        def list_place(place: tuple[str, str | None]) -> list[ListedSegment]:
-            return group_segments(self.bucket.keys, filter(is_wanted, self.bucket.store.list(*place)))
-
-        by_part: dict[PartitionId, list[ListedSegment]] = {}
-        for found in chain.from_iterable(self._map_parallel(list_place, places)):
-            by_part.setdefault(found.part, []).append(found)
-        return by_part
-
-    def _map_parallel[Item, Result](
-        self, work: Callable[[Item], Result], items: Iterable[Item], on_done: Callable[[int], None] = lambda done: None
-    ) -> list[Result]:
-        """Run *work* on all items in parallel. Each result is counted to *on_done*."""
-        results: list[Result] = []
+    def _map_parallel[Item, Result](self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
         with self.bucket.transfers.group() as group:
-            for result in group.imap(work, items):
-                results.append(result)
-                on_done(len(results))
-        return results
+            return list(group.imap(work, items))
 
 
 def _is_resumed(request: OpenRequest) -> bool:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.archive.catalog import erased_offsets, expiry_records
-from tierd.archive.catalog.catalog import GAPS, Catalog
+from tierd.archive.catalog.catalog import GAPS, MAX_OFFSET, Catalog
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -95,7 +95,7 @@ def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:
     for key, row in sorted({**after, **before}.items(), key=lambda item: (item[0][0], item[1].remote.base)):
         if key not in after:
             yield _difference(row, "not in the bucket")
-        elif key not in before and key not in in_progress:
+        elif key not in before and key not in in_progress and old.is_loaded(key[0], *_span(row)):
             yield _difference(row, "not in the catalog")
         elif key in before and _compared_fields(before[key]) != _compared_fields(after[key]):
             yield _difference(after[key], "other sizes, offsets or keys in the catalog")
@@ -137,7 +137,16 @@ def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
 
 
 def _rows_by_key(catalog: Catalog, state: CopyState) -> dict[Key, CatalogSegment]:
-    return {(row.remote.part, row.remote.segment_id): row for row in catalog.in_state(state)}
+    """The old catalog may have unloaded pages, whose segments are left out."""
+    if state is CopyState.COPY_FINISHED:
+        rows = [row for item in catalog.partitions() for row in catalog.segments_to_reload(item.part, 0, MAX_OFFSET)]
+    else:
+        rows = catalog.in_state(state)
+    return {(row.remote.part, row.remote.segment_id): row for row in rows if row.state is state}
+
+
+def _span(row: CatalogSegment) -> tuple[int, int]:
+    return row.remote.base, row.remote.next_base
 
 
 def _compared_fields(row: CatalogSegment) -> tuple[object, ...]:

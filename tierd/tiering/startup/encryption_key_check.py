@@ -23,8 +23,8 @@ _FINGERPRINT_BYTES = 8
 
 def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
     """Raise StartRefused if a key id that segments use is not in the key ring."""
-    missing = {key_id: uses for key_id, uses in catalog.key_uses().items() if key_id not in ring.ids}
-    if missing:
+    if any(key_id not in ring.ids for key_id in catalog.list_key_ids()):
+        missing = {key_id: uses for key_id, uses in catalog.key_uses().items() if key_id not in ring.ids}
         counts = "; ".join(
             f"{counted(segments, 'segment')} under {key_id!r}" for key_id, (segments, _) in sorted(missing.items())
         )
@@ -54,7 +54,7 @@ def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
         rows = catalog.segments_with_key(key_id, _SAMPLE_SEGMENTS)
         with bucket.transfers.group() as group:
             tried = list(group.imap(lambda row: _can_decrypt(bucket, row.remote), rows))
-        if True in tried or not rows:
+        if True in tried or not (rows or catalog.pages.list_partitions()):
             with suppress(DiskFull):
                 catalog.put(_FINGERPRINT_PREFIX + key_id, fingerprint)
         elif tried.count(False) == 1 and known is None:

@@ -85,8 +85,7 @@ def plan_heads(
             # A run may have crashed between writing an accepted gap and applying it to the catalog.
             is_current = all(catalog.is_known_gap(part, gap.start, gap.stop) for gap in stored.head.gaps)
             is_current &= stored.head.epoch > oldest_epoch and all(page.totals for page in stored.head.pages)
-            # Reading a head validates its pages, and its entries tell which compacted segments were measured.
-            if not stored.head.pages and not stored.head.compacted_below:
+            if not stored.head.compacted_below:  # otherwise its entries tell which segments were measured
                 known[part] = stored
         elif part in listed:
             is_current = False

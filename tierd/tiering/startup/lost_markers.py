@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.head_end import END_SEGMENTS
+from tierd.archive.catalog.segment_totals import HAS_RECORDS
 from tierd.archive.segments.producer_state import load_seed
 from tierd.archive.segments.transaction_history import list_open
 from tierd.base.ids import PartitionId
@@ -36,7 +37,7 @@ def _find_lost_marker(bucket: Bucket, catalog: Catalog, view: PartitionView) -> 
     markers = [marker for span in subtract(lost_at_end, view.lost) for marker in _read_markers(view, *span)]
     if not markers:
         return None
-    segments = [row.remote for row in catalog.segments(view.id, CopyState.COPY_FINISHED)]
+    segments = catalog.find_last(view.id, condition=HAS_RECORDS, limit=END_SEGMENTS)
     producers = parse_snapshot(load_seed(bucket, segments).snapshot)
     still_open = {transaction.producer_id for transaction in list_open(producers)}
     return next((marker.base_offset for marker in markers if marker.producer_id in still_open), None)

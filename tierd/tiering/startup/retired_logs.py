@@ -13,7 +13,6 @@ from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.archive.catalog.partition_loader import PartitionLoader
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.verify.object_check import check_object, find_unconfirmed_kinds
 from tierd.base.clock import Clock
@@ -66,8 +65,7 @@ def _list_lacking(bucket: Bucket, catalog: Catalog, view: PartitionView) -> list
     archived = catalog.partition(view.id)
     archived_start = 0 if archived is None else archived.log_start or 0
     start = max(_start(view), archived_start, catalog.erased.of(view.id))
-    rows = catalog.segments(view.id, CopyState.COPY_FINISHED)
-    overlapping = (row for row in rows if start < row.remote.next_base and row.remote.base < view.log_end)
+    overlapping = catalog.committed(view.id, start, view.log_end)
     intact = [(row.remote.base, row.remote.next_base) for row in overlapping if _is_intact(bucket, row)]
     return uncovered([*intact, *view.lost], start, view.log_end)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_search import iter_since
 from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.wal.late_commits import find_cut_end
@@ -76,13 +77,13 @@ def compare_wal(
     return WalComparison(tail=tail, assigned=assigned, lacking=lacking, unverified=unverified)
 
 
-def list_late_segments(catalog: Catalog, request: OpenRequest, tail: WalTail) -> Iterator[RemoteSegment]:
-    """Yield the segments that end after both the last cut and the local log. An ordinary startup has none."""
+def list_late_segments(catalog: Catalog, request: OpenRequest, tail: WalTail, since_ms: int) -> Iterator[RemoteSegment]:
+    """Yield the segments since *since_ms* that end after the last cut and the local log. Most starts have none."""
     local_ends = {view.id: view.log_end for view in request.views}
     for row in catalog.partitions():
         start = max(find_cut_end(tail, row.part), local_ends.get(row.part, 0))
         if row.copied_to is not None and start < row.copied_to:
-            yield from catalog.in_range(row.part, start, row.copied_to)
+            yield from iter_since(catalog, row.part, since_ms, start, row.copied_to)
 
 
 def _describe_stored(catalog: Catalog, part: PartitionId) -> StoredLog:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import Clock
@@ -113,7 +114,10 @@ class UploadRunner:
     def _create_uploader(self, view: PartitionView, segment: SegmentView) -> SegmentUploader:
         context = self._context
         epoch = context.ownership.leader_epoch(view.id)
-        covering = partial(context.catalog.covering, view.id)
+
+        def covering(offset: int) -> RemoteSegment | None:
+            return context.pages.read(partial(context.catalog.covering, view.id, offset))
+
         return SegmentUploader(
             self.resources(),
             WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation),

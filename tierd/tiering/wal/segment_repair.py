@@ -132,6 +132,7 @@ class WalSegmentRepair:
         """Plan to convert only the offsets of *loss*, including those that are deleted by now."""
         context, claims = self.context, self.keeper.claims
         tail = await context.blocking(partial(read_wal_tail, context.bucket, claims))
+        await context.pages.load(part)
         lost = context.losses.ids(part)
         committed = context.catalog.segments(part, CopyState.COPY_FINISHED)
         intact = [segment for segment in committed if segment.remote.segment_id not in lost]

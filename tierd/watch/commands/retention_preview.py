@@ -1,7 +1,7 @@
 """The retention preview of a running watch mode daemon, which covers the whole cluster. Event loop only."""
 
-import asyncio
 from collections.abc import Iterable
+from functools import partial
 
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.retention.preview import RetentionPreview, limit_rows, preview_watched
@@ -13,9 +13,9 @@ async def preview_cluster(
 ) -> tuple[RetentionPreview, ...]:
     """Preview the partitions that this broker leads, and those of the archived *topics* that other brokers lead.
 
-    The other nodes are assumed to have the same settings as this one. No request is sent.
+    The other nodes are assumed to have the same settings as this one.
     """
-    context, pipeline, catalog = tierer.context, tierer.pipeline, tierer.leadership.inventory.catalog
+    context, pipeline, inventory = tierer.context, tierer.pipeline, tierer.leadership.inventory
     found = [row for row in await tierer.retention.preview(within_ms, only) if context.views.get(row.part) is not None]
     in_kafka = {name.topic for led in pipeline.poller.cluster.led_by.values() for name in led}
     in_kafka -= {excluded.topic for excluded in tierer.exclusions.refresh()}
@@ -23,7 +23,7 @@ async def preview_cluster(
         if only in (None, topic.name) and topic.name in in_kafka:
             now_ms = context.clock.now_ms()
             policy = context.policies.get_last_known(topic.topic_id)
-            rows = preview_watched(catalog, topic, context.options.topics, policy, now_ms=now_ms, within_ms=within_ms)
+            preview = partial(preview_watched, inventory.catalog, topic, context.options.topics, policy)
+            rows = await inventory.pages.query(lambda: list(preview(now_ms=now_ms, within_ms=within_ms)))  # noqa: B023
             found += (row for row in rows if not row.is_empty and context.views.get(row.part) is None)
-            await asyncio.sleep(0)
     return limit_rows(found)

@@ -10,10 +10,10 @@ import logging
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, uncovered
@@ -230,8 +230,7 @@ class UploadViewBuilder:
         """Return the offsets below the archive's end that have no segment. Filling one repeats the takeover."""
         catalog, part = self.context.catalog, self.replica.id
         if self._holes is None and (row := catalog.partition(part)) is not None:
-            archived = [(segment.base, segment.next_base) for segment in catalog.views(part)]
-            self._holes = uncovered(archived, row.log_start or 0, row.copied_to or 0)
+            self._holes = uncovered(catalog.list_spans(part), row.log_start or 0, row.copied_to or 0)
         return self._holes or ()
 
     def _resolve_settings(self) -> TopicSettings:
@@ -396,8 +395,8 @@ class UploadViewBuilder:
 
     def _download_prefix(self, diverged: DivergedSegment) -> SegmentView | None:
         context, source = self.context, self.replica.directory
-        rows = context.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
-        before = next((row.remote for row in rows if row.remote.next_base == diverged.segment.base), None)
+        earlier = context.pages.read(partial(context.catalog.find_last, self.replica.id, 0, diverged.segment.base))
+        before = next((segment for segment in earlier if segment.next_base == diverged.segment.base), None)
         try:
             return download_valid_prefix(
                 context.bucket, self.pins.disk, source, self.folder, diverged.segment, diverged.stop, before

@@ -10,15 +10,16 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.head_end import list_needed, read_head_end
 from tierd.archive.catalog.partition_loader import PartitionLoader
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_loader import ListedSegment, list_segments
+from tierd.archive.catalog.segment_loader import ListedSegment, list_outside
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import ClaimLost
-from tierd.remote.metadata.heads import Head, StoredHead, read_head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head, StoredHead, with_omitted_entries
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import HeadKey
 from tierd.remote.segment.manifest import EpochStart
@@ -98,21 +99,25 @@ class LeaderTakeover:
         epochs: Sequence[EpochStart],
         *,
         is_vacant: bool = False,
+        local_start: int = 0,
     ) -> TakeoverResult:
         """Load *part* into the catalog. The broker leads it in *epoch*, and its log has *epochs*.
 
+        The pages below *local_start*, where its log or pins begin, stay unloaded if the log continues the archive.
         *is_vacant* is the result of `find_vacant`. The caller must then write the head and call `reload`. Raises
         ClaimLost if another broker has led it in a later epoch, StartRefused, RemoteUnavailable.
         """
-        stored, is_corrupt = (None, False) if is_vacant else self._read_head(name, part)
+        stored, is_corrupt = (None, False) if is_vacant else self._read_head(name, part, local_start)
         head = None if stored is None else stored.head
         _require_no_later_leader(name, stored, epoch)
         if not is_vacant and (head is None or head.node is None):
             self._unclaimed.require(self.bucket)  # `serve --recover` may have claimed the bucket since startup
         if self.catalog.partition(part) is not None or self.catalog.segments(part):
             self.catalog.reset_partition(part)
-        listed = [] if is_vacant else self._list(name, part)
-        diverged, displaced = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
+        listed = [] if is_vacant else self._list(name, part, head)
+        if (compared := self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)) is None:
+            return self.load(name, part, epoch, epochs)
+        diverged, displaced = compared
         is_vacant = head is None and not is_corrupt and not listed
         return TakeoverResult(stored, diverged, is_corrupt, is_vacant, displaced)
 
@@ -122,9 +127,15 @@ class LeaderTakeover:
         """List again, because the previous leader may have committed a segment while the head was being written."""
         # The remote end offset may have been rewound, so the head's value is ignored.
         head = None if previous.head is None else replace(previous.head, copied_to=None)
-        listed = self._list(name, part)
         is_corrupt = previous.is_head_corrupt
-        diverged, displaced = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
+        while True:
+            listed = self._list(name, part, head)
+            if (
+                compared := self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
+            ) is not None:
+                break
+            head = head and with_omitted_entries(self.bucket.store, self.bucket.keys, head)
+        diverged, displaced = compared
         return replace(previous, diverged=diverged or previous.diverged, displaced=displaced)
 
     def release_displaced(self, name: TopicPartition, part: PartitionId, epochs: Sequence[EpochStart]) -> None:
@@ -138,15 +149,16 @@ class LeaderTakeover:
         released = (replace(row, released_ms=now_ms) for row in superseded if row.remote.segment_id in kept)
         self.catalog.mark_delete_started(*released, due_ms=now_ms + self.keep_ms)
 
-    def _list(self, name: TopicPartition, part: PartitionId) -> Sequence[ListedSegment]:
+    def _list(self, name: TopicPartition, part: PartitionId, head: Head | None) -> Sequence[ListedSegment]:
         store, keys = self.bucket.store, self.bucket.keys
-        return list_segments(store, keys, keys.partition_folder(name.topic, part.topic_id, part.partition))
+        folder = keys.partition_folder(name.topic, part.topic_id, part.partition)
+        return list_outside(store, keys, folder, () if head is None else head.omitted_pages)
 
-    def _read_head(self, name: TopicPartition, part: PartitionId) -> tuple[StoredHead | None, bool]:
+    def _read_head(self, name: TopicPartition, part: PartitionId, local_start: int) -> tuple[StoredHead | None, bool]:
         """Return the head, and whether it is corrupt. If it is, the manifests are used instead."""
-        bucket = self.bucket
+        key, local = self.bucket.keys.head(name.topic, part.topic_id, part.partition), [(local_start, ALL_OFFSETS)]
         try:
-            stored = read_head(bucket.store, bucket.keys, name.topic, part.topic_id, part.partition)
+            stored = read_head_end(self.bucket, key, lambda head: list_needed(self.catalog, head, (), local))
         except NewerFormat:
             raise
         except CorruptFile as error:
@@ -163,7 +175,8 @@ class LeaderTakeover:
         epochs: Sequence[EpochStart],
         *,
         is_head_corrupt: bool,
-    ) -> tuple[DivergedSegment | None, DisplacedRecords | None]:
+    ) -> tuple[DivergedSegment | None, DisplacedRecords | None] | None:
+        """Return None if *head* omits pages, and the end of the archive does not show that the log continues it."""
         bucket, catalog = self.bucket, self.catalog
         loader = PartitionLoader(bucket, catalog, self.now_ms, read_epoch_checkpoint)
         reused_start = None if head is None else find_reused_start(head, epochs)
@@ -178,9 +191,12 @@ class LeaderTakeover:
         if diverges_at is None:
             completed = add_compacted_epochs(epochs, () if head is None else head.lineage)
             diverges_at = first_divergent_offset(since_last_shared_epoch(completed, remote), remote, _END)
+        is_continued = diverges_at is None and unrestored is None and _ends_in_known_epoch(remote, epochs)
+        if head is not None and head.omitted_pages and not is_continued:
+            return None
         if diverges_at is not None:
             # A later leader's segments look divergent too. It has written its head before any of them.
-            _require_no_later_leader(name, self._read_head(name, part)[0], epochs[-1].epoch)
+            _require_no_later_leader(name, self._read_head(name, part, ALL_OFFSETS)[0], epochs[-1].epoch)
         pending = None
         if unrestored is not None and (diverges_at is None or diverges_at >= unrestored[1]):
             pending = DivergedSegment(unrestored[0].remote, unrestored[1])
@@ -207,6 +223,12 @@ class LeaderTakeover:
             return DivergedSegment(first, diverges_at), displaced
         catalog.rewind(part, diverges_at)
         return None, displaced
+
+
+def _ends_in_known_epoch(remote: Sequence[RemoteSegment], epochs: Sequence[EpochStart]) -> bool:
+    """Return whether the log has the archive's last leader epoch, or only later ones, so that no older one matters."""
+    last = next((segment.epochs[-1].epoch for segment in reversed(remote) if segment.epochs), None)
+    return last is not None and (last < epochs[0].epoch or any(entry.epoch == last for entry in epochs))
 
 
 def _require_no_later_leader(name: TopicPartition, stored: StoredHead | None, epoch: int) -> None:

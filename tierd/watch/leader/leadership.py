@@ -398,7 +398,9 @@ class LeadershipManager:
 
         def load() -> tuple[list[EpochStart], TakeoverResult]:
             epochs = self.pins.restore_epochs(part, _read_current_epochs(replica, epoch))
-            return epochs, takeover.load(name, part, epoch, epochs, is_vacant=is_vacant)
+            pinned = self.pins.segments(part)
+            start = min([replica.bases[0], *(segment.base for segment in (pinned.closed if pinned else ()))])
+            return epochs, takeover.load(name, part, epoch, epochs, is_vacant=is_vacant, local_start=start)
 
         await self.publisher.forget(part)
         epochs, result = await context.blocking(load)
@@ -481,8 +483,8 @@ class LeadershipManager:
 
     def _first_offset(self, replica: Replica) -> int:
         """Return the first offset that the bucket or this node has of a partition without a head."""
-        if remote := self.context.catalog.views(replica.id):
-            return remote[0].base
+        if spans := self.context.catalog.list_spans(replica.id):
+            return spans[0][0]
         pinned = self.pins.segments(replica.id)
         segments = () if pinned is None else uploadable_prefix(pinned, 0).closed
         first_start = self.pins.first_starts.observe(replica, self.ends.get(replica.id))

@@ -57,7 +57,7 @@ class UploadChecks:
     # --- elections that Kafka's retention has hidden -----------------------------------------------------------------
     async def check_continuity(self, pinned: PinnedSegments, end: int, next_offset: int) -> None:
         """Call this when the archive, which ends at *end*, is first continued from *next_offset*."""
-        last = self._find_last_record()
+        last = await self._find_last_record()
         if last is None:
             return
         epochs = self.epochs
@@ -76,7 +76,7 @@ class UploadChecks:
 
         That is routine while the partition is idle. With newer records, it may hide a truncation.
         """
-        last = self._find_last_record()
+        last = await self._find_last_record()
         if last is None or not begins_after(self.epochs, last) or self.epochs[0].start != last.offset + 1:
             return
         was_compared = any(entry.epoch == self.epochs[0].epoch for entry in self.earlier_epochs)
@@ -109,13 +109,14 @@ class UploadChecks:
         compared_epoch = self.earlier_epochs[-1].epoch if self.earlier_epochs else -1
         if not start or not any(entry.start == start and entry.epoch > compared_epoch for entry in self.epochs):
             return
+        await self.context.pages.load(self.replica.id, 0, start)
         known_ms = self._find_latest_ms(head, pinned, start)
         if known_ms is not None and await asyncio.to_thread(read_last_produced_ms, self.replica, start) > known_ms:
             await self._record_continuity(0, start)
 
     def _find_latest_ms(self, head: Head | None, pinned: PinnedSegments | None, stop: int) -> int | None:
         """Return a limit for the timestamps of the archived and pinned batches, or None unless they end at *stop*."""
-        known = [*self.context.catalog.views(self.replica.id), *(pinned.closed if pinned else ())]
+        known = [*self.context.catalog.views(self.replica.id, below=stop), *(pinned.closed if pinned else ())]
         earlier = [segment for segment in known if segment.next_base <= stop]
         if any(segment.next_base == stop for segment in earlier):
             return max(max(segment.append_ms, segment.largest_timestamp_ms or 0) for segment in earlier)
@@ -154,7 +155,7 @@ class UploadChecks:
     async def _may_replace_expired(self, head: Head) -> bool:
         """Return whether the whole archive has expired, and the log is not known to continue it."""
         last = describe_expired_end(head)
-        newest = self._find_last_record()  # the head may not list it yet
+        newest = await self._find_last_record()  # the head may not list it yet
         if last is None or (newest is not None and newest.offset >= head.log_start):
             return False
         if not is_continued(self.epochs, last):
@@ -163,7 +164,7 @@ class UploadChecks:
 
     async def record_doubtful(self, epochs: Sequence[EpochStart], stop: int) -> None:
         """Record the archived offsets below *stop* that are not known to belong to the history *epochs*."""
-        await self._record(self._list_archived(), epochs, stop)
+        await self._record(await self._list_archived(), epochs, stop)
 
     async def _record(self, segments: Sequence[RemoteSegment], epochs: Sequence[EpochStart], stop: int) -> None:
         row = self.context.catalog.partition(self.replica.id)
@@ -177,11 +178,12 @@ class UploadChecks:
         topic, part = self.replica.name.topic, self.replica.id
         await self.context.unverified.record(topic, part, start, stop, UnverifiedReason.CONTINUITY)
 
-    def _find_last_record(self) -> LastRecord | None:
+    async def _find_last_record(self) -> LastRecord | None:
         row = self.context.catalog.last(self.replica.id)
-        return None if row is None else find_last_record([row.remote]) or find_last_record(self._list_archived())
+        return None if row is None else find_last_record([row.remote]) or find_last_record(await self._list_archived())
 
-    def _list_archived(self) -> list[RemoteSegment]:
+    async def _list_archived(self) -> list[RemoteSegment]:
+        await self.context.pages.load(self.replica.id)
         rows = self.context.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
         return [row.remote for row in rows if row.released_ms is None and row.remote.size_bytes]
 
@@ -218,7 +220,7 @@ class UploadChecks:
             check = CompactionCheck(context.bucket, part, kafka_log, written_ms, context.clock.now_ms())
             may_follow_outage = self._checked is None  # the retention may have been shorter during it
             if may_follow_outage or check.has_expired():
-                oldest = context.catalog.next_after(part, -1)
+                oldest = await context.pages.query(partial(context.catalog.next_after, part, -1))
                 find = partial(check.find_removed, pinned.directory, new, (start, ALL_OFFSETS), oldest, is_end=True)
                 if (span := await context.blocking(find)) is not None:
                     await context.unverified.record(self.replica.name.topic, part, *span, UnverifiedReason.TOMBSTONES)

@@ -130,8 +130,10 @@ class PinReleaseCheck:
 
     def _find_finished(self, row: CatalogSegment) -> CatalogSegment | None:
         """The row of an upload whose last response was lost lacks the sizes of its objects."""
-        known = self.context.catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
-        return known if known is not None and known.state is CopyState.COPY_FINISHED else None
+        remote = row.remote
+        known = self.context.catalog.segments_to_reload(remote.part, remote.base, remote.base + 1)
+        finished = (other for other in known if other.state is CopyState.COPY_FINISHED)
+        return next((other for other in finished if other.remote.segment_id == remote.segment_id), None)
 
 
 def _describe_fault(head: HeadSummary, span: Span, why: str) -> Failure:

@@ -471,8 +471,7 @@ class GapFillScheduler:
         catalog, missing = self.context.catalog, []
         end = catalog.copied_to(part)
         for start, stop in merge_spans(spans):
-            committed = [(segment.base, segment.next_base) for segment in catalog.in_range(part, start, stop)]
-            missing += uncovered(committed, start, min(stop, end))
+            missing += uncovered(catalog.list_spans(part), start, min(stop, end))
         return missing
 
     async def _fill_without_delay(self, gaps: Mapping[_GapKey, _Work]) -> None:

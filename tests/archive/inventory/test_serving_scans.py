@@ -1,0 +1,149 @@
+"""Archive mode and watch mode serve a long partition from its end, and list the rest on demand or later."""
+
+import asyncio
+from collections import Counter
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from kit.builders.competing_segments import PART, TOPIC_ID
+from kit.builders.paged_partition import (
+    HISTORY,
+    build_paged_partition,
+    open_remote_reader,
+    read_offsets,
+    read_stored_head,
+    record_requests,
+)
+from kit.harnesses.own_tierer import KEYS
+from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.bucket_poller import BucketPoller
+from tierd.archive.inventory.scan_depth import ScanDepth
+from tierd.archive.inventory.scan_schedule import DailyTurns
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.metadata.heads import page_key
+from tierd.remote.object_keys import ObjectKind
+
+SERVING = ScanDepth(partition_entries=5, is_serving=True)
+
+
+@pytest.fixture
+def catalog(tmp_path):
+    with closing(Catalog.open(tmp_path / "catalog")) as opened:
+        yield opened
+
+
+def scan(inventory, depth=SERVING, *, incremental=True):
+    return inventory.scan(depth=depth, incremental=incremental)[TOPIC_ID].partitions[0]
+
+
+def scan_completely(log):
+    with closing(Catalog.open(IN_MEMORY)) as empty:
+        return scan(BucketInventory(log.bucket, empty), None)
+
+
+def test_first_scan_costs_the_same_at_any_age(monkeypatch):
+    def count_requests(pages):
+        log, _ = build_paged_partition(monkeypatch, pages)
+        with closing(Catalog.open(IN_MEMORY)) as catalog, record_requests(log.bucket.store) as requests:
+            view = scan(BucketInventory(log.bucket, catalog))
+        assert view == scan_completely(log)
+        return len(requests)
+
+    assert count_requests(2) == count_requests(20)
+
+
+def test_idle_scan_sends_no_request_for_the_partition_even_after_a_restart_of_its_owner(catalog, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 3)
+    inventory = BucketInventory(log.bucket, catalog)
+    scan(inventory)
+    log.claim(2, entries[-1].next_base)
+    with record_requests(log.bucket.store) as requests:
+        scan(inventory)
+    assert [key for _, key in requests if str(TOPIC_ID) in key] == []
+    log.claim(3, 30)
+    assert scan(inventory) == scan_completely(log)
+    assert catalog.list_spans(PART) == [(0, 30)]
+
+
+def test_reads_are_right_before_the_older_segments_are_loaded(tmp_path, catalog, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 4)
+    inventory = BucketInventory(log.bucket, catalog)
+    scan(inventory)
+    added = [log.upload(base, base + 2, HISTORY, owner_epoch=1) for base in range(88, 120, 2)]
+    log.write_head(1, [*entries, *added])
+    assert scan(inventory) == scan_completely(log)
+
+    async def work():
+        async with open_remote_reader(log.bucket, catalog, inventory.pages, tmp_path / "cache") as reader:
+            assert (await reader.by_time(PART, 1000 + 37, start=0, stop=120)).offset == 37
+            assert not catalog.is_loaded(PART)
+            assert await read_offsets(reader, 0) == list(range(120))
+
+    asyncio.run(work())
+
+
+def test_read_of_a_lost_segment_waits_for_a_scan_instead_of_skipping_it(tmp_path, catalog, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 4)
+    log.bucket.store.delete([log.key(entries[12], kind) for kind in ObjectKind])
+    inventory = BucketInventory(log.bucket, catalog)
+    scan(inventory)
+
+    async def work():
+        async with open_remote_reader(log.bucket, catalog, inventory.pages, tmp_path / "cache") as reader:
+            with pytest.raises(RemoteUnavailable, match="wait for a scan"):
+                await read_offsets(reader, 24, committed=False)
+
+    asyncio.run(work())
+    assert [(gap.start, gap.stop) for gap in scan(inventory).awaited] == [(24, 26)]
+    assert catalog.is_loaded(PART)
+
+
+def test_restart_drops_the_rows_that_the_head_no_longer_has(catalog, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 4)
+    scan(BucketInventory(log.bucket, catalog), None)
+    log.write_head(1, entries[15:], log_start=30)
+    inventory = BucketInventory(log.bucket, catalog)
+    assert scan(inventory).log_start == 30
+    assert set(inventory.take_removed()) == {entry.segment_id for entry in entries[:15]}
+    assert catalog.list_spans(PART) == [(30, entries[-1].next_base)]
+
+
+def test_watch_mode_can_read_the_entries_during_an_outage(catalog, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 3, node=1)
+    inventory = BucketInventory(log.bucket, catalog)
+    scan(inventory, replace(SERVING, downloads_pages=True))
+    with record_requests(log.bucket.store) as requests:
+        assert list(inventory.heads[PART].read_newest_first()) == entries[::-1]
+    assert requests == []
+
+
+@pytest.mark.parametrize("has_lost_page", [False, True])
+def test_poller_completes_the_partitions_in_the_background(catalog, monkeypatch, has_lost_page):
+    log, entries = build_paged_partition(monkeypatch, 4)
+    head = read_stored_head(log)
+    log.bucket.store.delete([log.key(entries[12]), *([page_key(KEYS, head, head.pages[2])] if has_lost_page else [])])
+
+    async def work():
+        poller = BucketPoller(BucketInventory(log.bucket, catalog), 1, forget=lambda _: None, depth=SERVING)
+        (topic,) = await poller.open()
+        assert topic.partitions[0].remote.lost == ()
+        running = asyncio.create_task(poller.run())
+        (topic,), _, _ = await poller.wait_for_changes()
+        async with poller._scanning:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+        assert topic.partitions[0] == scan_completely(log)
+        assert topic.partitions[0].remote.lost == ((24, 26),)
+
+    asyncio.run(work())
+
+
+def test_each_partition_has_one_turn_a_day():
+    segments = {number: 100 * (1 + number % 7) for number in range(50)}
+    turns = DailyTurns(scans_per_day=200)
+    chosen = [turns.take(segments) for _ in range(3 * 200)]
+    assert Counter(number for numbers in chosen for number in numbers) == dict.fromkeys(segments, 3)
+    assert max(map(len, chosen)) == 1

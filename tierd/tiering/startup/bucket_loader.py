@@ -1,0 +1,194 @@
+"""Lists the bucket's partitions into the catalog, for `bucket_reconciler.py`. Blocking.
+
+A start loads only the end of a long partition, and leaves its older pages to `core/owned_pages.py`.
+"""
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain
+
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.head_end import list_needed, read_head_end
+from tierd.archive.catalog.lost_segments import LostSegments
+from tierd.archive.catalog.overlap_resolution import list_run_starts
+from tierd.archive.catalog.partition_loader import LoadedPartition, PartitionLoader
+from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_loader import ListedSegment, group_segments, list_outside
+from tierd.archive.listing.folders import list_partitions, list_topics
+from tierd.archive.listing.request_plan import is_small_topic
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head, StoredHead, page_key
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import HeadKey, PageKey, SegmentObject
+from tierd.remote.store import ObjectInfo
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.startup.head_check import HeadListing
+
+log = logging.getLogger(__name__)
+
+_LONG_PARTITIONS_AT_ONCE = 32
+"""Each may need a whole page in memory, which takes about 5 MB with its listing."""
+_COMPLETE_PARTITIONS_AT_ONCE = 2
+
+
+@dataclass(slots=True, kw_only=True)
+class BucketLoader:
+    """One load of the bucket, given its claims and the listing of its heads."""
+
+    bucket: Bucket
+    catalog: Catalog
+    partitions: PartitionLoader
+    claims: Sequence[OwnerClaim]
+    listing: HeadListing
+    correct_head: Callable[[Head], Head]
+    local: Mapping[PartitionId, Sequence[Span]] | None
+    """The offsets that the start compares with the local logs. If None, every page is loaded."""
+    on_progress: Callable[[int, int], None] = lambda done, total: None
+    corrected_heads: dict[PartitionId, StoredHead] = field(default_factory=dict)
+    corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
+    """The parse error of each corrupt head. These partitions are loaded from their manifests alone."""
+
+    def load_new(self, tiered: Mapping[PartitionId, str], changed: Iterable[HeadKey]) -> list[LoadedPartition]:
+        """Load incrementally: this catalog was the last writer, so only look at each partition's last segments.
+
+        The *changed* heads differ from the catalog's record, and are checked.
+        """
+        keys, catalog = self.bucket.keys, self.catalog
+        self._map(lambda key: self._read_head(key) is None, changed)
+        parts = {**tiered, **{row.part: row.topic for row in catalog.partitions()}}
+        lost = LostSegments(catalog)
+        interrupted = {row.remote.part for row in catalog.in_state(CopyState.COPY_STARTED)}
+        segments = {topic: count for topic, count, _ in catalog.stored_by_topic()}
+        sizes = Counter((topic, part.topic_id) for part, topic in parts.items())
+        small = {key for key, size in sizes.items() if size > 1 and is_small_topic(segments.get(key[0], 0), size)}
+        lasts = {part: (row.remote.base, row.remote.segment_id) for part in parts if (row := catalog.last(part))}
+
+        def is_new(info: ObjectInfo) -> bool:
+            if not isinstance(key := keys.parse(info.key), SegmentObject):
+                return False
+            last = lasts.get(PartitionId(key.name.topic_id, key.name.partition))
+            return last is None or (key.name.base >= last[0] and key.name.segment_id != last[1])
+
+        places: list[tuple[str, str | None]] = [(keys.topic_folder(*topic), None) for topic in small]
+        for part, topic in parts.items():
+            if (topic, part.topic_id) not in small:
+                name, last = (topic, part.topic_id, part.partition), lasts.get(part)
+                places.append((keys.partition_folder(*name), None if last is None else keys.at_base(*name, last[0])))
+        by_part = self._list_segments(places, is_new)
+
+        def load(part: PartitionId) -> LoadedPartition:
+            faults = {loss.segment_id: loss.fault for loss in lost.of(part)}
+            runs = list_run_starts(self.claims, part)
+            return _trim(self.partitions.load(part, by_part.get(part, ()), None, runs, faults=faults))
+
+        return self._map(load, [part for part in parts if part in by_part or part in interrupted or lost.of(part)])
+
+    def load_all(self) -> list[LoadedPartition]:
+        """Load every partition folder and head, because another run has written since or the catalog is new."""
+        log.info("loading the catalog from the whole bucket", extra={"url": self.bucket.url})
+        keys, parsed = self.bucket.keys, map(self.bucket.keys.parse, self.listing.others)
+        paged = {_part_of(key) for key in parsed if isinstance(key, PageKey)}
+        names = Counter(map(_part_of, self.listing.heads))
+        long = [key for key in self.listing.heads if _part_of(key) in paged and names[_part_of(key)] == 1]
+        long_folders = {keys.partition_folder(key.topic, key.topic_id, key.partition) for key in long}
+        short = [key for key in self.listing.heads if _part_of(key) not in paged or names[_part_of(key)] > 1]
+        heads = dict(zip(map(_part_of, short), self._map(self._read_head, short), strict=True))
+        folders = self._find_folders(heads.values(), divided={(key.topic, key.topic_id) for key in long})
+        by_part = self._list_segments((folder, None) for folder in folders if folder not in long_folders)
+        short_parts = (by_part.keys() | heads.keys()) - set(map(_part_of, long))
+        loaded: list[LoadedPartition] = []
+
+        def load_short(part: PartitionId) -> LoadedPartition:
+            return self._load(part, by_part.get(part, ()), heads.get(part))
+
+        def load_long(key: HeadKey) -> LoadedPartition:
+            head = self._read_head(key)
+            folder = keys.partition_folder(key.topic, key.topic_id, key.partition)
+            listed = list_outside(self.bucket.store, keys, folder, () if head is None else head.omitted_pages)
+            return self._load(_part_of(key), [*listed, *by_part.get(_part_of(key), ())], head)
+
+        window = _COMPLETE_PARTITIONS_AT_ONCE if self.local is None else _LONG_PARTITIONS_AT_ONCE
+        with self.bucket.transfers.group() as group:
+            for result in chain(group.imap(load_short, short_parts), group.imap(load_long, long, window)):
+                loaded.append(result)
+                self.on_progress(len(loaded), len(short_parts) + len(long))
+        return loaded
+
+    def _find_folders(self, heads: Iterable[Head | None], divided: set[tuple[str, Uuid]]) -> Iterable[str]:
+        """Return the folder of each small topic, and the partition folders of the others and of the *divided* ones."""
+        keys, sizes = self.bucket.keys, Counter((key.topic, key.topic_id) for key in self.listing.heads)
+        segments: Counter[tuple[str, Uuid]] = Counter()
+        for head in filter(None, heads):
+            segments[head.topic, head.topic_id] += len(head.entries)
+
+        def split(topic: tuple[str, Uuid]) -> list[str]:
+            if topic not in divided and (sizes[topic] < 2 or is_small_topic(segments[topic], sizes[topic])):
+                return [keys.topic_folder(*topic)]
+            return [key.folder(keys) for key in list_partitions(self.bucket, *topic)]
+
+        return chain.from_iterable(self._map(split, list_topics(self.bucket)))
+
+    def _load(self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None) -> LoadedPartition:
+        runs, is_corrupt = list_run_starts(self.claims, part), part in self.corrupt_heads
+        return _trim(self.partitions.load(part, listed, head, runs, is_head_corrupt=is_corrupt))
+
+    def _read_head(self, key: HeadKey) -> Head | None:
+        """Read a partition's head (its metadata object).
+
+        Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data.
+        """
+        part, keys = _part_of(key), self.bucket.keys
+
+        def find_needed(head: Head) -> list[Span]:
+            if self.local is None:
+                return [(0, ALL_OFFSETS)]
+            written_ms, others = self.listing.heads[key].modified_ms, self.listing.others
+            pages = ((page, others.get(page_key(keys, head, page))) for page in head.pages)
+            suspect = [(page.start, page.stop) for page, info in pages if info is None or info.modified_ms > written_ms]
+            runs = list_run_starts(self.claims, part)
+            return list_needed(self.catalog, head, runs, [*self.local.get(part, ()), *suspect])
+
+        try:
+            stored = read_head_end(self.bucket, keys.head(key.topic, key.topic_id, key.partition), find_needed)
+        except NewerFormat:
+            raise
+        except CorruptFile as error:
+            log.error("a head is corrupt; loading its partition from the manifests: %s", error)
+            self.corrupt_heads[part] = str(error)
+            return None
+        if stored is None:
+            return None
+        if (head := self.correct_head(stored.head)) != stored.head:
+            self.corrected_heads[part] = StoredHead(head, stored.etag)
+        return head
+
+    def _list_segments(
+        self, places: Iterable[tuple[str, str | None]], is_wanted: Callable[[ObjectInfo], bool] | None = None
+    ) -> dict[PartitionId, list[ListedSegment]]:
+        """List the *places* in parallel. Each is a folder, and the key after which to start."""
+
+        def list_place(place: tuple[str, str | None]) -> list[ListedSegment]:
+            return group_segments(self.bucket.keys, filter(is_wanted, self.bucket.store.list(*place)))
+
+        by_part: dict[PartitionId, list[ListedSegment]] = defaultdict(list)
+        for found in chain.from_iterable(self._map(list_place, places)):
+            by_part[found.part].append(found)
+        return dict(by_part)
+
+    def _map[Item, Result](self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+        with self.bucket.transfers.group() as group:
+            return list(group.imap(work, items))
+
+
+def _trim(loaded: LoadedPartition) -> LoadedPartition:
+    """Keep only the last authoritative segment, so that the results of all partitions fit into memory."""
+    return replace(loaded, authoritative=loaded.authoritative[-1:])
+
+
+def _part_of(key: HeadKey | PageKey) -> PartitionId:
+    return PartitionId(key.topic_id, key.partition)

@@ -25,7 +25,8 @@ SECTIONS = {
     ),
     "live": ("Live clients", ["bench.live transfers session", "bench.live saturated core --runs 1"]),
     "durable": ("Durable writes", ["bench.live durable slow-flush large wal", "bench.live busy --runs 1"]),
-    "sizing": ("Sizing", ["bench.mirror idle", "bench.archive idle watch-idle", "bench.catalog_scale"]),
+    "sizing": ("Sizing", ["bench.mirror idle", "bench.archive idle watch-idle"]),
+    "aged": ("Aged archives", ["bench.aged"]),
     "transfers": (
         "Transfers at cloud latency",
         [

@@ -16,7 +16,6 @@ WRITERS = ("own", "mirror", "watch")
 """The modes that write an archive."""
 KEYS = Keys("data/")
 CLUSTER_ID = Uuid(b"benchmark source")
-GROUP = "bench"
 MAX_PARTITIONS = 10_000
 """A segment id has four digits for its partition."""
 _SEGMENT_BYTES = 2048

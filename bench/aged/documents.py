@@ -4,7 +4,7 @@ from typing import Any
 
 from crc32c import crc32c
 
-from bench.aged.archive import CLUSTER_ID, GROUP, KEYS, AgedArchive
+from bench.aged.archive import CLUSTER_ID, KEYS, AgedArchive
 from bench.archive.workload import TOPIC
 from bench.reading.generate import TOPIC_ID, to_incarnation
 from kit.servers.kafka import NODE_ID
@@ -22,8 +22,6 @@ from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.watch_scope import WATCH_SCOPE, NodeScope, WatchScope
 from tierd.remote.object_keys import WAL_START, KafkaSeries, Series
 
-_UNLIMITED = {"retention.ms": "-1"}
-
 
 def write_documents(store: Any, archive: AgedArchive) -> None:
     mode, created_ms, partitions = archive.mode, archive.time_at(0), tuple(range(archive.partitions))
@@ -36,7 +34,7 @@ def write_documents(store: Any, archive: AgedArchive) -> None:
         topic=TOPIC,
         topic_id=TOPIC_ID,
         partitions=archive.partitions,
-        config=_UNLIMITED if mode == "own" else {},
+        config={},
         created_ms=created_ms,
         epoch=0,
         adopted=mode != "own",
@@ -47,7 +45,7 @@ def write_documents(store: Any, archive: AgedArchive) -> None:
     ends = (ArchivedEnds(topic=TOPIC, topic_id=TOPIC_ID, ends=dict.fromkeys(partitions, archive.end_offset)),)
     if mode == "own":
         COVERAGE.put(store, KEYS.coverage, CoverageReport(recovery_points=points, archived_ends=ends))
-        raw = encode_groups(archive.end_ms, _build_groups(archive).groups)
+        raw = encode_groups(archive.end_ms, [_build_group(archive)])
         store.put(KEYS.numbered(Series.GROUPS, archive.epochs[-1].epoch, 0), raw, crc32c=crc32c(raw))
     else:
         report = NodeReport(
@@ -92,14 +90,15 @@ def _write_claims(store: Any, archive: AgedArchive) -> None:
         put_claim(store, KEYS, claim)
 
 
-def _build_groups(archive: AgedArchive) -> GroupFile:
-    """One group has consumed all but the last segment."""
+def _build_group(archive: AgedArchive) -> GroupOffsets:
+    """It has consumed all but the last segment."""
     offset = archive.offset_at(archive.hours - 1)
     offsets = (GroupOffset(TOPIC, TOPIC_ID, n, offset, None, "", archive.end_ms) for n in range(archive.partitions))
-    return GroupFile(archive.end_ms, (GroupOffsets(GROUP, tuple(offsets)),), requested_ms=archive.end_ms)
+    return GroupOffsets("bench", tuple(offsets))
 
 
 def _write_kafka_snapshots(store: Any, archive: AgedArchive) -> None:
+    """They have no group, because a consistent recovery would need its commit history."""
     settings = KafkaTopicSettings(
         topic=TOPIC,
         topic_id=TOPIC_ID,
@@ -107,10 +106,10 @@ def _write_kafka_snapshots(store: Any, archive: AgedArchive) -> None:
         partitions=archive.partitions,
         replication_factor=1,
         overrides={},
-        inherited={"cleanup.policy": "delete", "retention.bytes": "-1", **_UNLIMITED},
+        inherited={"cleanup.policy": "delete", "retention.bytes": "-1", "retention.ms": "-1"},
     )
     groups = KafkaGroupFile(
-        _build_groups(archive),
+        GroupFile(archive.end_ms, (), requested_ms=archive.end_ms),
         end_offsets={TOPIC_ID: [archive.end_offset] * archive.partitions},
         ends_requested_ms=archive.end_ms,
     )

@@ -48,10 +48,10 @@ class Comparison:
             self.case,
             f"{used.seconds:.2f}",
             f"{self.baseline_s:.2f}" if self.baseline_s else "",
-            _mark_miss(f"{self.value:.2f}", self.value, self.target) if self.baseline_s else "",
+            mark_miss(f"{self.value:.2f}", self.value, self.target) if self.baseline_s else "",
             f"{self.target:g}" if self.target else "",
             f"{used.cpu_s:.2f}",
-            _mark_miss(f"{used.peak_mib:.0f}", used.peak_mib, MEMORY_TARGET_MIB),
+            mark_miss(f"{used.peak_mib:.0f}", used.peak_mib, MEMORY_TARGET_MIB),
             format_requests(traffic),
             f"{traffic.uploaded_bytes / 1e6:.0f} / {traffic.downloaded_bytes / 1e6:.0f}" if traffic.requests else "",
             str(traffic.peak_concurrency or ""),
@@ -75,7 +75,7 @@ class Figure:
 
     def format_cells(self) -> list[str]:
         digits = 0 if isinstance(self.value, int) or self.value >= 20 else 2
-        value = _mark_miss(f"{self.value:.{digits}f}", self.value, self.target, is_minimum=self.is_minimum)
+        value = mark_miss(f"{self.value:.{digits}f}", self.value, self.target, is_minimum=self.is_minimum)
         target = "" if self.target is None else f"{self.target:g}"
         return [self.row, self.case, self.measure, value, target, self.details]
 
@@ -93,8 +93,8 @@ class TablePrinter:
         lines = []
         if self._columns != result.COLUMNS:
             self._columns = result.COLUMNS
-            lines = ["", _format_row(list(self._columns)), "|" + "---|" * len(self._columns)]
-        return "\n".join([*lines, _format_row(result.format_cells())])
+            lines = ["", format_row(list(self._columns)), "|" + "---|" * len(self._columns)]
+        return "\n".join([*lines, format_row(result.format_cells())])
 
 
 def format_requests(traffic: Traffic) -> str:
@@ -103,10 +103,10 @@ def format_requests(traffic: Traffic) -> str:
     return ", ".join(f"{count} {kind}" for kind, count in counts)
 
 
-def _mark_miss(text: str, value: float, target: float | None, *, is_minimum: bool = False) -> str:
+def mark_miss(text: str, value: float, target: float | None, *, is_minimum: bool = False) -> str:
     is_missed = target is not None and (value < target if is_minimum else value > target)
     return f"**{text}**" if is_missed else text
 
 
-def _format_row(cells: list[str]) -> str:
+def format_row(cells: list[str]) -> str:
     return "|" + "".join(f" {cell} |" if cell else " |" for cell in cells)

@@ -77,6 +77,9 @@ class _SelectedDaemon(Daemon):
 class CommandRunner:
     """Runs and measures commands on a store. Outside measurements, the proxy adds no delay."""
 
+    timeout_s: float = STEP_TIMEOUT_S
+    """The time after which a command is killed."""
+
     def __init__(self, case: str, network: Network, options: RunOptions, directory: Path, store: S3Store) -> None:
         self.case, self.network, self.options, self.directory, self.store = case, network, options, directory, store
         self.set_arguments = _to_set_arguments(store.settings)
@@ -139,7 +142,7 @@ class CommandRunner:
             closing(ProcessTreeMonitor(process.pid)) as monitor,
         ):
             try:
-                output, errors = process.communicate(timeout=STEP_TIMEOUT_S)
+                output, errors = process.communicate(timeout=self.timeout_s)
             finally:
                 process.kill()
             measurement.seconds += time.perf_counter() - started_s

@@ -21,7 +21,7 @@ class ProcessTreeMonitor:
         """The largest sum of resident anonymous memory, which excludes shared libraries and the page cache."""
         self._root = pid
         self._cpu_s: dict[int, float] = {}
-        self._sample()
+        self.sample()
         self._initial_cpu_s = sum(self._cpu_s.values())
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._sample_until_closed, daemon=True)
@@ -40,13 +40,13 @@ class ProcessTreeMonitor:
     def close(self) -> None:
         self._closed.set()
         self._thread.join()
-        self._sample()
+        self.sample()
 
     def _sample_until_closed(self) -> None:
         while not self._closed.wait(_SAMPLE_INTERVAL_S):
-            self._sample()
+            self.sample()
 
-    def _sample(self) -> None:
+    def sample(self) -> None:
         total_kib, pending = 0, [self._root]
         while pending:
             pid = pending.pop()

@@ -51,6 +51,17 @@ type object struct {
 	modified       time.Time
 }
 
+func newObject(key string, data []byte) *object {
+	crc := crc32.Checksum(data, castagnoli)
+	return &object{Key: key, CRC: crc, Metadata: map[string]string{}, data: data, modified: time.Now()}
+}
+
+// acknowledge responds to the PUT of o.
+func (o *object) acknowledge(w http.ResponseWriter) {
+	w.Header().Set("ETag", o.etag())
+	w.Header().Set(checksumHeader, o.checksum())
+}
+
 func (o *object) etag() string { return fmt.Sprintf(`"%08x%024x"`, o.CRC, len(o.data)) }
 
 func (o *object) checksum() string {
@@ -61,6 +72,7 @@ type bucket struct {
 	sync.RWMutex
 	objects []*object // sorted by key
 	copies  copies    // none has the key of one of objects
+	uploads map[string]upload
 }
 
 // find returns the position of the first object at or after key, and whether it has that key.
@@ -122,7 +134,9 @@ func (b *bucket) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case r.Method == "GET" && query.Has("list-type"):
 		w.Write(b.list(query))
 	case r.Method == "GET" && query.Has("uploads"):
-		fmt.Fprint(w, "<ListMultipartUploadsResult><IsTruncated>false</IsTruncated></ListMultipartUploadsResult>")
+		b.listUploads(w)
+	case query.Has("uploads") || query.Has("uploadId"):
+		b.multipart(w, r, key)
 	case r.Method == "GET" && query.Has("versioning"):
 		fmt.Fprint(w, "<VersioningConfiguration/>")
 	case r.Method == "GET" && query.Has("lifecycle"):
@@ -161,8 +175,7 @@ func (b *bucket) get(w http.ResponseWriter, r *http.Request, key string) {
 
 func (b *bucket) put(w http.ResponseWriter, r *http.Request, key string) {
 	data, err := io.ReadAll(r.Body)
-	crc := crc32.Checksum(data, castagnoli)
-	o := &object{Key: key, CRC: crc, Metadata: map[string]string{}, data: data, modified: time.Now()}
+	o := newObject(key, data)
 	for header, values := range r.Header {
 		if name, found := strings.CutPrefix(strings.ToLower(header), metadataPrefix); found {
 			o.Metadata[name] = values[0]
@@ -179,14 +192,17 @@ func (b *bucket) put(w http.ResponseWriter, r *http.Request, key string) {
 		fail(w, http.StatusPreconditionFailed, "PreconditionFailed")
 		return
 	}
-	b.copies.remove(key)
-	if at, found := b.find(key); found {
+	b.store(o)
+	o.acknowledge(w)
+}
+
+func (b *bucket) store(o *object) {
+	b.copies.remove(o.Key)
+	if at, found := b.find(o.Key); found {
 		b.objects[at] = o
 	} else {
 		b.objects = slices.Insert(b.objects, at, o)
 	}
-	w.Header().Set("ETag", o.etag())
-	w.Header().Set(checksumHeader, o.checksum())
 }
 
 func (b *bucket) remove(keys ...string) {
@@ -264,7 +280,7 @@ func must[T any](value T, err error) T {
 
 func main() {
 	initial := load(filepath.Join(os.Args[1], "*.pack"))
-	b := &bucket{objects: slices.Clone(initial)}
+	b := &bucket{objects: slices.Clone(initial), uploads: map[string]upload{}}
 	if len(os.Args) > 2 {
 		b.copies = newCopies(load(filepath.Join(os.Args[1], "template", "*.pack")), must(strconv.Atoi(os.Args[2])))
 	}
@@ -275,6 +291,7 @@ func main() {
 		b.Lock()
 		b.objects = slices.Clone(initial)
 		clear(b.copies.deleted)
+		clear(b.uploads)
 		b.Unlock()
 	}
 }

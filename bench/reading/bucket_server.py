@@ -7,7 +7,7 @@ from bench.archive.baseline import BucketAddress
 from bench.archive.proxy import LatencyProxy, build_go_program
 from bench.archive.stores import BUCKET, S3Store
 
-SOURCES = (Path(__file__).with_name("bucket.go"), Path(__file__).with_name("copies.go"))
+SOURCES = sorted(Path(__file__).parent.glob("*.go"))
 
 
 class BucketServer:

@@ -20,7 +20,7 @@ from kit.servers.kafka import Kafka
 INTERVAL_S = 5
 WITH_WAL = (f"--set=remote.wal.interval.ms={INTERVAL_S}s",)
 _WITHOUT_WAL = ("--set=remote.wal.interval.ms=0",)
-_HOURS_PER_MONTH = 720
+HOURS_PER_MONTH = 720
 _PRICES_USD = {"GET": 0.0004e-3, "HEAD": 0.0004e-3, "DELETE": 0.0}
 _WRITE_PRICE_USD = 0.005e-3
 """That of every other request to S3 Standard."""
@@ -42,7 +42,7 @@ def measure_requests(testbed: Testbed, scale: float) -> Iterator[Figure]:
             _upload(testbed, daemon)
             with testbed.measure("requests", daemon.pid) as steady:
                 testbed.run_client(clients.produce, daemon.address, clients.TOPIC, orders, duration_s)
-            steady_usd = _price_usd(steady) / steady.seconds * 3_600 * _HOURS_PER_MONTH
+            steady_usd = price_usd(steady) / steady.seconds * 3_600 * HOURS_PER_MONTH
             details = f"{format_requests(steady.traffic)} in {steady.seconds:.0f} s, {steady.cpu_s:.1f} CPU s"
             yield testbed.figure("requests", "$ a month, without segments", steady_usd, None, details)
             if partitions != round(1_000 * scale):
@@ -50,7 +50,7 @@ def measure_requests(testbed: Testbed, scale: float) -> Iterator[Figure]:
             with testbed.measure("segments", None) as hourly:
                 _upload(testbed, daemon)
                 testbed.run_command(Measurement(), "evict", *daemon.location_args)
-            total_usd = steady_usd + _price_usd(hourly) * _HOURS_PER_MONTH
+            total_usd = steady_usd + price_usd(hourly) * HOURS_PER_MONTH
             yield testbed.figure("requests", "$ a month", total_usd, 30, f"{format_requests(hourly.traffic)} an hour")
 
 
@@ -150,5 +150,5 @@ def _upload(testbed: Testbed, daemon: Daemon) -> None:
     testbed.run_command(Measurement(), "copy", "--wait", "--roll", *daemon.location_args)
 
 
-def _price_usd(used: Measurement) -> float:
+def price_usd(used: Measurement) -> float:
     return sum(count * _PRICES_USD.get(kind, _WRITE_PRICE_USD) for kind, count in used.traffic.requests.items())

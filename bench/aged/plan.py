@@ -1,0 +1,109 @@
+"""The order of the steps. They share a daemon where they can, because its first start is expensive."""
+
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+
+from bench.aged import apis, commands, expiries, rows, starts
+from bench.aged.archive import MAX_PARTITIONS, WRITERS
+from bench.aged.session import Session
+
+MODES = (*WRITERS, "archive")
+ROWS = ("start", "lookup", "fetch", "expiry", "sweep", "half", "restore", "idle", "commands", "apis")
+_WRITER_ROWS = {"expiry", "sweep", "half"}
+SIZE_RATIO = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """Steps that run on a new archive."""
+
+    run: Callable[[Session, Collection[str]], None]
+    mode: str
+    partitions: int
+    hours: int
+    rows: Collection[str]
+
+
+def plan_jobs(selected: Collection[str], modes: Collection[str], partitions: int, hours: int) -> Iterator[Job]:
+    """Steps that visit every segment and have no target get fewer partitions of the same age."""
+
+    def at_both_sizes(run: Callable[..., None], mode: str, divisor: int, wanted: Collection[str]) -> list[Job]:
+        names = set(wanted) & set(selected)
+        sizes = (hours // SIZE_RATIO, hours) if names and mode in modes else ()
+        return [Job(run, mode, max(1, partitions // divisor), size, names) for size in sizes]
+
+    for mode in MODES:
+        skipped = {"own": set(), "archive": _WRITER_ROWS}.get(mode, {"apis"})
+        yield from at_both_sizes(_run_daemon, mode, 1, set(ROWS) - {"idle", "restore"} - skipped)
+    for mode in WRITERS:
+        yield from at_both_sizes(_run_without_daemon, mode, 1, {"restore", "commands"})
+    if "idle" in selected and "archive" in modes:
+        yield Job(_run_idle, "archive", min(10 * partitions, MAX_PARTITIONS), max(1, hours // 100), ())
+    yield from at_both_sizes(_run_listing_commands, "own", 10, {"commands"})
+    yield from at_both_sizes(_run_changing_apis, "own", 10, {"apis"})
+    yield from at_both_sizes(_run_promotion, "mirror", 10, {"commands"})
+    yield from at_both_sizes(_run_reading_commands, "own", 100, {"commands"})
+
+
+def _run_daemon(session: Session, names: Collection[str]) -> None:
+    if "start" in names and session.mode == "watch":
+        starts.recover_watch_archive(session)
+    starts.start_first(session)
+    rows.measure_reads(session, names, is_loaded=False)
+    starts.wait_until_idle(session, "First start")
+    rows.measure_reads(session, names, is_loaded=True)
+    if "apis" in names:
+        apis.measure_reading_apis(session)
+        if session.mode == "own":
+            apis.measure_produce(session)
+    if "commands" in names:
+        commands.measure_commands(session, commands.DAEMON[session.mode])
+    if "sweep" in names:
+        rows.measure_sweep(session)
+    if not {"start", "expiry", "half"}.isdisjoint(names):
+        _run_restart(session, names)
+
+
+def _run_restart(session: Session, names: Collection[str]) -> None:
+    starts.restart(session, expiries.QUICK_RETENTION)
+    restart_s = starts.wait_until_idle(session, "Restart")
+    if "expiry" in names:
+        expiries.measure_hourly_expiry(session, restart_s)
+    if "half" in names:
+        expiries.measure_half_expiry(session)
+
+
+def _run_without_daemon(session: Session, names: Collection[str]) -> None:
+    if "restore" in names:
+        rows.measure_restore(session)
+    if "commands" in names:
+        commands.measure_commands(session, commands.BUCKET[session.mode])
+
+
+def _run_idle(session: Session, _: Collection[str]) -> None:
+    starts.prepare(session)
+    rows.measure_idle(session)
+
+
+def _run_listing_commands(session: Session, _: Collection[str]) -> None:
+    commands.measure_commands(session, commands.BUCKET_LISTING)
+    starts.prepare(session)
+    commands.measure_commands(session, commands.DAEMON_LISTING)
+    session.stop()
+    commands.measure_commands(session, commands.STOPPED)
+    starts.prepare(session, arguments="")
+    commands.measure_commands(session, commands.ERASING)
+
+
+def _run_changing_apis(session: Session, _: Collection[str]) -> None:
+    starts.prepare(session)
+    apis.measure_changing_apis(session)
+
+
+def _run_promotion(session: Session, _: Collection[str]) -> None:
+    starts.prepare(session)
+    starts.promote(session)
+
+
+def _run_reading_commands(session: Session, _: Collection[str]) -> None:
+    commands.measure_commands(session, commands.READING)

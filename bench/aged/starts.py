@@ -1,0 +1,107 @@
+"""The steps that start a daemon, and follow its work until it is idle."""
+
+from contextlib import suppress
+
+from bench.aged import client
+from bench.aged.results import START, UNLIMITED, Target
+from bench.aged.session import Session, check
+from bench.archive.results import Measurement
+
+_READY = "tierd ready"
+_LOADED = "loaded the older segments of all partitions"
+_WINDOW_S, _IDLE_S = 0.5, 2.5
+_SERVE = "serve -c {config}"
+_ARCHIVE = "archive --remote {remote} --state {home}/state --listen {listen}"
+_RECOVER = "--recover --take-over"
+_RECOVERY_STEP = "`serve --recover`, until it serves"
+
+
+class StartFailed(Exception):
+    """The steps that need the daemon cannot run. The failure has been reported."""
+
+
+def start_first(session: Session) -> None:
+    """Start a daemon without local state. With a source, also wait until a new record of each partition is uploaded."""
+    has_source = session.mode in ("mirror", "watch")
+    if has_source:
+        client.produce(session.kafka.address, session.archive.partitions)
+    if session.mode in ("own", "mirror"):
+        start(session, _RECOVERY_STEP, f"{_SERVE} {_RECOVER}")
+    else:
+        start(session, "First start, until it serves", _ARCHIVE if session.mode == "archive" else _SERVE)
+    if has_source:
+        _measure_first_upload(session)
+
+
+def restart(session: Session, arguments: str) -> None:
+    session.stop()
+    start(session, "Restart, until it serves", f"{_ARCHIVE if session.mode == 'archive' else _SERVE} {arguments}")
+
+
+def promote(session: Session) -> None:
+    session.stop()
+    start(session, "`serve --promote`, until it serves", f"{_SERVE} --promote", target=None)
+
+
+def prepare(session: Session, arguments: str = _RECOVER) -> None:
+    """Start a daemon and wait until it is idle, without a result. *arguments* are those of `serve`."""
+    session.stop()
+    daemon = session.launch(_ARCHIVE if session.mode == "archive" else f"{_SERVE} {arguments}")
+    session.wait(lambda: daemon.has_logged(_READY) and session.is_quiet(_IDLE_S))
+
+
+def recover_watch_archive(session: Session) -> None:
+    """Continue the archive in own mode, and then undo that."""
+    command = "serve --data {home}/recovered --remote {remote} --listen {listen}"
+    with suppress(StartFailed):
+        start(session, _RECOVERY_STEP, f"{command} {_RECOVER}")
+    session.kill()
+    session.server.undo_writes()
+
+
+def start(session: Session, step: str, command: str, target: Target | None = START) -> None:
+    """Measure until the daemon answers ListOffsets with the end of every partition. Raise StartFailed."""
+    archive = session.archive
+    with session.report(step, target) as result:
+        daemon = session.launch(command)
+        session.wait(lambda: daemon.has_logged(_READY))
+        ends = client.list_offsets(session, result, range(archive.partitions), client.LATEST)
+        session.add_usage(result.used, session.launched)
+        check("ends before the archive's", [end for end in ends if end < archive.end_offset], [])
+    if result.failure:
+        raise StartFailed
+
+
+def wait_until_idle(session: Session, name: str) -> float:
+    """Report when the daemon has loaded the older segments, if it logs that, and when it has no more work.
+
+    Return the seconds from the launch to the latter.
+    """
+    daemon, is_loaded, quiet_windows = session.daemon, False, 0
+    assert daemon is not None
+
+    def is_idle() -> bool:
+        nonlocal is_loaded, quiet_windows
+        if not is_loaded and (is_loaded := daemon.has_logged(_LOADED)):
+            with session.report(f"{name}, until older segments are loaded", UNLIMITED) as loaded:
+                session.add_usage(loaded.used, session.launched)
+        quiet_windows = quiet_windows + 1 if session.is_quiet(_WINDOW_S) else 0
+        return quiet_windows * _WINDOW_S >= _IDLE_S
+
+    with session.report(f"{name}, until it is idle", UNLIMITED) as idle:
+        session.wait(is_idle, 0)
+        session.add_usage(idle.used, session.launched)
+        idle.used.seconds -= _IDLE_S
+    return idle.used.seconds
+
+
+def _measure_first_upload(session: Session) -> None:
+    archive = session.archive
+
+    def is_uploaded() -> bool:
+        session.run(Measurement(), "copy --wait --roll -c {config}")
+        return session.read_offsets("copied_to") == [archive.end_offset + 1] * archive.partitions
+
+    with session.report("First start, until all partitions upload", START) as result:
+        session.wait(is_uploaded)
+        session.add_usage(result.used, session.launched)

@@ -27,9 +27,7 @@ from tierd.archive.inventory.partition_scanner import PartitionScanner
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.segment_list import OlderSegments, SegmentList, SegmentWindow, TimeFilter
-from tierd.archive.inventory.segment_table import SegmentTable
-from tierd.archive.inventory.spill_file import SpillFile
-from tierd.archive.listing.packed_sequence import BlockStore
+from tierd.archive.inventory.segment_table import SegmentTable, create_block_store
 from tierd.archive.listing.request_plan import PAGE_SEGMENTS
 from tierd.archive.listing.unverified_ranges import describe_unverified
 from tierd.archive.segments.stoppable_group import stoppable_group
@@ -104,8 +102,7 @@ class ArchiveContents:
         self._live_ids = frozenset(topics)
         self._lists: dict[PartitionId, SegmentList] = {}
         self._tables: dict[PartitionId, SegmentTable] = {}
-        spill = SpillFile(inventory.catalog.directory)
-        self._blocks = BlockStore(lambda raw: spill.put(raw).read)
+        self._blocks = create_block_store(inventory.catalog.directory)
         self._unverified: dict[str | None, Mapping[str, Sequence[UnverifiedRange]]] = {}
         """The results of each listing, of one name or of all, by topic name."""
         self.now_ms = inventory.bucket.store.now_ms() or SystemClock().now_ms()
@@ -121,7 +118,7 @@ class ArchiveContents:
                 self.recoverable[name] = replace(topic, name=name)
 
     def load_tables(
-        self, topics: Iterable[ArchivedTopic], report: Callable[[int, int], None]
+        self, topics: Iterable[ArchivedTopic], report: Callable[[int, int], None] = lambda _done, _total: None
     ) -> Mapping[PartitionId, SegmentTable]:
         """Return the rows that a complete scan would give each partition of *topics*, and perhaps those of others.
 

@@ -3,9 +3,11 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import batched
+from pathlib import Path
 from typing import Self
 
 from tierd.archive.catalog.schema import CatalogSegment, from_row, to_row
+from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.listing.packed_sequence import BlockStore, PackedSequence
 from tierd.base.offset_ranges import Span, merge_spans
 
@@ -45,6 +47,12 @@ class BlockSummary:
         )
 
 
+def create_block_store(directory: Path | None) -> BlockStore:
+    """Return a store with an unnamed file in *directory*. Without one, or on a full disk, its blocks stay in memory."""
+    spill = SpillFile(directory)
+    return BlockStore(lambda raw: spill.put(raw).read)
+
+
 class SegmentTable:
     """Ascending rows, which any thread may read. A read raises OSError if the temporary file is damaged."""
 
@@ -56,9 +64,12 @@ class SegmentTable:
             self.rows.add_block(block)
 
     @property
+    def spans(self) -> list[Span]:
+        return merge_spans(span for block in self.blocks for span in block.spans)
+
+    @property
     def has_overlaps(self) -> bool:
-        spans = merge_spans(span for block in self.blocks for span in block.spans)
-        return sum(block.offsets for block in self.blocks) > sum(stop - start for start, stop in spans)
+        return sum(block.offsets for block in self.blocks) > sum(stop - start for start, stop in self.spans)
 
     def select(self, wanted: Callable[[BlockSummary], bool]) -> Iterator[tuple[int, CatalogSegment]]:
         """Yield the rows of the *wanted* blocks, with their indexes."""

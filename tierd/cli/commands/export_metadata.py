@@ -208,7 +208,7 @@ def _partition_row(exported: ExportedPartition, partitions: int) -> dict[str, An
         "metadata_partition": metadata_partition(exported.part, partitions),
         "log_start": exported.log_start,
         "log_end": exported.log_end,
-        "segments": len(exported.segments),
+        "segments": exported.segments,
         "released": exported.released,
         "bytes": exported.size_bytes,
         "lost": [{"start": start, "stop": stop} for start, stop in exported.lost],
@@ -231,7 +231,7 @@ def _print_report(
     for partition in export.partitions:
         where = f"{TOPIC}-{metadata_partition(partition.part, partitions)}"
         released = f", {partition.released} of them pending deletion" if partition.released else ""
-        contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}{released}"
+        contents = f"{counted(partition.segments, 'segment')}, {size(partition.size_bytes)}{released}"
         name = f"{partition.topic}-{partition.part.partition}"
         click.echo(f"{name}: {format_offsets(partition.log_start, partition.log_end)}, {contents}; {where}")
         for start, stop in partition.lost:

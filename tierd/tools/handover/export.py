@@ -1,19 +1,25 @@
 """Plans an export to Kafka's `__remote_log_metadata` topic, and builds its records from the manifests."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import batched
+from pathlib import Path
+from tempfile import gettempdir
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.segment_table import SegmentTable, create_block_store
+from tierd.archive.listing.packed_sequence import BlockStore, PackedSequence
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.config.topic_names import find_unmatched, matches_any
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.errors import NotFound
 from tierd.remote.segment.manifest import Manifest, parse_manifest
+from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -38,8 +44,12 @@ class ExportedPartition:
     topic: str
     log_start: int
     log_end: int
-    segments: tuple[RemoteSegment, ...]
-    """In offset order, excluding empty ranges, which have no objects."""
+    table: SegmentTable
+    """Without the empty ranges, which have no objects."""
+    released: int
+    """The number of segments below the log start offset."""
+    size_bytes: int
+    """The total size of the segments' `.log` files before compression."""
     lost: tuple[tuple[int, int], ...]
     """The offset ranges [start, stop) that are missing from the bucket."""
 
@@ -47,17 +57,12 @@ class ExportedPartition:
         return segment.next_base <= self.log_start
 
     @property
-    def released(self) -> int:
-        return sum(map(self.is_released, self.segments))
-
-    @property
-    def size_bytes(self) -> int:
-        """The total size of the segments' `.log` files before compression."""
-        return sum(segment.size_bytes for segment in self.segments)
+    def segments(self) -> int:
+        return len(self.table.rows)
 
     @property
     def records(self) -> int:
-        return 2 * len(self.segments) + self.released
+        return 2 * self.segments + self.released
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +87,7 @@ class ExportPlan:
     @property
     def segments(self) -> int:
         """The number of segments, which is also the number of manifests to read."""
-        return sum(len(partition.segments) for partition in self.partitions)
+        return sum(partition.segments for partition in self.partitions)
 
     @property
     def records(self) -> int:
@@ -111,25 +116,31 @@ def plan_export(inventory: BucketInventory, wanted: Sequence[str]) -> ExportPlan
     found = {name: topic for name, topic in found.items() if name not in LOCAL_ONLY_TOPICS}
     if unknown := find_unmatched(wanted, found):
         raise UsageError(f"{inventory.bucket.url} has no topic {unknown[0]!r} that Kafka can tier; see `tierd ls`")
+    store = create_block_store(inventory.catalog.directory)
     partitions = [
-        ExportedPartition(
-            part=PartitionId(topic.topic_id, number),
-            topic=topic.name,
-            log_start=view.log_start,
-            log_end=view.log_end,
-            segments=_segments(inventory, PartitionId(topic.topic_id, number)),
-            lost=view.remote.lost,
-        )
+        _plan_partition(inventory, store, topic, number)
         for topic in (found[name] for name in sorted(found) if not wanted or matches_any(name, wanted))
-        for number, view in enumerate(topic.partitions)
+        for number in range(len(topic.partitions))
     ]
     deleted = () if wanted else tuple(_deleted(inventory))
     return ExportPlan(partitions=tuple(partitions), deleted=deleted)
 
 
-def _segments(inventory: BucketInventory, part: PartitionId) -> tuple[RemoteSegment, ...]:
-    rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
-    return tuple(sorted((row.remote for row in rows if row.remote.size_bytes), key=lambda segment: segment.base))
+def _plan_partition(
+    inventory: BucketInventory, store: BlockStore, topic: ArchivedTopic, number: int
+) -> ExportedPartition:
+    part, view = PartitionId(topic.topic_id, number), topic.partitions[number]
+    rows = [row for row in inventory.catalog.segments(part, CopyState.COPY_FINISHED) if row.remote.size_bytes]
+    return ExportedPartition(
+        part=part,
+        topic=topic.name,
+        log_start=view.log_start,
+        log_end=view.log_end,
+        table=SegmentTable(store, rows),
+        released=sum(row.remote.next_base <= view.log_start for row in rows),
+        size_bytes=sum(row.remote.size_bytes for row in rows),
+        lost=view.remote.lost,
+    )
 
 
 def _deleted(inventory: BucketInventory) -> Iterator[DeletedPartition]:
@@ -144,7 +155,7 @@ def _deleted(inventory: BucketInventory) -> Iterator[DeletedPartition]:
 class ExportedValues:
     """The record values for each partition of `__remote_log_metadata`, in the order in which Kafka must read them."""
 
-    values: dict[int, list[bytes]]
+    values: Mapping[int, Sequence[bytes]]
     unreadable: tuple[SkippedSegment, ...]
 
 
@@ -159,27 +170,38 @@ def encode_values(
 ) -> ExportedValues:
     """Read every manifest and encode the records. Raises RemoteUnavailable. *node_id* is recorded as the broker that
     deleted topics. *progress* receives the number of manifests read."""
-    values: dict[int, list[bytes]] = defaultdict(list)
+    store = create_block_store(Path(gettempdir()))
+    values: dict[int, PackedSequence[bytes]] = defaultdict(lambda: PackedSequence(store, bytes, bytes))
+
+    def add(part: PartitionId, new: Iterable[bytes]) -> None:
+        for block in batched(new, _BATCH_RECORDS, strict=False):
+            values[metadata_partition(part, partitions)].add_block(block)
+
     unreadable: list[SkippedSegment] = []
     done = 0
     with bucket.transfers.group() as group:
-        segments = (segment for partition in export.partitions for segment in partition.segments)
+        segments = (row.remote for partition in export.partitions for row in partition.table.rows)
         manifests = group.imap(partial(_read, bucket), segments)
         for partition in export.partitions:
-            out = values[metadata_partition(partition.part, partitions)]
-            for segment, manifest in zip(partition.segments, manifests, strict=False):
+            out: list[bytes] = []
+            for row, manifest in zip(partition.table.rows, manifests, strict=False):
                 if isinstance(manifest, SkippedSegment):
                     unreadable.append(manifest)
                 else:
                     out += segment_copied(manifest)
-                    if partition.is_released(segment):
+                    if partition.is_released(row.remote):
                         out.append(segment_update(manifest, SegmentState.DELETE_STARTED, now_ms))
                 done += 1
                 progress(done)
+            add(partition.part, out)
     for deleted in export.deleted:
-        out = values[metadata_partition(deleted.part, partitions)]
-        for state in deleted.states:
-            out.append(partition_deleted(deleted.topic, deleted.part, state, node_id, deleted.deleted_ms))
+        add(
+            deleted.part,
+            (
+                partition_deleted(deleted.topic, deleted.part, state, node_id, deleted.deleted_ms)
+                for state in deleted.states
+            ),
+        )
     return ExportedValues(values, tuple(unreadable))
 
 
@@ -197,7 +219,6 @@ def _read(bucket: Bucket, segment: RemoteSegment) -> Manifest | SkippedSegment:
 def encode_batches(values: Sequence[bytes], now_ms: int) -> list[bytes]:
     """Encode the batches of one partition. The records get the current time, because they are new to Kafka."""
     encoded = []
-    for start in range(0, len(values), _BATCH_RECORDS):
-        chunk = values[start : start + _BATCH_RECORDS]
-        encoded.append(encode_batch([Record(start + i, now_ms, None, value) for i, value in enumerate(chunk)]))
+    for chunk in batched(enumerate(values), _BATCH_RECORDS, strict=False):
+        encoded.append(encode_batch([Record(offset, now_ms, None, value) for offset, value in chunk]))
     return encoded

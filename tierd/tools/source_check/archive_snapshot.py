@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 
-from tierd.archive.inventory.archive_contents import ArchiveContents
+from tierd.archive.inventory.archive_contents import FOR_TABLES, ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.archive.inventory.scan_options import ScanOptions
@@ -17,7 +17,7 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import merge_spans
+from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.remote.errors import AccessRefused, ObjectArchived
 from tierd.remote.metadata.commit_coverage import CommitCoverage, count_partitions
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -87,7 +87,9 @@ class ArchiveSnapshot:
             self._group_files = list_snapshots(store, keys, KafkaSeries.GROUPS)
             groups = group.submit(next, read_snapshots(store, self._group_files, parse_kafka_groups), None)
             settings = group.submit(read_kafka_topic_settings, store, keys)
-            self.contents = ArchiveContents(inventory, names, options=ScanOptions(reads_history=reads_records))
+            options = ScanOptions(reads_history=reads_records)
+            self.contents = ArchiveContents(inventory, names, depth=FOR_TABLES, options=options)
+            self.tables = self.contents.load_tables(self.contents.live.values())
             histories = dict(zip(assigned.result(), group.imap(self._read_histories, assigned.result()), strict=True))
             self.unverified = unverified.result()
             self.groups: KafkaGroupFile | None = groups.result()
@@ -110,7 +112,9 @@ class ArchiveSnapshot:
             )
         found = self.contents.partition(topic, number)
         view, head = found.view, self._inventory.heads.get(part)
-        losses = found.evidence.losses.list_losses((view.log_start, ALL_OFFSETS), view.remote.lost)
+        table = self.tables[PartitionId(topic.topic_id, number)]
+        missing = uncovered(table.spans, view.log_start, view.log_end)
+        losses = found.evidence.losses.list_losses((view.log_start, ALL_OFFSETS), missing)
         is_behind = view.log_end < source_stop
         return ArchivedLog(
             start=view.log_start,
@@ -122,7 +126,9 @@ class ArchiveSnapshot:
             lost=merge_spans((loss.start, loss.stop) for loss in losses),
             accepted=found.evidence.losses.gaps,
             empty=merge_spans(
-                (row.remote.base, row.remote.next_base) for row in found.rows if not row.remote.size_bytes
+                (row.remote.base, row.remote.next_base)
+                for _, row in table.select(lambda block: not block.has_all_records)
+                if not row.remote.size_bytes
             ),
             complete_ms=point_ms or (self._find_last_append_ms(part) if is_behind else None),
             promised_to=self._find_promised_end(part) if is_behind else 0,

@@ -1,13 +1,13 @@
 """Chooses the offsets whose records are compared, and reads them from both sides. Blocking."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import groupby, islice
 
 from confluent_kafka import KafkaError
 
-from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.events import Event, MissingCause, MissingRecords
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog
 from tierd.archive.records.reader import RecordReader
@@ -15,7 +15,7 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.verify.findings import Verdict, is_in_sample
 from tierd.archive.verify.request_budget import Budget, Cost
 from tierd.base.clock import Clock
-from tierd.base.ids import TopicPartition
+from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, intersect
 from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
@@ -43,8 +43,8 @@ class PartitionCheck:
 
     name: TopicPartition
     log: PartitionLog
-    rows: Sequence[CatalogSegment]
-    """The segments to choose from."""
+    read_segments: Callable[[], Iterable[RemoteSegment]]
+    """Returns the segments to choose from."""
     spans: Sequence[Span]
     """The offsets that both sides have."""
     archive_only: ArchiveOnlyRecords
@@ -68,20 +68,21 @@ def plan_ranges(
 ) -> tuple[list[PlannedRange], bool]:
     """Return the ranges of the sample that fit the budget, and whether all do. The others get a finding.
 
-    At least one segment is chosen. No I/O.
+    At least one segment is chosen. It sends no request.
     """
-    pieces = [
-        (check, row.remote, span)
-        for check in checks
-        for row in check.rows
-        for span in intersect(check.spans, row.remote.base, row.remote.next_base)
-    ]
-    sample = [piece for piece in pieces if is_in_sample(piece[1].segment_id, percent, turn)]
-    if pieces and not sample:
-        sample = [pieces[turn % len(pieces)]]
+
+    def list_pieces() -> Iterator[tuple[Uuid, tuple[PartitionCheck, int, Span]]]:
+        for check in checks:
+            for segment in check.read_segments():
+                for span in intersect(check.spans, segment.base, segment.next_base):
+                    yield segment.segment_id, (check, segment.size_bytes, span)
+
+    sample = [piece for segment_id, piece in list_pieces() if is_in_sample(segment_id, percent, turn)]
+    if not sample and (count := sum(1 for _ in list_pieces())):
+        sample = [next(islice(list_pieces(), turn % count, None))[1]]
     planned: list[PlannedRange] = []
-    for index, (check, segment, (start, stop)) in enumerate(sample):
-        spent = spent.plus(Cost(2 + segment.size_bytes // _RANGE_BYTES, segment.size_bytes))
+    for index, (check, size_bytes, (start, stop)) in enumerate(sample):
+        spent = spent.plus(Cost(2 + size_bytes // _RANGE_BYTES, size_bytes))
         if planned and not budget.allows(spent):
             for _, rest in groupby(sample[index:], lambda piece: piece[0].name):
                 omitted = list(rest)
@@ -89,7 +90,6 @@ def plan_ranges(
                 detail = "the records were not compared, because the budget ran out"
                 omitted[0][0].findings.append(SourceFinding(State.UNKNOWN, Verdict.WARNING, detail, *span))
             return planned, False
-        size_bytes = segment.size_bytes
         if planned and planned[-1].check is check and planned[-1].source.stop == start:
             previous = planned.pop().source
             start = previous.start

@@ -5,6 +5,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.inventory.archive_end import find_stop
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.records.partition_log import load_partition_log
@@ -13,7 +14,7 @@ from tierd.archive.verify.request_budget import CountedStore
 from tierd.archive.wal.view.opening import open_wal_view
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
-from tierd.base.ids import TopicPartition, Uuid
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import intersect
 from tierd.config.topic_names import find_unmatched, is_pattern, matches_any
 from tierd.kafka_client.admin import KafkaAdmin, describe_names
@@ -273,10 +274,14 @@ class _SourceCheck:
         contents, number = self.archive.contents, partition.name.partition
         found = contents.partition(archived, number)
         compacted_below = ALL_OFFSETS if topic.may_be_compacted else found.evidence.compacted_below or 0
-        rows = [row for row in found.rows if row.remote.size_bytes]
-        if not self.request.deep:
-            rows = [row for row in rows if row.lacks_records and row.remote.next_base > compacted_below]
-        if not rows:
+        table, deep = self.archive.tables[PartitionId(archived.topic_id, number)], self.request.deep
+
+        def read_segments() -> Iterator[RemoteSegment]:
+            for _, row in table.select(lambda block: deep or not block.has_all_records):
+                if row.remote.size_bytes and (deep or (row.lacks_records and row.remote.next_base > compacted_below)):
+                    yield row.remote
+
+        if not any(read_segments()):
             return None
         log = load_partition_log(contents, archived, number)
         has_all_markers = source.stop <= log.log_end
@@ -291,7 +296,7 @@ class _SourceCheck:
         return PartitionCheck(
             name=partition.name,
             log=log,
-            rows=rows,
+            read_segments=read_segments,
             spans=intersect(list_common_ranges(source, partition.archive), 0, log.last_stable),
             archive_only=ArchiveOnlyRecords(compacted_below),
             whole_to=source.stop if is_whole else None,

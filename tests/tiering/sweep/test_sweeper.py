@@ -268,6 +268,22 @@ def test_sweeps_a_real_store(tmp_path: Path, where: str, request: pytest.Fixture
     asyncio.run(work())
 
 
+@pytest.mark.parametrize("where", ["file", pytest.param("s3", marks=pytest.mark.s3)])
+def test_resumed_listing_of_a_real_store_has_each_key_once(tmp_path, where, request, monkeypatch):
+    """The order of the folders `t`, `t-1` and `t.2` differs from the byte order of their keys."""
+    target = (
+        in_folder(tmp_path / "bucket") if where == "file" else in_s3(request.getfixturevalue("weed_server"), "resume")
+    )
+    store, keys = target.bucket.store, target.bucket.keys
+    names = [f"{topic}/{partition}/{name}" for topic in ("t", "t-1", "t.2") for partition in (1, 10) for name in "ab"]
+    expected = sorted(_put(store, keys.prefix + name) for name in names)
+    monkeypatch.setattr(listing_windows, "WINDOW_KEYS", 1)
+    windows = [next(listing_windows.iter_windows(store, keys, None))]
+    while (after := windows[-1].resume_after) is not None:
+        windows.append(next(listing_windows.iter_windows(store, keys, after)))
+    assert sorted(info.key for window in windows for folder in window.folders for info in folder.objects) == expected
+
+
 def test_page_is_deleted_once_its_head_omits_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 2)
 

@@ -242,8 +242,8 @@ class RemoteSettings(Section):
         Setting(
             "remote.refresh.interval.ms",
             Number(100, DAY_MS, MILLIS),
-            "Interval between polls of the bucket for new data. Archive mode lists every partition, or only the end "
-            "of a long one; watch mode lists the heads and changed partitions.",
+            "Interval between polls of the bucket for new data, in archive and watch mode. A poll lists the heads, and "
+            "the ends of the partitions that have changed.",
         ),
     ] = 60_000
     s3: S3 = S3()

@@ -126,7 +126,8 @@ class CatalogPages:
         """Atomically *write* the rows of an unloaded page. Return False, without that, if it is no longer unloaded."""
         key = _key(part)
         with self._commit(durable=False, rows=page.entries) as db:
-            is_unloaded = db.execute(f"{_DELETE} AND page_id = ? AND NOT is_loaded", (*key, page.page_id.raw)).rowcount
+            is_same = "AND start = ? AND stop = ? AND page_id = ? AND NOT is_loaded"
+            is_unloaded = db.execute(f"{_DELETE} {is_same}", (*key, page.start, page.stop, page.page_id.raw)).rowcount
             if is_unloaded:
                 write(db)
                 self._cache.mark_changing(key, (page.start, page.stop))  # even if the rows were there already

@@ -1,7 +1,8 @@
 """Archive mode follows the write-ahead log of a live bucket."""
 
+import asyncio
 import random
-from contextlib import closing
+from contextlib import ExitStack, closing
 from unittest.mock import patch
 
 import pytest
@@ -10,6 +11,7 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.wal_recovery import WalArchive
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.archive.inventory.scan_depth import FOR_SERVING
 from tierd.archive.wal.view import follower
 from tierd.archive.wal.view.follower import WalFollower
@@ -68,6 +70,36 @@ def test_refresh_downloads_only_new_objects(node):
     assert node.list_downloads() == third
     assert node.list_downloads() == {max(third)}  # for the state
     assert [node.read(log) for log in wal.logs] == [log.read() for log in wal.logs]
+
+
+def test_poll_sends_requests_only_for_the_partitions_that_have_changed(node):
+    wal, store = node.wal, node.wal.bucket.store
+    wal.fill()
+    for log in wal.logs:
+        wal.roll(log)
+    wal.fill()
+    idle, busy = wal.logs[:2]
+    folder = f"-{idle.part.topic_id}/{idle.part.partition}"
+
+    async def work():
+        poller = BucketPoller(node.inventory, 60_000, forget=lambda _: None, wal=node.follower)
+        await poller.open()
+        await poller.rescan()
+
+        async def list_requests():
+            with ExitStack() as stack:
+                methods = ("get", "get_with_info", "head", "list", "list_folders")
+                mocks = [stack.enter_context(patch.object(store, name, wraps=getattr(store, name))) for name in methods]
+                await poller.rescan()
+            return [call.args[0] for mock in mocks for call in mock.call_args_list]
+
+        assert len(await list_requests()) == 4
+        busy.append(b"later")
+        wal.write_object()
+        assert [key for key in await list_requests() if folder in key] == []
+        assert [node.read(log) for log in wal.logs] == [log.read() for log in wal.logs]
+
+    asyncio.run(work())
 
 
 def test_converted_segments_stay_readable_until_the_scan_has_replaced_them(node):

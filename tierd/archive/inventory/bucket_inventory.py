@@ -507,6 +507,13 @@ class BucketInventory:
         self.unscanned_displaced = frozenset(displaced)
         return files
 
+    @property
+    def follows_heads(self) -> bool:
+        """Whether the next incremental scan would list no partition unless a head or a claim changes."""
+        results = (item.inventory for item in self._partitions.values())
+        is_settled = all(found.head is not None and not found.is_provisional for found in results)
+        return bool(self._partitions) and is_settled and not self.damaged
+
     def list_lost(self) -> set[PartitionId]:
         """Return the partitions with lost objects. Those can be put back without a change of the head."""
         return {part for part, item in list(self._partitions.items()) if _has_lost_objects(item.inventory)}

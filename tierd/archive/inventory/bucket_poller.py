@@ -3,13 +3,14 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.change_check import ChangeCheck
 from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
 from tierd.archive.inventory.scan_schedule import DailyTurns, choose_unlisted
 from tierd.archive.inventory.served_topics import store_served_topics
@@ -86,6 +87,8 @@ class BucketPoller:
         self._inventory = inventory
         self._wal = wal
         self._depth = depth
+        self._changes = ChangeCheck(self.bucket)
+        """Only a refresh of the WAL costs so many requests that this saves any."""
         self._interval_s = interval_ms / 1000
         self._forget = forget
         self._purge_cache = purge_cache
@@ -231,8 +234,16 @@ class BucketPoller:
                 self._erased.update(versions)
 
     def _refresh(self, incremental: bool) -> dict[Uuid, ArchivedTopic]:
-        with nullcontext() if self._wal is None else self._wal.refreshing():
-            topics = self._inventory.scan(incremental=incremental, depth=self._depth)
+        inventory = self._inventory
+        if self._wal is None:
+            topics = inventory.scan(incremental=incremental, depth=self._depth)
+        else:
+            may_skip = incremental and inventory.follows_heads and self._error is None
+            if not may_skip or self._changes.has_changed():
+                with self._wal.refreshing(set(inventory.damaged) if incremental else None):
+                    inventory.scan(incremental=incremental, depth=self._depth)
+            self._changes.confirm()
+            topics = dict(inventory.topics)
         store_served_topics(self._inventory.catalog, topics.values())
         return topics
 

@@ -133,19 +133,22 @@ def read_plan(
     wants: Callable[[str, PartitionId], bool],
     claims: Sequence[OwnerClaim] | None = None,
     existing: Iterable[PartitionKey] = (),
+    read_logs: Callable[[list[PartitionKey], WalTail], Mapping[PartitionId, StoredLog]] | None = None,
 ) -> WalPlan:
     """Plan the conversion of the wanted partitions. Blocking. Raise RemoteUnavailable or NewerFormat.
 
     The segments are read after the state, because the state relies on the segments that existed when it was written.
     While a daemon is running, they may therefore end after the cut. *existing* names the partitions that have objects.
     Those that the state omits are read too, because their segments may show that objects are missing.
+    *read_logs* replaces `read_stored_logs`.
     """
     if claims is None:
         claims = _read_claims(bucket)
     tail = read_wal_tail(bucket, claims)
     keys = [PartitionKey(state.topic, part.topic_id, part.partition) for part, state in tail.state.items()]
     keys += (key for key in existing if key.part not in tail.state)
-    stored = read_stored_logs(bucket, [key for key in keys if wants(key.topic, key.part)], claims)
+    keys = [key for key in keys if wants(key.topic, key.part)]
+    stored = read_stored_logs(bucket, keys, claims) if read_logs is None else read_logs(keys, tail)
 
     def list_since(time_ms: int) -> list[RemoteSegment]:
         segments = (row.remote for stored_log in stored.values() for row in stored_log.segments)

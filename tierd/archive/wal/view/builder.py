@@ -6,13 +6,15 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
+from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
 from tierd.archive.wal.outline import outline_later_records, outline_wal
 from tierd.archive.wal.plan import WalPlan, retry_if_changed
 from tierd.archive.wal.view.documents import WalDocuments, build_documents, find_logged_ms
-from tierd.archive.wal.view.partition_objects import build_head_object, list_segment_objects
+from tierd.archive.wal.view.log_cache import StoredLogCache
+from tierd.archive.wal.view.partition_objects import build_head_object, derive_etag, list_segment_objects
 from tierd.archive.wal.view.report import WalPartition, WalReport
 from tierd.archive.wal.view.scope import TopicFilter, ViewScope, WalView
 from tierd.archive.wal.view.snapshot import BucketSnapshot, confirm_absence, is_current, take_snapshot
@@ -58,10 +60,13 @@ def open_converted_view(
 
 
 def build_view(
-    bucket: Bucket, scope: ViewScope, convert: Callable[[WalPlan], WalConversion]
+    bucket: Bucket, scope: ViewScope, convert: Callable[[WalPlan], WalConversion], cache: StoredLogCache | None = None
 ) -> tuple[WalView, WalConversion]:
-    """Make one attempt at a view. Raise WalChanged, the bucket's errors, and those of *convert*."""
-    snapshot = take_snapshot(bucket, scope.wants, has_groups=scope.has_groups)
+    """Make one attempt at a view. Raise WalChanged, the bucket's errors, and those of *convert*.
+
+    With a *cache*, each scan gets a new view. Its heads then have ETags, so that the scan skips the unchanged ones.
+    """
+    snapshot = take_snapshot(bucket, scope.wants, has_groups=scope.has_groups, cache=cache)
     plan = snapshot.plan
     if (numbers := scope.partitions) is not None:
         plan = replace(plan, partitions={p: item for p, item in plan.partitions.items() if p.partition in numbers})
@@ -71,7 +76,7 @@ def build_view(
         documents = building.result()
     if documents.failures:
         confirm_absence(bucket, snapshot.first_needed)
-    overlay = _build_overlay(snapshot, conversion, documents, scope.wants)
+    overlay = _build_overlay(snapshot, conversion, documents, scope.wants, None if cache is None else cache.heads)
     unknown_end = bucket.keys.wal_object(plan.tail.last) if plan.has_unknown_end else None
     return WalView(overlay, _build_report(conversion, documents), unknown_end), conversion
 
@@ -95,7 +100,11 @@ def _sync_in_background(bucket: Bucket, disk: Disk) -> Iterator[Callable[[Conver
 
 
 def _build_overlay(
-    snapshot: BucketSnapshot, conversion: WalConversion, documents: WalDocuments, wants: TopicFilter
+    snapshot: BucketSnapshot,
+    conversion: WalConversion,
+    documents: WalDocuments,
+    wants: TopicFilter,
+    head_etags: Mapping[PartitionKey, str] | None,
 ) -> Bucket:
     """Each partition's end is fixed, also if the WAL is an earlier run's: the running daemon may be about to log."""
     bucket, plan = snapshot.bucket, snapshot.plan
@@ -111,7 +120,8 @@ def _build_overlay(
     objects = [LocalObject.of_bytes(key, raw, stored_ms) for key, raw in documents.logged.items()]
     objects += [LocalObject.of_bytes(key, raw, now_ms) for key, raw in documents.reports.items()]
     for part, partition in fixed.items():
-        objects.append(build_head_object(bucket, plan, partition, has_head=part in snapshot.with_head))
+        etag = "" if head_etags is None else derive_etag(plan, partition, head_etags.get(partition.plan.key))
+        objects.append(build_head_object(bucket, plan, partition, etag, has_head=part in snapshot.with_head))
         for segment in partition.segments:
             objects += list_segment_objects(bucket.keys, segment, stored_ms)
 

@@ -18,9 +18,10 @@ from tierd.archive.wal.converted import ConvertedPartition, WalConversion
 from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, retry_if_changed
 from tierd.archive.wal.presence import has_wal
 from tierd.archive.wal.view.builder import build_view
+from tierd.archive.wal.view.log_cache import StoredLogCache
 from tierd.archive.wal.view.opening import UNREADABLE_WAL
 from tierd.archive.wal.view.partition_objects import list_segment_objects
-from tierd.archive.wal.view.scope import ViewScope
+from tierd.archive.wal.view.scope import ViewScope, WalView
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
@@ -64,17 +65,22 @@ class WalFollower:
         self._superseded: list[ConvertedPartition] = []
         """The earlier conversions, whose segments the catalog may still list."""
         self._view: ObjectStore = bucket.store
+        self._cache = StoredLogCache(bucket)
 
     def close(self) -> None:
         self._resources.close()
 
     @contextmanager
-    def refreshing(self) -> Iterator[None]:
+    def refreshing(self, suspect: Iterable[PartitionId] | None = None) -> Iterator[None]:
         """Show a new view, for a scan in the block. The earlier segments stay readable until a scan has succeeded.
 
+        The segments of the *suspect* partitions are listed again even if nothing shows a change; by default, all.
         If the WAL is unreadable, the last view stays, because an end offset that falls would reset consumers.
         Raise RemoteUnavailable.
         """
+        if suspect is None:
+            self._cache = StoredLogCache(self.plain)
+        self._cache.forget(suspect or ())
         try:
             self._refresh()
         except (*UNREADABLE_WAL, DiskFull, OSError, WalChanged) as error:
@@ -87,7 +93,7 @@ class WalFollower:
         partitions: Mapping[PartitionId, ConvertedPartition] = {}
         view, self.error = self.plain, None
         if has_wal(self.plain):
-            built, conversion = retry_if_changed(lambda: build_view(self.plain, ViewScope(), self._convert))
+            built, conversion = retry_if_changed(self._build_view)
             view, partitions = built.bucket, conversion.partitions
             self.error = next(iter(built.report.failures), None) if built.report else None
             self._followed = dict(self._list_followed(conversion))
@@ -96,6 +102,13 @@ class WalFollower:
         self._superseded += self._partitions.values()
         self._partitions, self._view = partitions, view.store
         self._store.plain = OverlayStore(view.store, (), unlisted=self._list_objects(self._superseded))
+
+    def _build_view(self) -> tuple[WalView, WalConversion]:
+        try:
+            return build_view(self.plain, ViewScope(), self._convert, self._cache)
+        except WalChanged:
+            self._cache = StoredLogCache(self.plain)
+            raise
 
     def _convert(self, plan: WalPlan) -> WalConversion:
         remaining = {part: self._plan_remainder(plan, item) for part, item in plan.partitions.items()}

@@ -47,10 +47,12 @@ def list_segment_objects(keys: Keys, segment: ConvertedSegment, stored_ms: int) 
     yield LocalObject.of_bytes(stem + ObjectKind.MANIFEST, encode_manifest(manifest), stored_ms)
 
 
-def build_head_object(bucket: Bucket, wal: WalPlan, partition: ConvertedPartition, *, has_head: bool) -> LocalObject:
+def build_head_object(
+    bucket: Bucket, wal: WalPlan, partition: ConvertedPartition, etag: str, *, has_head: bool
+) -> LocalObject:
     """A stored head is read again each time, so that a reader can tell expired segments from lost ones.
 
-    It is listed without an ETag, so that no scan relies on an earlier one.
+    It is listed with *etag*. If that is empty, no scan relies on an earlier one.
     """
     plan = partition.plan
     key = bucket.keys.head(plan.topic, plan.part.topic_id, plan.part.partition)
@@ -64,7 +66,17 @@ def build_head_object(bucket: Bucket, wal: WalPlan, partition: ConvertedPartitio
             return bucket.store.get(key)
         return HEAD.encode(head or extend(_create_head(wal, partition)))
 
-    return LocalObject(ObjectInfo(key=key, size=0, etag="", modified_ms=wal.cut_ms or 0), encode)
+    return LocalObject(ObjectInfo(key=key, size=0, etag=etag, modified_ms=wal.cut_ms or 0), encode)
+
+
+def derive_etag(wal: WalPlan, partition: ConvertedPartition, stored_etag: str | None) -> str:
+    """Return a value that changes with each input of the partition's head. *stored_etag* is None without a head."""
+    plan = partition.plan
+    uploaded = tuple(row.remote.segment_id for row in plan.stored.segments)
+    converted = tuple(segment.entry.segment_id for segment in partition.segments)
+    runs, epoch = list_run_starts(wal.claims, plan.part), wal.tail.state_position.epoch
+    inputs = stored_etag, plan.log_start, plan.stored.end, plan.end, uploaded, converted, runs, epoch
+    return "" if stored_etag == "" or plan.stored.holes else f"view-{hash(inputs)}"
 
 
 def _create_head(wal: WalPlan, partition: ConvertedPartition) -> Head:

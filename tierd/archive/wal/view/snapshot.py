@@ -11,17 +11,16 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.listing.folders import PartitionKey, list_partitions, list_topics
+from tierd.archive.listing.folders import PartitionKey, list_topics
 from tierd.archive.listing.reported_coverage import ignoring_unreadable
 from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan
 from tierd.archive.wal.stored_logs import StoredLog
 from tierd.archive.wal.tail import is_void, list_wal_objects, read_first_needed
+from tierd.archive.wal.view.log_cache import StoredLogCache
 from tierd.archive.wal.view.scope import TopicFilter
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.claims import is_mirror_run
-from tierd.remote.metadata.heads import list_heads
-from tierd.remote.metadata.topic_files import list_topic_keys
 from tierd.remote.object_keys import KafkaSeries, Series, WalPosition
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
@@ -53,22 +52,20 @@ def is_mirrored(plan: WalPlan) -> bool:
     return is_mirror_run(plan.claims, plan.tail.state_position.epoch)
 
 
-def take_snapshot(bucket: Bucket, wants: TopicFilter, *, has_groups: bool = True) -> BucketSnapshot:
-    """Raise the bucket's errors or NewerFormat."""
-    store, keys = bucket.store, bucket.keys
+def take_snapshot(
+    bucket: Bucket, wants: TopicFilter, *, has_groups: bool = True, cache: StoredLogCache | None = None
+) -> BucketSnapshot:
+    """Raise the bucket's errors or NewerFormat. *cache* has what an earlier snapshot has read."""
+    cache = cache or StoredLogCache(bucket)
     first_needed = read_first_needed(bucket)
     pinned = _pin_documents(bucket, has_groups)  # early, because a report is only true of a later listing
     with bucket.transfers.group() as group:
-        files = group.submit(list_topic_keys, store, keys)
-        heads = group.submit(list_heads, store, keys)
+        listing = group.submit(cache.list_documents)
         topics = [topic for topic in list_topics(bucket) if wants(*topic)]
-        with_objects = {
-            key for found in group.imap(lambda topic: list_partitions(bucket, *topic), topics) for key in found
-        }
-        with_head = {PartitionKey(key.topic, key.topic_id, key.partition) for key in heads.result()}
-        topic_ids = {key.topic_id for key in files.result()}
+        listing.result()
+    with_objects, with_head, topic_ids = cache.list_folders(topics), set(cache.heads), set(cache.topic_files)
     existing = [key for key in with_objects | with_head if wants(key.topic, key.topic_id)]
-    plan = _plan_cut(bucket, wants, existing)
+    plan = _plan_cut(bucket, wants, existing, cache)
     if plan.tail.preamble is None or plan.has_unknown_end:
         confirm_absence(bucket, first_needed)
     return BucketSnapshot(
@@ -88,7 +85,7 @@ def confirm_absence(bucket: Bucket, first_needed: WalPosition) -> None:
         raise WalChanged("objects of the write-ahead log were deleted while it was being read; try again")
 
 
-def _plan_cut(bucket: Bucket, wants: TopicFilter, existing: Sequence[PartitionKey]) -> WalPlan:
+def _plan_cut(bucket: Bucket, wants: TopicFilter, existing: Sequence[PartitionKey], cache: StoredLogCache) -> WalPlan:
     """Plan what to take from the write-ahead log, without segments that are later than its last object.
 
     In own mode, a segment that follows a later cut may have only some of a transaction's COMMIT markers.
@@ -96,13 +93,16 @@ def _plan_cut(bucket: Bucket, wants: TopicFilter, existing: Sequence[PartitionKe
     The first plan is not shortened, because that could drop a segment which was uploaded before the command began.
     """
     for _ in range(2):
-        plan = read_plan(bucket, lambda topic, part: wants(topic, part.topic_id), existing=existing)
+        claims = cache.read_claims()
+        read_logs = partial(cache.read_logs, claims)
+        plan = read_plan(bucket, lambda topic, part: wants(topic, part.topic_id), claims, existing, read_logs)
         _confirm_newest_run(bucket, plan)
         ends = {part: max(state.log_end, state.logged_end) for part, state in plan.tail.state.items()}
         is_overtaken = any(item.stored.end > ends[part] for part, item in plan.partitions.items())
         has_exact_cut = is_current(plan) and not is_mirrored(plan) and not plan.tail.has_unknown_end
         if not (is_overtaken and has_exact_cut and list_wal_objects(bucket, after=plan.tail.last)):
             return plan
+        cache.forget([*plan.partitions, *plan.outside_state])
     stored = {part: _drop_later_segments(item.stored, ends[part]) for part, item in plan.partitions.items()}
     return build_plan(plan.tail, plan.claims, {**stored, **plan.outside_state})
 

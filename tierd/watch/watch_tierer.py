@@ -138,8 +138,7 @@ class WatchTierer(BaseTierer):
         self.rotation = WatchKeyRotation(self.context, inventory)
         self.notices = NoticeTracker(self.context, inventory)
         self.leadership.displaced.on_kept = self.notices.refresh
-        for row in catalog.partitions():  # other brokers may have led these partitions since the last run
-            catalog.reset_partition(row.part)
+        catalog.reset_all()  # other brokers may have led these partitions since the last run
         self._with_segments: set[PartitionId] = set()
         self.context.views.subscribe(self._on_view_changed)
         self.pin_space = PinSpaceMonitor(self.context, self.pin_manager)

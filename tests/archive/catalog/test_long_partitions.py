@@ -2,13 +2,15 @@
 
 import random
 from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 
 from archive.catalog.test_catalog import PART, segment
-from tierd.archive.catalog import segment_totals
+from tierd.archive.catalog import schema, segment_totals
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.offset_ranges import merge_spans
+from tierd.storage.fs.database import open_database
 
 
 def describe(catalog, offset):
@@ -64,3 +66,32 @@ def test_new_segment_reads_only_the_last_block(tmp_path, monkeypatch):
             catalog.mark_copy_finished(segment(base))
             describe(catalog, base)
         assert len(instructions) < 2_000
+
+
+def test_reset_of_all_partitions_keeps_unresolved_uploads_and_does_not_visit_each_row(tmp_path, monkeypatch):
+    monkeypatch.setattr(segment_totals, "_BLOCK_ROWS", 100)
+    with closing(Catalog.open(tmp_path / "catalog")) as catalog:
+        catalog.mark_copy_finished(*map(segment, range(0, 20_000, 10)))
+        started = replace(segment(20_000), state=CopyState.COPY_STARTED)
+        catalog.mark_copy_started(started)
+        assert catalog.count_segments(PART) == 2_000
+        instructions = []
+        catalog._db.set_progress_handler(lambda: instructions.append(1), 1)
+        catalog.reset_all()
+        assert len(instructions) < 4_000
+        assert (catalog.segments(PART), catalog.count_segments(PART), catalog.partitions()) == ([started], 0, [])
+        catalog.mark_copy_finished(*map(segment, range(0, 2_000, 10)))
+        catalog.replace_segments([segment(50)], [segment(50)], [])
+        assert catalog.list_spans(PART) == [(0, 50), (60, 2_000)]
+
+
+def test_catalog_of_an_earlier_release_gets_its_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr(segment_totals, "_BLOCK_ROWS", 10)
+    steps = (schema.SCHEMA, schema.TRANSFORMS, schema.ADOPTED)
+    with closing(open_database(tmp_path / "catalog", steps, "catalog", schema.OPTIONAL_COLUMNS)) as db:
+        finished = (replace(segment(base), state=CopyState.COPY_FINISHED) for base in range(0, 350, 10))
+        db.executemany(schema.INSERT_SEGMENT, map(schema.to_row, finished))
+        db.execute("INSERT INTO partitions VALUES (?, ?, 't', 350, 0, NULL, 0)", (PART.topic_id.raw, PART.partition))
+    with closing(Catalog.open(tmp_path / "catalog")) as catalog:
+        assert [block.committed for block in catalog.list_blocks(PART)] == [10, 10, 10, 5]
+        assert [row.remote.base for row in catalog.segments(PART)] == list(range(0, 350, 10))

@@ -29,6 +29,7 @@ from tierd.archive.catalog.row_cache import RowCache
 from tierd.archive.catalog.schema import (
     ADOPTED,
     COLUMNS,
+    INSERT_SEGMENT,
     OPTIONAL_COLUMNS,
     RANGES,
     SCHEMA,
@@ -38,6 +39,7 @@ from tierd.archive.catalog.schema import (
     from_row,
     parse_epochs,
     to_row,
+    truncate_segments,
 )
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_totals import Block, SegmentTotals, store_full_blocks
@@ -78,9 +80,7 @@ _MAX_VARIABLES = 10_000
 _BULK_ROWS = 100
 _MAX_CACHED_ROWS = 512
 """Topics and expiry records are cached for the uploads in progress, and not for every partition."""
-_MARKS = ", ".join("?" * len(COLUMNS.split(",")))
 _SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
-_INSERT = f"INSERT OR REPLACE INTO segments ({COLUMNS}) VALUES ({_MARKS})"  # noqa: S608
 _VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
 _OF = "WHERE topic_id = ? AND partition = ? "
 _OF_SEGMENT = _OF + "AND base = ? AND segment_id = ? "
@@ -532,7 +532,7 @@ class Catalog:
 
         def write(db: sqlite3.Connection) -> None:
             db.executemany(_DELETE_SEGMENT, (_segment_key(row.remote) for row in removed))
-            db.executemany(_INSERT, map(to_row, added))
+            db.executemany(INSERT_SEGMENT, map(to_row, added))
             _mark_head_dirty(db, part)
 
         return self.pages.finish_load(part, page, write)
@@ -726,6 +726,18 @@ class Catalog:
             db.execute(f"DELETE FROM segments {_OF} AND state <> {int(CopyState.COPY_STARTED)}", _key(part))  # noqa: S608
         self.drop_partition(part)
 
+    def reset_all(self) -> None:
+        """Like `reset_partition` for every partition, without the work for each row."""
+        parts = [row.part for row in self.partitions()]
+        for part in parts:
+            self.pages.set_unloaded(part, ())
+        if parts:
+            with self._commit(rows=_BULK_ROWS) as db:
+                truncate_segments(db)
+                for part in parts:
+                    self._range_cache.mark_changing(_key(part), (0, MAX_OFFSET))
+            self.drop_partition(*parts)
+
     def rewind(self, part: PartitionId, copied_to: int) -> None:
         """Lower the remote end offset, because the data after it belongs to a truncated history."""
         with self._commit() as db:
@@ -844,7 +856,7 @@ def _segment_key(segment: RemoteSegment) -> tuple[bytes, int, int, bytes]:
 
 
 def _insert(db: sqlite3.Connection, segment: CatalogSegment) -> None:
-    db.execute(_INSERT, to_row(segment))
+    db.execute(INSERT_SEGMENT, to_row(segment))
 
 
 def _check_transition(db: sqlite3.Connection, segment: CatalogSegment, new: CopyState) -> None:

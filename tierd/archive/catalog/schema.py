@@ -1,6 +1,7 @@
 """The catalog's SQLite schema and row types."""
 
 import json
+import sqlite3
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -101,6 +102,7 @@ COLUMNS = (
     " append_ms, epochs, records, owner_epoch, released_ms, due_ms, stored_bytes, key_id, smallest_timestamp_ms,"
     " manifest_etag, manifest_crc, is_kept"
 )
+INSERT_SEGMENT = f"INSERT OR REPLACE INTO segments ({COLUMNS}) VALUES ({', '.join('?' * len(COLUMNS.split(',')))})"  # noqa: S608
 
 _EMPTY = ByteRange(0, 0)
 NO_LAYOUT = IndexLayout(
@@ -159,6 +161,20 @@ class CatalogPartition:
     def end_offset(self) -> int:
         """The offset below which everything is uploaded or deleted, like `Head.end_offset`."""
         return max(self.copied_to or 0, self.log_start or 0)
+
+
+def truncate_segments(db: sqlite3.Connection) -> None:
+    """Delete all segments except the unresolved uploads. SQLite does that at once only if no trigger would fire."""
+    unresolved = f"state <> {int(CopyState.COPY_FINISHED)} AND state = {int(CopyState.COPY_STARTED)}"  # uses the index
+    kept, triggers = db.execute(f"SELECT {COLUMNS} FROM segments WHERE {unresolved}").fetchall(), []  # noqa: S608
+    for schema in ("main", "temp"):
+        query = f"SELECT name, sql FROM {schema}.sqlite_master WHERE type = 'trigger' AND tbl_name = 'segments'"  # noqa: S608
+        for name, sql in db.execute(query).fetchall():
+            db.execute(f"DROP TRIGGER {schema}.{name}")
+            triggers.append(sql if schema == "main" else sql.replace("CREATE", "CREATE TEMP", 1))
+    for statement in ("DELETE FROM segments", "DELETE FROM blocks", "DELETE FROM pages", *triggers):
+        db.execute(statement)
+    db.executemany(INSERT_SEGMENT, kept)
 
 
 def to_row(segment: CatalogSegment) -> tuple[Any, ...]:

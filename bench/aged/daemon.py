@@ -28,9 +28,9 @@ class DaemonProcess:
         peak_mib, self._monitor.peak_mib = self._monitor.peak_mib, 0
         return self._monitor.lifetime_cpu_s, peak_mib
 
-    def has_logged(self, text: str) -> bool:
+    def count_logged(self, text: str) -> int:
         self.check_running()
-        return text in self.log.read_text()
+        return self.log.read_text().count(text)
 
     def check_running(self) -> None:
         if (code := self._process.poll()) is not None:

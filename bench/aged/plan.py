@@ -50,7 +50,7 @@ def _run_daemon(session: Session, names: Collection[str]) -> None:
         starts.recover_watch_archive(session)
     starts.start_first(session)
     rows.measure_reads(session, names, is_loaded=False)
-    starts.wait_until_idle(session, "First start")
+    starts.measure_until_idle(session, "First start", may_load=True)
     rows.measure_reads(session, names, is_loaded=True)
     if "apis" in names:
         apis.measure_reading_apis(session)
@@ -66,7 +66,9 @@ def _run_daemon(session: Session, names: Collection[str]) -> None:
 
 def _run_restart(session: Session, names: Collection[str]) -> None:
     starts.restart(session, expiries.QUICK_RETENTION)
-    restart_s = starts.wait_until_idle(session, "Restart")
+    if session.mode == "archive":
+        return
+    restart_s = starts.measure_until_idle(session, "Restart", may_load=False)
     if "expiry" in names:
         expiries.measure_hourly_expiry(session, restart_s)
     if "half" in names:

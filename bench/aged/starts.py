@@ -1,5 +1,6 @@
 """The steps that start a daemon, and follow its work until it is idle."""
 
+import time
 from contextlib import suppress
 
 from bench.aged import client
@@ -10,6 +11,10 @@ from bench.archive.results import Measurement
 _READY = "tierd ready"
 _LOADED = "loaded the older segments of all partitions"
 _WINDOW_S, _IDLE_S = 0.5, 2.5
+_LOAD_DELAY_S = 65
+"""A load begins within one `remote.refresh.interval.ms`."""
+_PAGED_HOURS = 96
+"""A generated head with fewer segments has no page, so nothing is left to load."""
 _SERVE = "serve -c {config}"
 _ARCHIVE = "archive --remote {remote} --state {home}/state --listen {listen}"
 _RECOVER = "--recover --take-over"
@@ -47,7 +52,8 @@ def prepare(session: Session, arguments: str = _RECOVER) -> None:
     """Start a daemon and wait until it is idle, without a result. *arguments* are those of `serve`."""
     session.stop()
     daemon = session.launch(_ARCHIVE if session.mode == "archive" else f"{_SERVE} {arguments}")
-    session.wait(lambda: daemon.has_logged(_READY) and session.is_quiet(_IDLE_S))
+    session.wait(lambda: daemon.count_logged(_READY))
+    _wait_until_idle(session, may_load=arguments == _RECOVER)
 
 
 def recover_watch_archive(session: Session) -> None:
@@ -64,7 +70,7 @@ def start(session: Session, step: str, command: str, target: Target | None = STA
     archive = session.archive
     with session.report(step, target) as result:
         daemon = session.launch(command)
-        session.wait(lambda: daemon.has_logged(_READY))
+        session.wait(lambda: daemon.count_logged(_READY))
         ends = client.list_offsets(session, result, range(archive.partitions), client.LATEST)
         session.add_usage(result.used, session.launched)
         check("ends before the archive's", [end for end in ends if end < archive.end_offset], [])
@@ -72,27 +78,47 @@ def start(session: Session, step: str, command: str, target: Target | None = STA
         raise StartFailed
 
 
-def wait_until_idle(session: Session, name: str) -> float:
+def measure_until_idle(session: Session, name: str, *, may_load: bool) -> float:
     """Report when the daemon has loaded the older segments, if it logs that, and when it has no more work.
 
     Return the seconds from the launch to the latter.
     """
-    daemon, is_loaded, quiet_windows = session.daemon, False, 0
+    with session.report(f"{name}, until it is idle", UNLIMITED) as idle:
+        loaded, idle.used = _wait_until_idle(session, may_load=may_load)
+        if loaded is not None:
+            with session.report(f"{name}, until older segments are loaded", UNLIMITED) as result:
+                result.used = loaded
+    return idle.used.seconds
+
+
+def _wait_until_idle(session: Session, *, may_load: bool) -> tuple[Measurement | None, Measurement]:
+    """Return the usage from the launch to the end of the last load, and to the end of all work.
+
+    A daemon that *may_load* can be idle before it begins. Watch mode loads twice: as a leader, and for its readers.
+    """
+    daemon, started_s, loads, loaded = session.daemon, time.monotonic(), 0, None
     assert daemon is not None
+    expected_loads = 2 if session.mode == "watch" else 1
+    may_load &= session.archive.hours >= _PAGED_HOURS
+    busy, busy_s = _measure_since_launch(session), started_s
 
     def is_idle() -> bool:
-        nonlocal is_loaded, quiet_windows
-        if not is_loaded and (is_loaded := daemon.has_logged(_LOADED)):
-            with session.report(f"{name}, until older segments are loaded", UNLIMITED) as loaded:
-                session.add_usage(loaded.used, session.launched)
-        quiet_windows = quiet_windows + 1 if session.is_quiet(_WINDOW_S) else 0
-        return quiet_windows * _WINDOW_S >= _IDLE_S
+        nonlocal loads, loaded, busy, busy_s
+        is_quiet, count = session.is_quiet(_WINDOW_S), daemon.count_logged(_LOADED)
+        if count > loads or not is_quiet:
+            busy, busy_s = _measure_since_launch(session), time.monotonic()
+        if count > loads:
+            loads, loaded = count, busy
+        awaits_load = may_load and loads < expected_loads and time.monotonic() - started_s < _LOAD_DELAY_S
+        return not awaits_load and time.monotonic() - busy_s >= _IDLE_S
 
-    with session.report(f"{name}, until it is idle", UNLIMITED) as idle:
-        session.wait(is_idle, 0)
-        session.add_usage(idle.used, session.launched)
-        idle.used.seconds -= _IDLE_S
-    return idle.used.seconds
+    session.wait(is_idle, 0)
+    return loaded, busy
+
+
+def _measure_since_launch(session: Session) -> Measurement:
+    session.add_usage(used := Measurement(), session.launched)
+    return used
 
 
 def _measure_first_upload(session: Session) -> None:

@@ -1,6 +1,7 @@
 """`python -m bench.aged [ROW]...`: measures tierd on an old archive, and on one of a tenth of that age."""
 
 import json
+import signal
 import sys
 import traceback
 from collections.abc import Sequence
@@ -59,6 +60,7 @@ def main(
         has_totals=totals,
         limit_s=limit_s,
     )
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
     load, aborted = BackgroundLoad(), []
     for job in plan_jobs(rows or ROWS, modes or MODES, partitions, segments // partitions):
         try:

@@ -13,19 +13,28 @@ from bench.archive.stores import BUCKET
 from bench.archive.workload import TOPIC
 from bench.reading.generate import TOPIC_ID
 
-QUICK_RETENTION = "--set log.retention.check.interval.ms=1s"
-"""An expiry would otherwise wait for up to two intervals of 30 s."""
+_SHORT_INTERVALS = "--set log.retention.check.interval.ms=1s --set remote.refresh.interval.ms=10s"
+"""An expiry would otherwise wait for up to two intervals of 30 s, and a load in watch mode could begin during it."""
+_WATCH_LOAD_DELAY_S = 15
 _ALTER_S, _ALTER_SEGMENTS_PER_S = 5, 100_000
 """The time that is allowed for a change of the retention limit."""
+
+
+def measure_restart(session: Session) -> float:
+    """Restart the daemon with the settings that the expiries need, and return the seconds until it is idle."""
+    starts.restart(session, _SHORT_INTERVALS)
+    return starts.measure_until_idle(session, "Restart", _find_load_delay_s(session))
 
 
 def measure_hourly_expiry(session: Session, restart_s: float) -> None:
     """The limit is set beforehand, so that the step has only the expiry of each partition's first segment."""
     archive = session.archive
     with session.report("Hourly expiry", REQUEST) as result:
-        margin_s = archive.segments / _ALTER_SEGMENTS_PER_S if session.mode == "own" else 1.5 * restart_s
+        load_delay_s = _find_load_delay_s(session)
+        margin_s = archive.segments / _ALTER_SEGMENTS_PER_S if session.mode == "own" else 1.5 * restart_s + load_delay_s
         due_s = time.time() + _ALTER_S + margin_s
-        _set_retention(session, round(due_s * 1000) - archive.topic.timestamp_ms(archive.topic.segment_batches - 1))
+        largest_ms = archive.topic.timestamp_ms(archive.topic.segment_batches - 1)
+        _set_retention(session, round(due_s * 1000) - largest_ms, load_delay_s)
         check("the limit was set before the expiry", time.time() < due_s, True)
         time.sleep(max(0, due_s - time.time()))
         start = session.mark()
@@ -36,11 +45,16 @@ def measure_hourly_expiry(session: Session, restart_s: float) -> None:
 def measure_half_expiry(session: Session) -> None:
     hour = session.archive.hours // 2
     with session.step("Expiry of half", WHOLE_ARCHIVE) as result:
-        _set_retention(session, round(time.time() * 1000) - session.archive.time_at(hour))
+        _set_retention(session, round(time.time() * 1000) - session.archive.time_at(hour), 0)
         _wait_until_expired(session, result, hour)
 
 
-def _set_retention(session: Session, retention_ms: int) -> None:
+def _find_load_delay_s(session: Session) -> float:
+    """Only watch mode loads the older segments again after a restart."""
+    return _WATCH_LOAD_DELAY_S if session.mode == "watch" else 0
+
+
+def _set_retention(session: Session, retention_ms: int, load_delay_s: float) -> None:
     """Set the topic's limit, without a delete delay. Except in own mode, that takes a restart."""
     settings = {"retention.ms": retention_ms, "tierd.delete.delay.ms": 0}
     if session.mode == "own":
@@ -49,7 +63,7 @@ def _set_retention(session: Session, retention_ms: int) -> None:
     else:
         heading, lines = f"[topics.{TOPIC}]\n", "".join(f'"{key}" = {value}\n' for key, value in settings.items())
         session.config.write_text(session.config.read_text().partition(heading)[0] + heading + lines)
-        starts.prepare(session, QUICK_RETENTION)
+        starts.prepare(session, _SHORT_INTERVALS, load_delay_s)
 
 
 def _wait_until_expired(session: Session, result: Result, hour: int) -> None:

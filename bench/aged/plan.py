@@ -50,7 +50,7 @@ def _run_daemon(session: Session, names: Collection[str]) -> None:
         starts.recover_watch_archive(session)
     starts.start_first(session)
     rows.measure_reads(session, names, is_loaded=False)
-    starts.measure_until_idle(session, "First start", may_load=True)
+    starts.measure_until_idle(session, "First start", starts.LOAD_DELAY_S)
     rows.measure_reads(session, names, is_loaded=True)
     if "apis" in names:
         apis.measure_reading_apis(session)
@@ -65,10 +65,10 @@ def _run_daemon(session: Session, names: Collection[str]) -> None:
 
 
 def _run_restart(session: Session, names: Collection[str]) -> None:
-    starts.restart(session, expiries.QUICK_RETENTION)
     if session.mode == "archive":
+        starts.restart(session, "")
         return
-    restart_s = starts.measure_until_idle(session, "Restart", may_load=False)
+    restart_s = expiries.measure_restart(session)
     if "expiry" in names:
         expiries.measure_hourly_expiry(session, restart_s)
     if "half" in names:
@@ -93,7 +93,7 @@ def _run_listing_commands(session: Session, _: Collection[str]) -> None:
     commands.measure_commands(session, commands.DAEMON_LISTING)
     session.stop()
     commands.measure_commands(session, commands.STOPPED)
-    starts.prepare(session, arguments="")
+    starts.prepare(session, arguments="", load_delay_s=0)
     commands.measure_commands(session, commands.ERASING)
 
 

@@ -11,8 +11,8 @@ from bench.archive.results import Measurement
 _READY = "tierd ready"
 _LOADED = "loaded the older segments of all partitions"
 _WINDOW_S, _IDLE_S = 0.5, 2.5
-_LOAD_DELAY_S = 65
-"""A load begins within one `remote.refresh.interval.ms`."""
+LOAD_DELAY_S = 65
+"""The load after a first start begins within one `remote.refresh.interval.ms`."""
 _PAGED_HOURS = 96
 """A generated head with fewer segments has no page, so nothing is left to load."""
 _SERVE = "serve -c {config}"
@@ -48,12 +48,12 @@ def promote(session: Session) -> None:
     start(session, "`serve --promote`, until it serves", f"{_SERVE} --promote", target=None)
 
 
-def prepare(session: Session, arguments: str = _RECOVER) -> None:
+def prepare(session: Session, arguments: str = _RECOVER, load_delay_s: float = LOAD_DELAY_S) -> None:
     """Start a daemon and wait until it is idle, without a result. *arguments* are those of `serve`."""
     session.stop()
     daemon = session.launch(_ARCHIVE if session.mode == "archive" else f"{_SERVE} {arguments}")
     session.wait(lambda: daemon.count_logged(_READY))
-    _wait_until_idle(session, may_load=arguments == _RECOVER)
+    _wait_until_idle(session, load_delay_s)
 
 
 def recover_watch_archive(session: Session) -> None:
@@ -78,28 +78,27 @@ def start(session: Session, step: str, command: str, target: Target | None = STA
         raise StartFailed
 
 
-def measure_until_idle(session: Session, name: str, *, may_load: bool) -> float:
+def measure_until_idle(session: Session, name: str, load_delay_s: float) -> float:
     """Report when the daemon has loaded the older segments, if it logs that, and when it has no more work.
 
     Return the seconds from the launch to the latter.
     """
     with session.report(f"{name}, until it is idle", UNLIMITED) as idle:
-        loaded, idle.used = _wait_until_idle(session, may_load=may_load)
+        loaded, idle.used = _wait_until_idle(session, load_delay_s)
         if loaded is not None:
             with session.report(f"{name}, until older segments are loaded", UNLIMITED) as result:
                 result.used = loaded
     return idle.used.seconds
 
 
-def _wait_until_idle(session: Session, *, may_load: bool) -> tuple[Measurement | None, Measurement]:
+def _wait_until_idle(session: Session, load_delay_s: float) -> tuple[Measurement | None, Measurement]:
     """Return the usage from the launch to the end of the last load, and to the end of all work.
 
-    A daemon that *may_load* can be idle before it begins. Watch mode loads twice: as a leader, and for its readers.
+    The daemon may be idle for *load_delay_s* before it loads. Watch mode loads as a leader, and also for readers.
     """
     daemon, started_s, loads, loaded = session.daemon, time.monotonic(), 0, None
     assert daemon is not None
-    expected_loads = 2 if session.mode == "watch" else 1
-    may_load &= session.archive.hours >= _PAGED_HOURS
+    expected_loads = 0 if session.archive.hours < _PAGED_HOURS else 2 if session.mode == "watch" else 1
     busy, busy_s = _measure_since_launch(session), started_s
 
     def is_idle() -> bool:
@@ -109,7 +108,7 @@ def _wait_until_idle(session: Session, *, may_load: bool) -> tuple[Measurement |
             busy, busy_s = _measure_since_launch(session), time.monotonic()
         if count > loads:
             loads, loaded = count, busy
-        awaits_load = may_load and loads < expected_loads and time.monotonic() - started_s < _LOAD_DELAY_S
+        awaits_load = loads < expected_loads and time.monotonic() - started_s < load_delay_s
         return not awaits_load and time.monotonic() - busy_s >= _IDLE_S
 
     session.wait(is_idle, 0)

@@ -193,3 +193,22 @@ def test_start_loads_the_pages_with_deleted_offsets_or_a_gap(tmp_path, monkeypat
             assert context.catalog.list_spans(PART) == [(0, 66), (68, entries[-1].next_base)]
 
     asyncio.run(work())
+
+
+def test_shutdown_ends_the_background_load_before_its_last_writes(tmp_path, monkeypatch):
+    log, _ = build_paged_partition(monkeypatch, 3)
+
+    async def work():
+        harness = TiererHarness(tmp_path, log.bucket.store, FakeClock(), state="b")
+        await harness.open(run_identity("b"), recover=True, local_epoch=0, lost_host=True)
+        context, loaded = harness.tierer.context, []
+
+        async def flush():
+            await context.pages.tick()
+            loaded.append(context.catalog.is_loaded(PART))
+
+        monkeypatch.setattr(harness.tierer.publisher, "flush_on_shutdown", flush)
+        await harness.close()
+        return loaded
+
+    assert asyncio.run(work()) == [False]

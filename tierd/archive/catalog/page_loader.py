@@ -47,12 +47,10 @@ class PageLoader:
         """Like `read`, for the event loop. *query* runs in a thread."""
         return await self.retry(partial(asyncio.to_thread, query))
 
-    async def load(
-        self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET, priority: Priority = Priority.METADATA
-    ) -> None:
+    async def load(self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET) -> None:
         """Load the offsets [start, stop). Event loop only. It does not yield if they are loaded."""
         while (page := self._catalog.pages.find_unloaded(part, start, stop)) is not None:
-            await self._load_once(part, page, priority)
+            await self._load_once(part, page, Priority.METADATA)
 
     async def _load_once(self, part: PartitionId, page: Page, priority: Priority) -> None:
         """Share a load among its callers, and complete it if they are cancelled, because a client will ask again."""

@@ -45,6 +45,8 @@ class OwnedPages(PageLoader):
         self._results: deque[tuple[PartitionId, LoadedPage]] = deque()
         """What threads have loaded, until the event loop has recorded it."""
         self._reported_ms = context.clock.monotonic_ms()
+        self.loads_in_background = True
+        """A shutdown clears this first, so that its last writes do not compete with the loads."""
 
     async def tick(self) -> None:
         """Load all remaining pages, at a low priority."""
@@ -56,7 +58,8 @@ class OwnedPages(PageLoader):
         async def load_remaining(_: int) -> None:
             for part in remaining:
                 self._report_progress()
-                await self.load(part, priority=Priority.BACKGROUND)
+                while self.loads_in_background and (page := self._catalog.pages.find_unloaded(part)) is not None:
+                    await self._load_once(part, page, Priority.BACKGROUND)
 
         await self._transfers.for_each(range(_BACKGROUND_LOADS), load_remaining)
         if not self._catalog.pages.list_partitions():

@@ -289,6 +289,7 @@ class BaseTierer:
         """
         if self.context.stopping:
             return
+        self.context.pages.loads_in_background = False
         self.retention.flush_on_shutdown()
         await self.publisher.flush_on_shutdown()
         self.context.stopping = True

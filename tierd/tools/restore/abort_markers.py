@@ -8,6 +8,7 @@ restore adds a segment of markers.
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 
 from tierd.archive.segments.batch_replay import find_snapshot
@@ -32,6 +33,7 @@ from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.download.segment_prefix import SegmentPrefix, back_to_gap
 from tierd.tiering.download.segment_rewrite import replace_batches
 from tierd.tools.restore.plan import PartitionRestorePlan
+from tierd.tools.restore.present_prefixes import PresentPrefixes
 
 _INDEX_INTERVAL_BYTES = 4096
 
@@ -46,7 +48,7 @@ class AbortMarkerWriter:
     disk: Disk
     folder: Path
     plan: PartitionRestorePlan
-    prefixes: list[SegmentPrefix]
+    prefixes: PresentPrefixes
 
     def abort_at_gaps(self) -> None:
         """Append markers to each segment that a gap follows. A resumed restore downloads such a segment again."""
@@ -102,7 +104,7 @@ class AbortMarkerWriter:
     def _empty_batches(self, transactions: Sequence[Transaction], last: int) -> None:
         """Remove the records of *transactions* up to `prefixes[last]`. They would otherwise appear committed."""
         first_offsets = {producer_id: first for first, producer_id in transactions}
-        for at, prefix in enumerate(self.prefixes[: last + 1]):
+        for at, prefix in enumerate(islice(self.prefixes, last + 1)):
             if prefix.stop <= min(first_offsets.values()):
                 continue
             emptied = {

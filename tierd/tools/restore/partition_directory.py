@@ -14,6 +14,8 @@ from itertools import chain
 from pathlib import Path
 from uuid import UUID
 
+from tierd.archive.segments.local_files import read_txn_index
+from tierd.archive.segments.transaction_history import is_markerless
 from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.missing_offsets import Coverage, check_coverage, indexed_offsets
 from tierd.base.disk import Disk
@@ -54,6 +56,7 @@ from tierd.tools.restore.dropped_transactions import DroppedTransaction, read_dr
 from tierd.tools.restore.gap_record import write_gap_record
 from tierd.tools.restore.lost_ranges import LostRange, list_lost_ranges
 from tierd.tools.restore.plan import PartitionRestorePlan
+from tierd.tools.restore.present_prefixes import PresentPrefixes
 
 
 def find_missing_offsets(directory: Path, plan: PartitionRestorePlan) -> Iterator[Finding]:
@@ -171,15 +174,18 @@ class PartitionDirectory:
 
     def finish(self, disk: Disk) -> None:
         """Make the directory complete and durable, and rename it. The caller syncs *root*. Raises DiskFull, OSError."""
-        prefixes = [item for item in self.plan.prefixes if item.base not in self.failed]
+        prefixes = PresentPrefixes(self.plan.prefixes, lambda prefix: prefix.base not in self.failed)
         bases, ends = [item.base for item in prefixes], [item.stop for item in prefixes]
         self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
         for prefix in prefixes:  # a power failure can undo an earlier run's append, but keep the mtime that it caused
             if restore_mtime(disk, path := self.path / log_file(prefix.base), prefix):
                 disk.fsync_file(path)
-        prefixes = remove_markerless(disk, self.path, prefixes)
-        if self.is_for_kafka:
-            prefixes = [empty_foreign_controls(disk, self.path, prefix) for prefix in prefixes]
+        for at, prefix in enumerate(
+            remove_markerless(disk, self.path, prefixes) if self._has_markerless(bases) else ()
+        ):
+            prefixes[at] = prefix
+        for at, prefix in enumerate(prefixes if self.is_for_kafka else ()):
+            prefixes[at] = empty_foreign_controls(disk, self.path, prefix)
         markers = AbortMarkerWriter(disk, self.path, self.plan, prefixes)
         markers.abort_at_gaps()
         has_marker_segment = self.is_for_kafka and markers.abort_at_end()
@@ -196,19 +202,26 @@ class PartitionDirectory:
         disk.fsync_dir(self.path)
         disk.replace(self.path, self.final)
 
+    def _has_markerless(self, bases: Sequence[int]) -> bool:
+        """Return whether `remove_markerless` has anything to do. It keeps all segments in memory."""
+        entries = (
+            entry for base in bases for entry in read_txn_index(self.path / segment_file(base, Suffix.TXN_INDEX))
+        )
+        return path_exists(self.path / REMOVED_RECORDS) or any(map(is_markerless, entries))
+
     def _needs_empty_segment(self, bases: Sequence[int]) -> bool:
         """An empty active segment also keeps the offsets of lost or compacted records from being reused."""
         return not bases or self.closes_last_segment or _end(self.path, bases[-1]) != self.plan.log_end
 
     def _remove_stale_files(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
         """Delete temporary files, and segments from an earlier run that are no longer in the plan."""
-        for path in self.path.iterdir():
-            file = parse_segment_file(path.name)
-            if path.name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, REMOVED_RECORDS):
+        for name in os.listdir(self.path):
+            file = parse_segment_file(name)
+            if name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, REMOVED_RECORDS):
                 continue
             wanted = ends if file is not None and file.suffix is Suffix.SNAPSHOT else bases
             if file is None or file.mark is not Mark.NONE or file.offset not in wanted:
-                disk.unlink(path)
+                disk.unlink(self.path / name)
 
     def result(self, missing: Sequence[Finding] = ()) -> RestoredPartition:
         """Describe the finished directory. *missing* has the offsets without a record inside its segments."""
@@ -216,7 +229,7 @@ class PartitionDirectory:
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
         markers = max(0, end - self.plan.log_end) if self.is_for_kafka else 0
-        prefixes = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
+        prefixes = PresentPrefixes(self.plan.prefixes, lambda prefix: prefix.base in sizes)
         producers = read_last_snapshot(self.final, [*(prefix.stop for prefix in prefixes), end - markers])
         holes = self._list_holes(sizes, end - markers)
         unknown = read_unknown(self.final)

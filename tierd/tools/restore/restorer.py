@@ -34,8 +34,8 @@ log = logging.getLogger(__name__)
 _NO_BROKER_EPOCH = -1
 _SLACK_BYTES = 64 * 1024 * 1024
 """Allowance for checkpoints, directories and partly filled blocks, which the plan does not count."""
-_FINISH_BYTES_PER_SEGMENT = 2_048
-"""Finishing a partition keeps all of its segments in memory."""
+_FINISH_BYTES_PER_SEGMENT = 1_024
+"""Finishing a partition keeps the names and offsets of all of its files in memory."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -135,7 +135,7 @@ def count_per_upload(operation: str, **settings: int) -> list[float]:
 
 def test_daily_listings_grow_until_retention_applies() -> None:
     first, last = count_per_upload("ListObjectsV2")
-    assert last - first == pytest.approx(11 * 3 / 1000 * 2 * 30, rel=0.01)
+    assert last - first == pytest.approx(11 * 3 / 1000 * 30, rel=0.01)
     first, last = count_per_upload("ListObjectsV2", retention_ms=DAY_MS)
     assert last == pytest.approx(first, rel=0.01)
 

@@ -93,10 +93,10 @@ class RequestModel:
 
     @property
     def daily_listings(self) -> float:
-        """How often each object is listed per day: by the integrity check, each sweep, and each node's full scan."""
+        """How often each object is listed per day: by each sweep or else the full check, and each node's full scan."""
         interval_ms = self.remote.sweep_interval_ms
         sweeps = DAY_MS / max(interval_ms, HOUR_MS) if interval_ms else 0
-        return 1 + (self.watch_nodes or 1) * sweeps + self.watch_nodes
+        return max(0, 1 - sweeps) + (self.watch_nodes or 1) * sweeps + self.watch_nodes
 
     def count_listings(self, activities: Sequence[Activity]) -> Counter[str]:
         """Count the listings that grow with the archive: of all objects, and in watch mode of the heads."""

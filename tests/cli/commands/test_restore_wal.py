@@ -14,8 +14,7 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
 from kit.servers.archive_daemon import tree
-from tierd.archive.wal import plan
-from tierd.archive.wal.view import builder
+from tierd.archive.wal.view import builder, log_cache
 from tierd.base.errors import DiskFull
 from tierd.cli.commands.restore import command
 from tierd.remote.as_of.store import AsOfStore
@@ -256,7 +255,7 @@ def test_segment_after_the_cut_does_not_split_a_transaction(wal, restore, before
         wal.write_object()
         wal.roll(wal.logs[0])
 
-    before(plan, "read_stored_logs", commit_and_upload_half, times=2)
+    before(log_cache, "read_stored_logs", commit_and_upload_half, times=2)
     assert list_ranges(restore()) == [(0, 4)] * 2
 
 

@@ -14,6 +14,7 @@ LOSSES = LossMap(
     expired=(Gap(start=5, stop=12, reason="retention"),),
 )
 HEAD_READERS = {
+    "archive/catalog/head_end.py",
     "archive/catalog/overlap_resolution.py",
     "archive/catalog/partition_loader.py",
     # These write heads, or compare them with the catalog.

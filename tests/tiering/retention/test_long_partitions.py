@@ -2,6 +2,7 @@
 
 import logging
 import random
+import time
 from contextlib import closing
 from dataclasses import replace
 
@@ -27,6 +28,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.storage.retention import plan_total_retention
 from tierd.tiering.core import expiry_plan
 from tierd.tiering.core.expiry_plan import find_expired
+from tierd.tiering.metadata.head_writer import HeadWriter
 from tierd.tiering.retention.change_preview import ChangedLog, preview_change, preview_stored_change
 from tierd.tiering.retention.preview import remote_only_view
 
@@ -227,3 +229,23 @@ def test_plans_from_block_totals_equal_those_from_all_rows(seed):
             assert find_expired(catalog, view, others, now_ms=100).stop == expected
             log, options = ChangedLog(view, None), {"now_ms": 100, "delete_all": rng.random() < 0.2}
             assert preview_stored_change(catalog, log, **options) == preview_change(log, remote, **options)
+
+
+def test_few_heads_with_pages_are_built_at_once(tmp_path, monkeypatch):
+    monkeypatch.setattr("tierd.tiering.metadata.publisher._PAGED_WRITES", 2)
+    write, running, counts = HeadWriter.write, set(), []
+
+    def write_slowly(writer, part, *arguments):
+        running.add(part)
+        time.sleep(0.01)
+        counts.append(len(running))
+        running.remove(part)
+        return write(writer, part, *arguments)
+
+    async def work(harness):
+        parts = await open_aged(harness, 20, partitions=8)
+        monkeypatch.setattr(HeadWriter, "write", write_slowly)
+        assert await harness.tierer.publisher.write_heads(parts)
+
+    run_with_tierer(tmp_path, work)
+    assert (len(counts), max(counts) <= 2) == (8, True)

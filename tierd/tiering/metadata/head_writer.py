@@ -64,6 +64,10 @@ class HeadWriter:
     def forget(self, part: PartitionId) -> None:
         self._known.pop(part, None)
 
+    def has_pages(self, part: PartitionId) -> bool:
+        stored = self._known.get(part)
+        return bool(self._context.catalog.pages.list_recorded_ids(part) if stored is None else stored.head.pages)
+
     def write(self, part: PartitionId, updated_ms: int, accepted: Sequence[Gap] = ()) -> Head | None:
         """Write the head, with *accepted* added to its gaps. Return it, or None if the partition needs none.
 

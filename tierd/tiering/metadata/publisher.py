@@ -7,7 +7,7 @@ compare-and-swap.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -30,6 +30,8 @@ from tierd.tiering.model.options import COMMIT_WITHIN_MS
 log = logging.getLogger(__name__)
 
 _SHUTDOWN_TIMEOUT_S = 2
+_PAGED_WRITES = 12
+"""The most heads with pages that are written at once. Rebuilding a page takes about 2 MB."""
 _NOTICES = "notices"
 """The subject of a failure to store the unverified ranges."""
 
@@ -49,6 +51,7 @@ class MetadataPublisher:
         self.replaced_pages = self._writer.replaced_pages
         self._locks: WeakValueDictionary[PartitionId | Uuid, asyncio.Lock] = WeakValueDictionary()
         """Serializes the writes and the delete of each object, so that a write in flight cannot re-create it."""
+        self._paged_writes = asyncio.Semaphore(_PAGED_WRITES)
         self._stamping = asyncio.Lock()
         self._stamps = 0
         """How many times `_next_updated_ms` has begun to record a value."""
@@ -216,7 +219,7 @@ class MetadataPublisher:
             head = self._writer.write(part, max(updated_ms, self._recorded[1]), accepted)
             gaps.extend(head.gaps if head else ())
 
-        async with self._lock(part):
+        async with self._lock(part), self._paged_writes if self._writer.has_pages(part) else nullcontext():
             was_corrupt = part in context.corrupt_heads
             if only_dirty and not context.stopping and context.ownership.owns(part) and not self._is_dirty(part):
                 return True

@@ -15,11 +15,11 @@ from tierd.archive.verify.partition_check import (
     CorruptManifest,
     PartitionCheck,
     PartitionToVerify,
-    SegmentToVerify,
     check_partition,
     confirmed_findings,
 )
 from tierd.archive.verify.request_budget import Budget, Cost
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head

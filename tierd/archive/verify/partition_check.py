@@ -26,16 +26,6 @@ from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.manifest import EpochStart
 
-__all__ = [
-    "LOST_IN_SOURCE",
-    "CorruptManifest",
-    "PartitionCheck",
-    "PartitionToVerify",
-    "SegmentToVerify",
-    "check_partition",
-    "confirmed_findings",
-]
-
 LOST_IN_SOURCE = "these offsets were already missing from the source log when it was copied"
 _NO_SEGMENT = "no segment has these offsets"
 _MAY_BE_EMPTY = f"{_NO_SEGMENT}; they may be an empty range that the head does not record yet"

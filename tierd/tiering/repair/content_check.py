@@ -13,8 +13,8 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.archive.verify.object_check import check_object, find_unconfirmed_kinds
-from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.segment_check import check_segment
+from tierd.archive.verify.segment_to_verify import SegmentToVerify
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.remote.errors import NotFound

@@ -142,9 +142,9 @@ class Session(CommandRunner):
         rows = send_request(self.directory / "state" / "control.sock", "status").result["partitions"]
         return [row[name] for row in rows if row["topic"] == TOPIC]
 
-    def wait(self, is_done: Callable[[], Any], poll_s: float = _POLL_S) -> None:
-        """Raise TimeoutError after the time limit, and RuntimeError if the daemon exits."""
-        deadline_s = time.monotonic() + self.timeout_s
+    def wait(self, is_done: Callable[[], Any], poll_s: float = _POLL_S, extra_s: float = 0) -> None:
+        """Raise TimeoutError *extra_s* after the time limit, and RuntimeError if the daemon exits."""
+        deadline_s = time.monotonic() + self.timeout_s + extra_s
         while not is_done():
             if self.daemon is not None:
                 self.daemon.check_running()

@@ -111,7 +111,7 @@ def _wait_until_idle(session: Session, load_delay_s: float) -> tuple[Measurement
         awaits_load = loads < expected_loads and time.monotonic() - started_s < load_delay_s
         return not awaits_load and time.monotonic() - busy_s >= _IDLE_S
 
-    session.wait(is_idle, 0)
+    session.wait(is_idle, 0, load_delay_s)
     return loaded, busy
 
 

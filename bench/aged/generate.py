@@ -71,7 +71,7 @@ def _generate(archive: AgedArchive, packs: Path) -> None:
         write_documents(store, archive)
     workers = min(archive.partitions, os.cpu_count() or 1)
     shares = [range(first, archive.partitions, workers) for first in range(workers)]
-    with ProcessPoolExecutor(workers, get_context("fork")) as processes:
+    with ProcessPoolExecutor(workers, get_context("spawn")) as processes:
         list(processes.map(partial(_write_heads, archive, packs, entries), shares))
 
 

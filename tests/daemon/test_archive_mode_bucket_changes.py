@@ -169,12 +169,11 @@ def test_consumers_wait_at_a_gap_until_it_is_repaired_or_accepted(tmp_path: Path
             return bytes(got.records or b"")
 
         def lose_segment() -> list[tuple[Path, Path]]:
-            taken = moved(tmp_path / "bucket", tmp_path / "lost", f"{2:020d}-*")
-            (problem,) = until("the gap", lambda: archive.status()["problems"] or None)
-            assert "consumers wait" in problem["detail"]
-            return taken
+            return moved(tmp_path / "bucket", tmp_path / "lost", f"{2:020d}-*")
 
         taken = lose_segment()
+        assert not client.fetch("orders", 2, max_wait=200).records  # a poll skips a partition whose head is unchanged
+        until("the gap", lambda: any("consumers wait" in item["detail"] for item in archive.status()["problems"]))
         assert bytes(fetched(client, "orders", 0, isolation_level=1).records) == partition.log(0, 1)
         assert (fetch(1, isolation=1), fetch(2)) == (b"", b"")
         assert bytes(fetched(client, "orders", 3).records) == partition.log(3, 4)

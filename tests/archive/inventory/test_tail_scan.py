@@ -12,6 +12,7 @@ from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_depth import ScanDepth
@@ -120,7 +121,8 @@ class Writers:
 def scan(inventory: BucketInventory, part: PartitionId, depth: ScanDepth | None = None) -> object:
     (topic,) = inventory.scan(incremental=depth is None, depth=depth).values()
     (view,) = topic.partitions
-    rows = inventory.pages.read(lambda: inventory.catalog.segments(part, CopyState.COPY_FINISHED))
+    pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
+    rows = pages.read(lambda: inventory.catalog.segments(part, CopyState.COPY_FINISHED))
     live = [row.remote for row in rows if row.remote.next_base > view.log_start]
     if inventory.listed_from(part):  # these two are estimates
         size_bytes = sum(segment.size_bytes for segment in live)

@@ -13,7 +13,6 @@ from functools import partial
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart, list_run_starts
-from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.segment_loader import ListedSegment
 from tierd.archive.inventory.claim_cache import ClaimCache
 from tierd.archive.inventory.document_cache import DocumentCache
@@ -42,6 +41,7 @@ from tierd.remote.metadata.archive_id import Archive, check_archive, read_archiv
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.displaced_topics import displaced_prefix, is_displaced_from
 from tierd.remote.metadata.head_pages import Page
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, PageKey, SegmentName, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
@@ -155,8 +155,6 @@ class BucketInventory:
     """The names that the last scan has left out, although they keep displaced records of its topics."""
     on_damaged: Callable[[], object] = lambda: None
     """Called in any thread when a read waits for the scan of a damaged partition."""
-    pages: PageLoader = field(init=False)
-    """Loads the offsets that a scan for serving has left unloaded."""
     _claims: ClaimCache = field(init=False)
     _options: ScanOptions = DEFAULT_OPTIONS
     """Those of the scan in progress."""
@@ -177,7 +175,6 @@ class BucketInventory:
         self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
         self._heads = DocumentCache(partial(self._read_head, spill))
         self._lister = ObjectLister(self.bucket, spill)
-        self.pages = PageLoader(self.catalog, self.bucket.transfers, self._load_page)
 
     def _read_head(self, spill: SpillFile, key: str) -> HeadSummary | None:
         depth, before = self._depth, self._heads.last(key)
@@ -592,7 +589,7 @@ class BucketInventory:
         self.catalog.pages.set_unloaded(part, pages)
         return self._record(part, head.topic, _Scanned(found, None, self._claims.known, runs))
 
-    def _load_page(self, part: PartitionId, page: Page) -> None:
+    def load_page(self, part: PartitionId, page: Page) -> None:
         """Load offsets for a read. Any thread may call this, also during a scan."""
         if (head := self._deferring_heads.get(part)) is not None:
             with suppress(CorruptFile):
@@ -697,8 +694,8 @@ def _folder_of(keys: Keys, head: HeadSummary) -> str:
 
 
 def _has_lost_objects(found: PartitionInventory) -> bool:
-    """Return whether the head lists a segment for some of the partition's missing offsets."""
-    listed = found.head.spans if found.head else ()
+    """Return whether the head lists a segment for some of the partition's missing offsets, or ends before them."""
+    listed = (*found.head.spans, (found.head.end_offset, ALL_OFFSETS)) if found.head else ()
     return any(uncovered(listed, *span) != [span] for span in found.view.remote.lost)
 
 

@@ -3,6 +3,7 @@
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
@@ -54,7 +55,7 @@ def serve_inventory(
         wal=wal,
         depth=depth,
     )
-    reader.pages = inventory.pages
+    reader.pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from functools import partial
 
+from tierd.archive.catalog.page_loader import PageLoader
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.retention.preview import RetentionPreview, limit_rows, preview_watched
 from tierd.watch.watch_tierer import WatchTierer
@@ -24,6 +25,7 @@ async def preview_cluster(
             now_ms = context.clock.now_ms()
             policy = context.policies.get_last_known(topic.topic_id)
             preview = partial(preview_watched, inventory.catalog, topic, context.options.topics, policy)
-            rows = await inventory.pages.query(lambda: list(preview(now_ms=now_ms, within_ms=within_ms)))  # noqa: B023
+            pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
+            rows = await pages.query(lambda: list(preview(now_ms=now_ms, within_ms=within_ms)))  # noqa: B023
             found += (row for row in rows if not row.is_empty and context.views.get(row.part) is None)
     return limit_rows(found)

@@ -104,7 +104,7 @@ def test_life_cycle(azurite_server, container, url, store, start, command, tmp_p
     abandoned = log_key.replace("/00000000000000000000-", "/00000000000000000001-")
     store.begin_upload(abandoned).put_part(1, b"x", crc32c=crc32c(b"x"))
     swept = command("sweep", *successor.location_args)
-    assert [row["keys"] for row in swept["leftovers"]] == [[marker], [abandoned]]
+    assert [row["keys"] for row in swept["leftovers"]] == [[abandoned], [marker]]
     assert swept["deleted"] == 0, "they are too new"
     assert remaining(command("erase", "t", "--yes", *successor.location_args)) == []
     assert (list(store.list("logs/t-")), list(store.list_uploads(""))) == ([], [])

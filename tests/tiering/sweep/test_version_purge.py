@@ -99,6 +99,7 @@ def test_archive_before_the_damage_survives_repair_and_purges(tmp_path, minio_se
 
     async def work():
         async with partly_expired(tmp_path, target.bucket) as (tierer, part, segment):
+            tierer.integrity.schedule_repairs = lambda part: None  # a sweep would have the segment uploaded again
             before = read_all(store)
             head_key = keys.head("codec-none", part.topic_id, 0)
             for key in (segment.manifest_key, head_key):

@@ -38,7 +38,7 @@ def plan_jobs(selected: Collection[str], modes: Collection[str], partitions: int
     for mode in WRITERS:
         yield from at_both_sizes(_run_without_daemon, mode, 1, {"restore", "commands"})
     if "idle" in selected and "archive" in modes:
-        yield Job(_run_idle, "archive", min(10 * partitions, MAX_PARTITIONS), max(1, hours // 100), ())
+        yield Job(_run_idle, "archive", min(10 * partitions, MAX_PARTITIONS), hours // 10, ())
     yield from at_both_sizes(_run_listing_commands, "own", 10, {"commands"})
     yield from at_both_sizes(_run_changing_apis, "own", 10, {"apis"})
     yield from at_both_sizes(_run_promotion, "mirror", 10, {"commands"})

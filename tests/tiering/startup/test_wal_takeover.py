@@ -1,7 +1,7 @@
 """Races and crashes of a start that finds a write-ahead log."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import count
 
 import pytest
@@ -49,7 +49,8 @@ class Site:
             try:
                 return await harness.open(run_identity(directory_id), local_epoch=-1, recover=True, **options)
             finally:
-                await harness.close()
+                with closing(harness.catalog):  # a Crash can also interrupt the shutdown
+                    await harness.close()
 
         return asyncio.run(run())
 

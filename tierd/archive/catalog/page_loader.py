@@ -1,6 +1,7 @@
 """Loads the catalog's unloaded pages (unloaded_pages.py) when a query needs them."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -11,6 +12,9 @@ from tierd.base.ids import PartitionId
 from tierd.remote.metadata.head_pages import Page
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.scheduler import TransferScheduler
+
+LOADS_AT_ONCE = 6
+"""Of each priority. A page needs about 5 MB while it is loaded, and more loads would only wait for the CPU."""
 
 
 class PageLoader:
@@ -26,6 +30,7 @@ class PageLoader:
         self._transfers = transfers
         self._load_page = load_page
         self._loading: dict[tuple[PartitionId, Page, Priority], asyncio.Task[None]] = {}
+        self._slots = defaultdict[Priority, asyncio.Semaphore](partial(asyncio.Semaphore, LOADS_AT_ONCE))
 
     def read[T](self, query: Callable[[], T]) -> T:
         """Repeat *query* until it has all its pages. Blocking."""
@@ -62,7 +67,8 @@ class PageLoader:
         await asyncio.shield(task)
 
     async def _run_load(self, part: PartitionId, page: Page, priority: Priority) -> None:
-        await self._transfers.run(partial(self._load_page, part, page), priority)
+        async with self._slots[priority]:
+            await self._transfers.run(partial(self._load_page, part, page), priority)
 
     async def close(self) -> None:
         """Wait for the loads in progress. Close the store first, and the catalog afterwards."""

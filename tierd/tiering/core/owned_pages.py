@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tierd.archive.catalog.overlap_resolution import list_run_starts
-from tierd.archive.catalog.page_loader import PageLoader
+from tierd.archive.catalog.page_loader import LOADS_AT_ONCE, PageLoader
 from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPage, PartitionLoader
 from tierd.archive.listing.known_segments import list_bases
 from tierd.base.ids import PartitionId
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_BACKGROUND_LOADS = 4
-"""A page needs about 5 MB while it is loaded. More loads at once would only wait for the CPU."""
 _PROGRESS_INTERVAL_MS = 60_000
 
 
@@ -61,7 +59,7 @@ class OwnedPages(PageLoader):
                 while self.loads_in_background and (page := self._catalog.pages.find_unloaded(part)) is not None:
                     await self._load_once(part, page, Priority.BACKGROUND)
 
-        await self._transfers.for_each(range(_BACKGROUND_LOADS), load_remaining)
+        await self._transfers.for_each(range(LOADS_AT_ONCE), load_remaining)
         if not self._catalog.pages.list_partitions():
             log.info("loaded the older segments of all partitions")
 

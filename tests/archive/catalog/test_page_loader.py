@@ -11,25 +11,26 @@ from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.page_loader import PageLoader
 
 
-def test_only_a_few_pages_are_loaded_at_once(monkeypatch):
+def test_reads_load_a_few_pages_at_once_and_before_the_background(monkeypatch):
     monkeypatch.setattr("tierd.archive.catalog.page_loader.LOADS_AT_ONCE", 2)
     log, _ = build_paged_partition(monkeypatch, 1)
     parts = [replace(PART, partition=number) for number in range(8)]
-    running, counts = set(), []
+    running, counts, loaded = set(), [], []
 
     def load_page(part, page):
         running.add(part)
         time.sleep(0.01)
         counts.append(len(running))
         running.remove(part)
+        loaded.append(part)
         catalog.pages.set_unloaded(part, ())
 
     async def load_all():
         loader = PageLoader(catalog, log.bucket.transfers, load_page)
-        await asyncio.gather(*map(loader.load, parts))
+        await asyncio.gather(*map(loader.load, parts[1:]), loader.load_next_in_background(parts[0]))
 
     with closing(Catalog.open(IN_MEMORY)) as catalog:
         for part in parts:
             catalog.pages.set_unloaded(part, read_stored_head(log).pages)
         asyncio.run(load_all())
-    assert (len(counts), max(counts) <= 2) == (8, True)
+    assert (len(counts), max(counts) <= 2, loaded[-1]) == (8, True, parts[0])

@@ -57,6 +57,18 @@ class PageLoader:
         while (page := self._catalog.pages.find_unloaded(part, start, stop)) is not None:
             await self._load_once(part, page, Priority.METADATA)
 
+    async def load_next_in_background(self, part: PartitionId) -> bool:
+        """Load one page, or return False if none is left. Loads that a caller waits for get the interpreter first."""
+        while urgent := self._list_urgent():
+            await asyncio.wait(urgent)
+        if (page := self._catalog.pages.find_unloaded(part)) is not None:
+            await self._load_once(part, page, Priority.BACKGROUND)
+        return page is not None
+
+    def _list_urgent(self) -> list[asyncio.Task[None]]:
+        loads = self._loading.items()
+        return [task for (_, _, priority), task in loads if priority is not Priority.BACKGROUND and not task.done()]
+
     async def _load_once(self, part: PartitionId, page: Page, priority: Priority) -> None:
         """Share a load among its callers, and complete it if they are cancelled, because a client will ask again."""
         key = part, page, priority

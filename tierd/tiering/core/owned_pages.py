@@ -55,9 +55,8 @@ class OwnedPages(PageLoader):
 
         async def load_remaining(_: int) -> None:
             for part in remaining:
-                self._report_progress()
-                while self.loads_in_background and (page := self._catalog.pages.find_unloaded(part)) is not None:
-                    await self._load_once(part, page, Priority.BACKGROUND)
+                while self.loads_in_background and await self.load_next_in_background(part):
+                    self._report_progress()
 
         await self._transfers.for_each(range(LOADS_AT_ONCE), load_remaining)
         if not self._catalog.pages.list_partitions():

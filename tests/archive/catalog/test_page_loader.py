@@ -1,9 +1,9 @@
 """The loads of pages that many reads need at once."""
 
 import asyncio
-import time
 from contextlib import closing
 from dataclasses import replace
+from types import SimpleNamespace
 
 from kit.builders.competing_segments import PART
 from kit.builders.paged_partition import build_paged_partition, read_stored_head
@@ -17,16 +17,18 @@ def test_reads_load_a_few_pages_at_once_and_before_the_background(monkeypatch):
     parts = [replace(PART, partition=number) for number in range(8)]
     running, counts, loaded = set(), [], []
 
-    def load_page(part, page):
-        running.add(part)
-        time.sleep(0.01)
+    async def run_in_thread(load, priority):
+        running.add(load)
         counts.append(len(running))
-        running.remove(part)
+        await asyncio.to_thread(load)
+        running.remove(load)
+
+    def load_page(part, page):
         loaded.append(part)
         catalog.pages.set_unloaded(part, ())
 
     async def load_all():
-        loader = PageLoader(catalog, log.bucket.transfers, load_page)
+        loader = PageLoader(catalog, SimpleNamespace(run=run_in_thread), load_page)
         await asyncio.gather(*map(loader.load, parts[1:]), loader.load_next_in_background(parts[0]))
 
     with closing(Catalog.open(IN_MEMORY)) as catalog:

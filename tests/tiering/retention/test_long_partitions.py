@@ -2,7 +2,6 @@
 
 import logging
 import random
-import time
 from contextlib import closing
 from dataclasses import replace
 
@@ -28,7 +27,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.storage.retention import plan_total_retention
 from tierd.tiering.core import expiry_plan
 from tierd.tiering.core.expiry_plan import find_expired
-from tierd.tiering.metadata.head_writer import HeadWriter
+from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.retention.change_preview import ChangedLog, preview_change, preview_stored_change
 from tierd.tiering.retention.preview import remote_only_view
 
@@ -233,18 +232,18 @@ def test_plans_from_block_totals_equal_those_from_all_rows(seed):
 
 def test_few_heads_with_pages_are_built_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr("tierd.tiering.metadata.publisher._PAGED_WRITES", 2)
-    write, running, counts = HeadWriter.write, set(), []
+    run_write, running, counts = MetadataPublisher._run_write, set(), []
 
-    def write_slowly(writer, part, *arguments):
+    async def count_write(publisher, work, part, on_error):
         running.add(part)
-        time.sleep(0.01)
         counts.append(len(running))
+        is_written = await run_write(publisher, work, part, on_error)
         running.remove(part)
-        return write(writer, part, *arguments)
+        return is_written
 
     async def work(harness):
         parts = await open_aged(harness, 20, partitions=8)
-        monkeypatch.setattr(HeadWriter, "write", write_slowly)
+        monkeypatch.setattr(MetadataPublisher, "_run_write", count_write)
         assert await harness.tierer.publisher.write_heads(parts)
 
     run_with_tierer(tmp_path, work)

@@ -1,12 +1,14 @@
 """The steps that start a daemon, and follow its work until it is idle."""
 
+import sqlite3
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from bench.aged import client
 from bench.aged.results import START, UNLIMITED, Target
 from bench.aged.session import Session, check
 from bench.archive.results import Measurement
+from tierd.config.state_files import CATALOG
 
 _READY = "tierd ready"
 _LOADED = "loaded the older segments of all partitions"
@@ -88,7 +90,14 @@ def measure_until_idle(session: Session, name: str, load_delay_s: float) -> floa
         if loaded is not None:
             with session.report(f"{name}, until older segments are loaded", UNLIMITED) as result:
                 result.used = loaded
+                result.note = f"catalog of {_measure_catalog(session) / session.archive.segments:.0f} bytes per segment"
     return idle.used.seconds
+
+
+def _measure_catalog(session: Session) -> int:
+    """The file's size would omit the pages that are still in SQLite's log."""
+    with closing(sqlite3.connect(f"file:{session.directory / 'state' / CATALOG}?mode=ro", uri=True)) as db:
+        return db.execute("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size").fetchone()[0]
 
 
 def _wait_until_idle(session: Session, load_delay_s: float) -> tuple[Measurement | None, Measurement]:

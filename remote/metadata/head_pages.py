@@ -68,6 +68,10 @@ class Page:
     listed_epoch: int | None = field(default=None, compare=False)
     """Set if the head's writer has not listed these offsets yet: the epoch of the last writer that has."""
 
+    @property
+    def span(self) -> tuple[int, int]:
+        return self.start, self.stop
+
 
 @dataclass(frozen=True, slots=True)
 class _Content:

@@ -38,7 +38,7 @@ def read_head_end(bucket: Bucket, key: str, find_needed: Callable[[Head], Sequen
 
     def read_needed(head: Head) -> Head:
         needed = find_needed(head)
-        bounds = [*((page.start, page.stop) for page in head.pages), *((e.base, e.next_base) for e in head.entries[:1])]
+        bounds = [*(page.span for page in head.pages), *((e.base, e.next_base) for e in head.entries[:1])]
         is_ordered = all(first[1] <= second[0] for first, second in pairwise(bounds))
         entries, omitted = head.entries, list[Page]()
         for page in reversed(head.pages):

@@ -375,7 +375,7 @@ def _with_unseen_repairs(
 
 
 def _is_unseen_repair(segment: CatalogSegment, faulty: Sequence[CatalogSegment], criteria: OverlapCriteria) -> bool:
-    """Return whether *segment* has records of the *faulty* ones, and is omitted only because nobody has listed it."""
+    """Return whether *segment* replaces the *faulty* ones, in a page that the head's writer has not listed yet."""
     base, stop = _span(segment)
     page = next((page for page in criteria.unlisted_pages if page.start <= base and stop <= page.stop), None)
     if page is None or segment.owner_epoch is None or segment.owner_epoch < (page.listed_epoch or 0):

@@ -349,7 +349,7 @@ class PartitionLoader:
 
 
 def _list_spans(pages: Iterable[Page]) -> list[Span]:
-    return [(page.start, page.stop) for page in pages]
+    return [page.span for page in pages]
 
 
 def _split_intruding(

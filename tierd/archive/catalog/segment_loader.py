@@ -50,7 +50,7 @@ def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str 
 def list_outside(store: ObjectStore, keys: Keys, folder: str, pages: Iterable[Page]) -> list[ListedSegment]:
     """List the segments in a partition's *folder*, except those that begin at the offsets of *pages*."""
     listed: list[ObjectInfo] = []
-    for start, stop in uncovered(((page.start, page.stop) for page in pages), 0, ALL_OFFSETS):
+    for start, stop in uncovered((page.span for page in pages), 0, ALL_OFFSETS):
         begin, end = (f"{folder}{offset:0{OFFSET_DIGITS}d}" for offset in (start, stop))
         objects = store.list(folder, start_after=begin if start else None)
         listed += objects if stop == ALL_OFFSETS else takewhile(partial(_is_before, end), objects)

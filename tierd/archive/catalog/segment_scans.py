@@ -8,14 +8,12 @@ from typing import Any
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_totals import IS_COMMITTED, IS_LIVE
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.storage.view import SegmentView
 
 _BATCH_ROWS = 2_000
-_COMMITTED = f"state = {int(CopyState.COPY_FINISHED)}"
-_LIVE = f"{_COMMITTED} AND released_ms IS NULL"
 
 
 def read_window(catalog: Catalog, part: PartitionId, bases: Span, limit: int) -> tuple[list[CatalogSegment], int]:
@@ -43,12 +41,12 @@ def iter_stems(catalog: Catalog, part: PartitionId, bases: Span) -> Iterator[str
 
 def iter_ids(catalog: Catalog, part: PartitionId, bases: Span) -> Iterator[tuple[Uuid, bool]]:
     """Yield the id of each row in any state, and whether it is committed."""
-    return ((Uuid(raw), bool(is_committed)) for _, raw, is_committed in _scan(catalog, part, bases, _COMMITTED))
+    return ((Uuid(raw), bool(is_committed)) for _, raw, is_committed in _scan(catalog, part, bases, IS_COMMITTED))
 
 
 def iter_live_ids(catalog: Catalog, part: PartitionId, bases: Span) -> Iterator[Uuid]:
     """Yield the ids of the committed segments that are not released for deletion."""
-    return (Uuid(raw) for _, raw, is_live in _scan(catalog, part, bases, _LIVE) if is_live)
+    return (Uuid(raw) for _, raw, is_live in _scan(catalog, part, bases, IS_LIVE) if is_live)
 
 
 def iter_object_sizes(catalog: Catalog, part: PartitionId, bases: Span) -> Iterator[tuple[int, str, int, int, int]]:
@@ -57,7 +55,7 @@ def iter_object_sizes(catalog: Catalog, part: PartitionId, bases: Span) -> Itera
     The size of a manifest is 0 if it is unknown, or if a key rotation may have changed it.
     """
     sizes = "coalesce(stored_bytes, size_bytes), indexes_bytes, CASE WHEN key_id IS NULL THEN manifest_bytes ELSE 0 END"
-    rows = _scan(catalog, part, bases, f"{_LIVE} AND size_bytes > 0, stem, {sizes}")
+    rows = _scan(catalog, part, bases, f"{IS_LIVE} AND size_bytes > 0, stem, {sizes}")
     return ((row[0], row[3], row[4], row[5], row[6]) for row in rows if row[2])
 
 
@@ -65,7 +63,7 @@ def iter_future_timestamps(catalog: Catalog, part: PartitionId, now_ms: int) -> 
     """Yield the base offset and the largest timestamp of the committed segments in which that is after *now_ms*."""
     for block in catalog.list_blocks(part):
         if (block.largest_timestamp_ms or 0) > now_ms:
-            rows = _scan(catalog, part, (block.start, block.stop), f"{_COMMITTED}, largest_timestamp_ms")
+            rows = _scan(catalog, part, (block.start, block.stop), f"{IS_COMMITTED}, largest_timestamp_ms")
             yield from (
                 (base, at_ms) for base, _, is_committed, at_ms in rows if is_committed and (at_ms or 0) > now_ms
             )
@@ -80,7 +78,7 @@ def iter_summary(catalog: Catalog, part: PartitionId, start: int, joinable: Sequ
     cases = "".join(f"WHEN base >= ? AND next_base <= ? THEN {number} " for number in range(len(joinable)))
     query = (
         "SELECT min(base), max(next_base), sum(size_bytes), max(largest_timestamp_ms), max(append_ms) FROM segments"  # noqa: S608
-        f" WHERE topic_id = ? AND partition = ? AND {_COMMITTED} AND base >= ? AND base < ? AND next_base > ?"
+        f" WHERE topic_id = ? AND partition = ? AND {IS_COMMITTED} AND base >= ? AND base < ? AND next_base > ?"
         f" GROUP BY CASE WHEN ? THEN segment_id {cases}ELSE segment_id END ORDER BY 1, 2 DESC"
     )
     reached = start

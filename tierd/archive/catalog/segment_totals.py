@@ -21,24 +21,24 @@ _BLOCK_ROWS = 500
 _ALL_BASES = (0, ALL_OFFSETS)
 _OF = "WHERE topic_id = ? AND partition = ?"
 _IN_BLOCK = f"FROM segments {_OF} AND base >= ? AND base < ?"
-_COMMITTED = f"state = {int(CopyState.COPY_FINISHED)}"
+IS_COMMITTED = f"state = {int(CopyState.COPY_FINISHED)}"
 _STORED = f"state <> {int(CopyState.COPY_STARTED)}"
-_LIVE = f"{_COMMITTED} AND released_ms IS NULL"
-HAS_RECORDS = f"{_COMMITTED} AND size_bytes > 0"
+IS_LIVE = f"{IS_COMMITTED} AND released_ms IS NULL"
+HAS_RECORDS = f"{IS_COMMITTED} AND size_bytes > 0"
 IS_UNDATED = "coalesce(largest_timestamp_ms, 0) = 0"
 HAS_TXN_INDEX = "layout NOT LIKE '%null]'"
-_TOTALS = f"""SELECT count(*), count(*) FILTER (WHERE {_COMMITTED}),
-    coalesce(sum(size_bytes) FILTER (WHERE {_COMMITTED}), 0),
-    count(*) FILTER (WHERE {_LIVE}), min(base) FILTER (WHERE {_LIVE}),
-    coalesce(sum(size_bytes) FILTER (WHERE {_LIVE}), 0),
-    coalesce(sum(size_bytes) FILTER (WHERE {_STORED} AND NOT ({_LIVE}) AND is_kept IS NULL), 0),
+_TOTALS = f"""SELECT count(*), count(*) FILTER (WHERE {IS_COMMITTED}),
+    coalesce(sum(size_bytes) FILTER (WHERE {IS_COMMITTED}), 0),
+    count(*) FILTER (WHERE {IS_LIVE}), min(base) FILTER (WHERE {IS_LIVE}),
+    coalesce(sum(size_bytes) FILTER (WHERE {IS_LIVE}), 0),
+    coalesce(sum(size_bytes) FILTER (WHERE {_STORED} AND NOT ({IS_LIVE}) AND is_kept IS NULL), 0),
     count(*) FILTER (WHERE {_STORED} AND size_bytes > 0),
     coalesce(sum(coalesce(stored_bytes, size_bytes) + indexes_bytes + manifest_bytes)
         FILTER (WHERE {_STORED} AND size_bytes > 0), 0),
     max(largest_timestamp_ms) FILTER (WHERE {HAS_RECORDS}),
     max(append_ms) FILTER (WHERE {HAS_RECORDS} AND {IS_UNDATED}),
-    count(*) FILTER (WHERE {_COMMITTED} AND {HAS_TXN_INDEX}) > 0,
-    json_group_array(base) FILTER (WHERE {_COMMITTED}), json_group_array(next_base) FILTER (WHERE {_COMMITTED})
+    count(*) FILTER (WHERE {IS_COMMITTED} AND {HAS_TXN_INDEX}) > 0,
+    json_group_array(base) FILTER (WHERE {IS_COMMITTED}), json_group_array(next_base) FILTER (WHERE {IS_COMMITTED})
     {_IN_BLOCK}"""
 
 type Query = Callable[[str, Sequence[Any]], list[tuple[Any, ...]]]

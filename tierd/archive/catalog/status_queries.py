@@ -1,6 +1,6 @@
 """The parts of the status document that come from the catalog alone, whether the daemon runs or not."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.catalog import Catalog
@@ -54,10 +54,17 @@ def read_uploaded_partition(catalog: Catalog, losses: LostSegments, part: Partit
 
 
 def _iter_open_holes(catalog: Catalog, part: PartitionId, log_start: int) -> Iterator[Span]:
-    for start, stop in catalog.holes.spans(part):
-        yield from uncovered(
-            [*catalog.list_spans(part), *list_accepted_gaps(catalog, part)], max(start, log_start), stop
-        )
+    if holes := catalog.holes.spans(part):
+        closed = [*catalog.list_spans(part), *list_accepted_gaps(catalog, part)]
+        for start, stop in holes:
+            yield from uncovered(closed, max(start, log_start), stop)
+
+
+def describe_missing_keys(catalog: Catalog, key_ids: Iterable[str]) -> str | None:
+    """Return the problem to report if a loaded segment is encrypted with a key other than *key_ids*."""
+    if missing := sorted(set(catalog.list_key_ids()).difference(key_ids)):
+        return f"cannot read segments encrypted with {', '.join(missing)}; check remote.encryption.key.files"
+    return None
 
 
 def read_scanned_partition(catalog: Catalog, part: PartitionId) -> RemotePartition:

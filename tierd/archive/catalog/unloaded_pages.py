@@ -118,7 +118,7 @@ class CatalogPages:
 
     def add_unloaded(self, part: PartitionId, pages: Sequence[Page]) -> None:
         """Record *pages* before later rows are added, which must never seem to follow a gap."""
-        spans = [(page.start, page.stop) for page in pages]
+        spans = [page.span for page in pages]
         others = (page for page in self.list_unloaded(_key(part)) if not intersect(spans, page.start, page.stop))
         self.set_unloaded(part, sorted((*others, *pages), key=lambda page: page.start))
 

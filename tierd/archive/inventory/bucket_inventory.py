@@ -14,6 +14,7 @@ from functools import partial
 from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart, list_run_starts
 from tierd.archive.catalog.segment_loader import ListedSegment
+from tierd.archive.catalog.status_queries import describe_missing_keys
 from tierd.archive.inventory.claim_cache import ClaimCache
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.head_summary import HeadSummary, load_summary
@@ -445,8 +446,8 @@ class BucketInventory:
     @property
     def error(self) -> str | None:
         """A description of what the last scan could not read, or None."""
-        if missing := sorted(set(self.catalog.list_key_ids()).difference(self.bucket.ring.ids)):
-            return f"cannot read segments encrypted with {', '.join(missing)}; check remote.encryption.key.files"
+        if problem := describe_missing_keys(self.catalog, self.bucket.ring.ids):
+            return problem
         if keys := self.unreadable:
             objects = counted(len(keys), "metadata object")
             return f"cannot parse {objects} (first: {keys[0]}); deleted records may be served"
@@ -515,13 +516,14 @@ class BucketInventory:
         """Return the partitions with lost objects. Those can be put back without a change of the head."""
         return {part for part, item in list(self._partitions.items()) if _has_lost_objects(item.inventory)}
 
-    def count_segments(self, *, only_unlisted: bool) -> dict[PartitionId, int]:
-        """Return the number of segments of each long partition, or of those of which only the end is listed."""
+    def measure_long(self) -> dict[PartitionId, int]:
+        """Return the number of segments of each long partition."""
         long = {} if self._depth is None else self._depth.find_long(self.heads, self.heads.values())
-        candidates = self.heads if only_unlisted else long
-        return {
-            part: head.entry_count for part, head in candidates.items() if not only_unlisted or self.listed_from(part)
-        }
+        return {part: head.entry_count for part, head in long.items()}
+
+    def measure_unlisted(self) -> dict[PartitionId, int]:
+        """Return the number of segments of each partition of which only the end is listed."""
+        return {part: head.entry_count for part, head in self.heads.items() if self.listed_from(part)}
 
     def _unchanged(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, PartitionInventory]:
         """Return the results that the same head has given, unless a new run has reused some of their offsets."""

@@ -168,7 +168,7 @@ class BucketPoller:
                 async with asyncio.timeout(self._interval_s):
                     await self._retry.wait()
             self._retry.clear()
-            due = turns.take(inventory.count_segments(only_unlisted=False))
+            due = turns.take(inventory.measure_long())
             due |= inventory.list_lost() if relists_lost else set()
             try:
                 await self._scan(Priority.BULK, incremental=(scans + 1) % scans_per_day != 0, due=due)
@@ -181,13 +181,13 @@ class BucketPoller:
 
     async def _complete_unlisted(self) -> None:
         inventory, reported_s = self._inventory, asyncio.get_running_loop().time()
-        while unlisted := inventory.count_segments(only_unlisted=True):
+        while unlisted := inventory.measure_unlisted():
             if (now_s := asyncio.get_running_loop().time()) - reported_s >= _PROGRESS_INTERVAL_S:
                 reported_s = now_s
                 log.info("loading the older segments in the background", extra={"partitions_left": len(unlisted)})
             await self._scan(Priority.BACKGROUND, incremental=True, due=choose_unlisted(unlisted))
             self._set_error(self._find_error())
-            if not inventory.count_segments(only_unlisted=True):
+            if not inventory.measure_unlisted():
                 log.info("loaded the older segments of all partitions")
 
     def retry_failed_scan(self) -> None:

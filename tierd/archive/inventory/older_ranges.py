@@ -38,7 +38,7 @@ def list_older_pages(head: HeadSummary, stop: int) -> list[Page]:
 
 def remove_unlisted(catalog: Catalog, part: PartitionId, pages: Sequence[Page], stop: int) -> list[CatalogSegment]:
     """Remove and return the rows below *stop* that an earlier scan has left outside of *pages*."""
-    others = uncovered(((page.start, page.stop) for page in pages), 0, stop)
+    others = uncovered((page.span for page in pages), 0, stop)
     rows = [row for span in others for row in catalog.segments_to_reload(part, *span)]
     catalog.replace_segments(rows, rows, ())
     return rows

@@ -79,7 +79,7 @@ def _check_partition(
 
 def _list_committed(bucket: Bucket, catalog: Catalog, part: PartitionId, head: Head | None) -> list[CatalogSegment]:
     """Return the catalog's segments, and those of the copy's *head* in place of the unloaded pages."""
-    unloaded = [(page.start, page.stop) for page in catalog.pages.snapshot(part).pages]
+    unloaded = [page.span for page in catalog.pages.snapshot(part).pages]
     rows = [row for span in uncovered(unloaded, 0, MAX_OFFSET) for row in catalog.segments_between(part, *span)]
     if head is not None and unloaded:
         entries = tuple(entry for entry in head.entries if intersect(unloaded, entry.base, entry.next_base))

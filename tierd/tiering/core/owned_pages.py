@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from tierd.archive.catalog.overlap_resolution import list_run_starts
 from tierd.archive.catalog.page_loader import LOADS_AT_ONCE, PageLoader
 from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPage, PartitionLoader
+from tierd.archive.catalog.status_queries import describe_missing_keys
 from tierd.archive.listing.known_segments import list_bases
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import KeyMissing
@@ -113,8 +114,7 @@ class OwnedPages(PageLoader):
             faults = {segment.row.remote.segment_id: segment.fault for segment in found.faulty}
             rows = [segment.row for segment in found.faulty]
             context.losses.record_listing(part, context.views.name_of(part), rows, faults)
-            if missing := sorted(set(context.catalog.list_key_ids()).difference(context.bucket.ring.ids)):
-                why = f"cannot read segments encrypted with {', '.join(missing)}; check remote.encryption.key.files"
+            if why := describe_missing_keys(context.catalog, context.bucket.ring.ids):
                 context.failures.failed(Operation.MAINTENANCE, KeyMissing(why), KeyMissing)
             if found.faulty and self.repair is not None:
                 await self.repair(found.faulty)

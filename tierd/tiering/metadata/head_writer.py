@@ -183,7 +183,7 @@ class HeadWriter:
         row = context.catalog.partition(part)
         rows = [
             segment
-            for span in uncovered(((page.start, page.stop) for page in kept), 0, MAX_OFFSET)
+            for span in uncovered((page.span for page in kept), 0, MAX_OFFSET)
             for segment in context.catalog.segments_between(part, *span)
             if segment.state is CopyState.COPY_FINISHED
         ]

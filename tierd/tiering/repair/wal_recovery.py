@@ -250,12 +250,12 @@ class WalRecovery:
         catalog, old_pages = self._context.catalog, () if old is None else old.pages
         unloaded = catalog.pages.snapshot(plan.part).pages
         kept = tuple(page for page in unloaded if page in old_pages and page.start >= plan.log_start)
-        loaded = uncovered(((page.start, page.stop) for page in kept), 0, MAX_OFFSET)
+        loaded = uncovered((page.span for page in kept), 0, MAX_OFFSET)
         rows = (row for span in loaded for row in catalog.segments_between(plan.part, *span))
         committed = (row for row in rows if row.state is CopyState.COPY_FINISHED)
         current = [row for row in committed if row.remote.segment_id not in self._superseded]
         entries = tuple(map(to_head_entry, current))
-        spans = [*((entry.base, entry.next_base) for entry in entries), *((page.start, page.stop) for page in kept)]
+        spans = [*((entry.base, entry.next_base) for entry in entries), *(page.span for page in kept)]
         passed = intersect(plan.added, 0, continues_at)
         lost = subtract(passed, spans)
         uploaded_end = max([plan.stored.end, *(entry.next_base for entry in entries)])

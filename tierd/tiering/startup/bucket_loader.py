@@ -149,7 +149,7 @@ class BucketLoader:
                 return [(0, ALL_OFFSETS)]
             written_ms, others = self.listing.heads[key].modified_ms, self.listing.others
             pages = ((page, others.get(page_key(keys, head, page))) for page in head.pages)
-            suspect = [(page.start, page.stop) for page, info in pages if info is None or info.modified_ms > written_ms]
+            suspect = [page.span for page, info in pages if info is None or info.modified_ms > written_ms]
             runs = list_run_starts(self.claims, part)
             return list_needed(self.catalog, head, runs, [*self.local.get(part, ()), *suspect])
 

@@ -17,6 +17,7 @@ async def preview_cluster(
     The other nodes are assumed to have the same settings as this one.
     """
     context, pipeline, inventory = tierer.context, tierer.pipeline, tierer.leadership.inventory
+    pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
     found = [row for row in await tierer.retention.preview(within_ms, only) if context.views.get(row.part) is not None]
     in_kafka = {name.topic for led in pipeline.poller.cluster.led_by.values() for name in led}
     in_kafka -= {excluded.topic for excluded in tierer.exclusions.refresh()}
@@ -25,7 +26,6 @@ async def preview_cluster(
             now_ms = context.clock.now_ms()
             policy = context.policies.get_last_known(topic.topic_id)
             preview = partial(preview_watched, inventory.catalog, topic, context.options.topics, policy)
-            pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
             rows = await pages.query(lambda: list(preview(now_ms=now_ms, within_ms=within_ms)))  # noqa: B023
             found += (row for row in rows if not row.is_empty and context.views.get(row.part) is None)
     return limit_rows(found)

@@ -469,9 +469,9 @@ class GapFillScheduler:
     def _uncommitted(self, part: PartitionId, spans: Iterable[Span]) -> list[Span]:
         """Return the parts of *spans* below the remote end offset that no committed segment in the catalog has."""
         catalog, missing = self.context.catalog, []
-        end = catalog.copied_to(part)
+        end, committed = catalog.copied_to(part), catalog.list_spans(part)
         for start, stop in merge_spans(spans):
-            missing += uncovered(catalog.list_spans(part), start, min(stop, end))
+            missing += uncovered(committed, start, min(stop, end))
         return missing
 
     async def _fill_without_delay(self, gaps: Mapping[_GapKey, _Work]) -> None:

@@ -2,6 +2,8 @@
 
 import logging
 import random
+import threading
+from collections import Counter
 from contextlib import closing
 from dataclasses import replace
 
@@ -167,6 +169,25 @@ def test_records_deleted_before_they_are_loaded_leave_the_bucket(tmp_path):
         harness.clock.advance(DAY_MS)
         await harness.tierer.delete_expired()
         assert len(harness.objects()) == 3 * 25
+
+    run_with_tierer(tmp_path, work)
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False], ids=["request", "retention"])
+def test_mass_deletion_is_released_off_the_event_loop(tmp_path, monkeypatch, is_confirmed):
+    async def work(harness):
+        release, by_thread = harness.catalog.release, Counter()
+
+        def count_released(*arguments):
+            by_thread[threading.current_thread()] += (count := release(*arguments))
+            return count
+
+        await open_aged(harness, 120)
+        await harness.tierer.retention.tick()
+        monkeypatch.setattr(harness.catalog, "release", count_released)
+        harness.local.set(PART, log_start=105 * RECORDS)
+        await (harness.tierer.record_deletion(PART, 105 * RECORDS) if is_confirmed else harness.tierer.retention.tick())
+        assert (by_thread[threading.current_thread()], by_thread.total()) == (0, 105)
 
     run_with_tierer(tmp_path, work)
 

@@ -178,6 +178,7 @@ class OwnTierer(BaseTierer):
     async def record_deletion(self, part: PartitionId, offset: int) -> None:
         """Record that a client has deleted the records below *offset*, so that no retention limit keeps them."""
         await asyncio.to_thread(self.context.catalog.expiries.finalize, part, offset, self.context.now_ms())
+        await self.retention.finish_release(part)
 
     async def publish_head(self, part: PartitionId) -> None:
         """Write the partition's head now. Raises RemoteUnavailable if that is not possible yet."""

@@ -159,6 +159,9 @@ class RetentionManager:
         """The moves of each log start offset whose cause the catalog lacks, because the disk was full."""
         self._long_expiry = asyncio.Lock()
         """Expiries of several steps run one at a time, so that together they do not stall the event loop."""
+        self._unreleased: set[PartitionId] = set()
+        """The partitions in which step 4 is left to `finish_release`."""
+        self._long_release = asyncio.Lock()
         context.views.subscribe(self._view_changed)
         integrity.on_attention = self._schedule.mark
 
@@ -168,6 +171,7 @@ class RetentionManager:
             self._context.failures.succeeded(Operation.RETENTION, before.id)
             self.canceller.forget(before.id)
             self._unrecorded_expiries.pop(before.id, None)
+            self._unreleased.discard(before.id)
 
     # --- status ------------------------------------------------------------------------------------------------------
     def blocking_reason(self) -> str | None:
@@ -273,7 +277,7 @@ class RetentionManager:
         check_ms = self._integrity.next_check_ms(part)
         if check_ms is None:  # it is due
             return False
-        if context.losses.ids(part) or self.canceller.is_review_due(view):
+        if part in self._unreleased or context.losses.ids(part) or self.canceller.is_review_due(view):
             return False
         deadlines_ms = self._list_limit_deadlines_ms(view, now_ms)
         exceeds_limit = any(deadline_ms <= now_ms for deadline_ms in deadlines_ms)
@@ -320,9 +324,8 @@ class RetentionManager:
 
     def release_late_segments(self, part: PartitionId) -> None:
         """Release the segments that have entered the catalog after the log start offset had passed them."""
-        row = self._context.catalog.partition(part)
-        if row is not None and row.log_start:
-            self.record_log_start(part, row.log_start)
+        if log_start := self._read_log_start(part):
+            self.record_log_start(part, log_start)
 
     def _is_eviction_due(self, part: PartitionId) -> bool:
         view = self._context.views.get(part)
@@ -366,6 +369,7 @@ class RetentionManager:
             await self._integrity.check_partition(view, listing)
             self.canceller.forget(part)  # the review below then searches for objects that were put back
             self.release_late_segments(part)
+        await self.finish_release(part)
 
         await self.move_log_start(context.views.get(part, view), verify_ownership=True)
         await self.evictor.evict(part, everything=self._is_disk_low(view), checked=listing)
@@ -490,14 +494,40 @@ class RetentionManager:
         self._unrecorded_expiries.pop(part, None)
 
     def record_log_start(self, part: PartitionId, log_start: int) -> None:
-        """Record an offset that the broker has persisted, and release the segments below it for deletion."""
+        """Record an offset that the broker has persisted, and release the segments below it for deletion.
+
+        More segments than an expiry has in one step are left to `finish_release`.
+        """
         catalog = self._context.catalog
         self._record_expiries(part)
         self._extend_expiry_unless_requested(part, log_start)
         has_moved = catalog.set_log_start(part, log_start)
-        released_count = catalog.release(part, log_start, self._context.now_ms()) if log_start else 0
+        released_count = 0
+        if sum(block.live for block in catalog.list_blocks(part) if block.stop <= log_start) > _STEP_SEGMENTS:
+            self._unreleased.add(part)
+            self._schedule.mark(part)
+        elif log_start:
+            released_count = catalog.release(part, log_start, self._context.now_ms())
         if has_moved or released_count:
             self._context.notify_broker(part)
+
+    async def finish_release(self, part: PartitionId) -> None:
+        """Release the segments that `record_log_start` has left, in a thread and one partition at a time."""
+        context = self._context
+        while part in self._unreleased:
+            async with self._long_release:
+                if context.stopping:
+                    return
+                if part in self._unreleased and (log_start := self._read_log_start(part)):
+                    await asyncio.to_thread(context.catalog.release, part, log_start, context.now_ms())
+                    if context.stopping or log_start != self._read_log_start(part):
+                        continue
+                    context.notify_broker(part)
+                self._unreleased.discard(part)
+
+    def _read_log_start(self, part: PartitionId) -> int:
+        row = self._context.catalog.partition(part)
+        return 0 if row is None else row.log_start or 0
 
     def _extend_expiry_unless_requested(self, part: PartitionId, log_start: int) -> None:
         """Record *log_start* as an expiry (step 2) if it is not recorded yet, and needs no DeleteRecords as its cause.

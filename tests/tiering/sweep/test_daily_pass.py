@@ -1,5 +1,6 @@
 """The sweep and the full check share one listing, which is spread over the day and survives a restart."""
 
+import asyncio
 import logging
 from itertools import chain
 
@@ -111,6 +112,81 @@ def test_pass_continues_after_a_restart(tmp_path, monkeypatch, remote):
             await again.close()
 
     run_with_tierer(tmp_path, work, remote)
+
+
+def test_daemon_that_never_runs_for_an_hour_still_polls(tmp_path, monkeypatch):
+    monkeypatch.setattr("tierd.tiering.sweep.pass_schedule._MIN_FIRST_POLL_MS", 1)
+
+    async def work(harness):
+        (part,) = await open_aged(harness, SEGMENTS)
+        lost = lose(harness, part, 1)
+        harness.tierer.schedule()
+        harness.clock.advance(HOUR_MS // 2)
+        harness = await restart(harness)
+        assert harness.tierer.sweeper.plan_first_poll() == HOUR_MS // 2
+        harness.clock.advance(HOUR_MS // 2)
+        harness = await restart(harness)
+        try:
+            await harness.tierer.context.pages.load_all()
+            harness.tierer.schedule()
+            async with asyncio.timeout(20):
+                while harness.tierer.context.losses.ranges(part) != (lost,):
+                    await asyncio.sleep(0.01)
+            assert harness.tierer.sweeper.plan_first_poll() == HOUR_MS
+        finally:
+            await harness.close()
+
+    run_with_tierer(tmp_path, work)
+
+
+async def interrupt_command(harness):
+    """Run the command until it has passed half of the segments, and return the tierer after a restart."""
+
+    def stop_at_half(progress):
+        if progress.segments_done > SEGMENTS // 2:
+            raise asyncio.CancelledError
+
+    with pytest.raises(asyncio.CancelledError):
+        await harness.tierer.sweeper.run(dry=False, report=stop_at_half)
+    return await restart(harness)
+
+
+@pytest.mark.parametrize(("pause_ms", "continues"), [(HOUR_MS, True), (DAY_MS, False)])
+def test_interrupted_command_continues_within_a_day(tmp_path, monkeypatch, pause_ms, continues):
+    async def work(harness):
+        (part,) = await open_aged(harness, SEGMENTS)
+        add_orphan(harness, part, SEGMENTS - 2)
+        first = min(harness.objects())
+        harness.clock.advance(DAY_MS)
+        again = await interrupt_command(harness)
+        try:
+            again.clock.advance(pause_ms)
+            listed = record_listed(harness.store, monkeypatch)
+            assert (await again.tierer.sweeper.run(dry=True)).gone == 1
+            assert first in listed
+            listed.clear()
+            assert (await again.tierer.sweeper.run(dry=False)).gone == 1
+            assert (first not in listed) == continues
+            await again.tierer.sweeper.run(dry=False)
+            assert first in listed
+        finally:
+            await again.close()
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_continued_command_still_reports_an_early_unexplained_object(tmp_path):
+    async def work(harness):
+        (part,) = await open_aged(harness, SEGMENTS)
+        harness.store.keep(harness.catalog.covering(part, 20 * RECORDS).stem + ".txt", b"note", None)
+        harness.clock.advance(DAY_MS)
+        again = await interrupt_command(harness)
+        try:
+            assert (await again.tierer.sweeper.run(dry=False)).unexplained == 1
+        finally:
+            await again.close()
+
+    run_with_tierer(tmp_path, work)
 
 
 def test_start_checks_only_a_small_archive_at_once(tmp_path):

@@ -30,6 +30,9 @@ def sweep(options: CommandLineOptions, purge_versions: bool, dry_run: bool, as_j
     Only recognized objects that are at least a day old are deleted; the others are listed. Deletes that the bucket
     refused earlier are retried immediately. The daemon also sweeps once a day.
 
+    The daemon completes the sweep even if this command is interrupted. After a restart of the daemon or an error of the
+    bucket, the command continues where it stopped, if it is repeated within a day.
+
     Exits with 1 if the bucket refuses a delete, and with 5 if the bucket is not claimed.
     """
     socket = load(options).control_socket

@@ -153,6 +153,7 @@ class BaseTierer:
             (self.dropper.tick, options.disk_space_poll_ms),
             (self._check_bucket_config, options.bucket_config_poll_ms),
             *extra_jobs,
+            first_delays_ms={self.sweeper.tick: self.sweeper.plan_first_poll()},
         )
 
     def reconfigure(self, options: TiererOptions) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -70,14 +70,16 @@ class PeriodicJobs:
         self._failures = failures
         self._scheduler: MonotonicScheduler | None = None
 
-    def start(self, *jobs: tuple[Job, int]) -> None:
-        """Start the jobs. Each is given with its interval in milliseconds."""
+    def start(self, *jobs: tuple[Job, int], first_delays_ms: Mapping[Job, int] | None = None) -> None:
+        """Start the jobs. Each is given with its interval in milliseconds, which is also its default first delay."""
         self._scheduler = scheduler = MonotonicScheduler(SystemClock())
         for job, every_ms in jobs:
+            delay_ms = (first_delays_ms or {}).get(job, every_ms)
             scheduler.add_job(
                 self._wrap(job),
                 "interval",
                 seconds=every_ms / 1000,
+                next_run_time=datetime.now(UTC) + timedelta(milliseconds=delay_ms),
                 name=job.__qualname__,
                 coalesce=True,
                 max_instances=1,

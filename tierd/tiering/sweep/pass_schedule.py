@@ -6,16 +6,22 @@ bucket's, and intervals count from the start of one pass to the start of the nex
 
 import json
 import math
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import DAY_MS
 
-_POSITION = "sweep_pass"
+_SCHEDULED = "sweep_pass"
+_REQUESTED = "sweep_command_pass"
+_POLLED_MS = "sweep_polled_ms"
 _SWEPT_MS = "swept_ms"
 _CHECKED_MS = "checked_ms"
 _LISTED_KEYS = "swept_keys"
+_MIN_FIRST_POLL_MS = 60_000
+"""An overdue poll leaves a starting daemon this much time to claim the bucket and to catch up."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -24,6 +30,8 @@ class ArchivePass:
 
     started_ms: int
     is_sweep: bool
+    is_requested: bool = False
+    """Whether `tierd sweep` makes the pass. Its position is stored separately from the scheduled one."""
     after: str | None = None
     """The last key that the sweep has handled, without the archive's prefix."""
     is_listed: bool = False
@@ -41,29 +49,53 @@ class PassSchedule:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
 
+    def plan_first_poll(self, now_ms: int, poll_ms: int) -> int:
+        """Return the delay of a daemon's first poll. It counts from the previous poll, or from the first start."""
+        if (last := self._catalog.get(_POLLED_MS)) is None:
+            self.record_poll(now_ms)
+            return poll_ms
+        return min(max(int(last) + poll_ms - now_ms, _MIN_FIRST_POLL_MS), poll_ms)
+
+    def record_poll(self, now_ms: int) -> None:
+        with suppress(DiskFull):  # the next start then polls earlier
+            self._catalog.put(_POLLED_MS, str(now_ms))
+
+    def begin_requested(self, now_ms: int) -> ArchivePass:
+        """Return the pass of a `tierd sweep` that began within a day and was interrupted, or else a new one."""
+        position = self._load(_REQUESTED)
+        if position is not None and 0 <= now_ms - position.started_ms < DAY_MS:
+            return position
+        return ArchivePass(started_ms=now_ms, is_sweep=True, is_requested=True)
+
     def load(self) -> ArchivePass | None:
-        if not (text := self._catalog.get(_POSITION)):
+        """Return the unfinished scheduled pass."""
+        return self._load(_SCHEDULED)
+
+    def _load(self, key: str) -> ArchivePass | None:
+        if not (text := self._catalog.get(key)):
             return None
         stored = json.loads(text)
         stored["checked_to"] = {
             PartitionId(Uuid.parse(topic_id), partition): base for topic_id, partition, base in stored["checked_to"]
         }
-        return ArchivePass(**{item.name: stored[item.name] for item in fields(ArchivePass)})
+        return ArchivePass(**{item.name: stored[item.name] for item in fields(ArchivePass) if item.name in stored})
 
     def save(self, position: ArchivePass) -> None:
         stored = {item.name: getattr(position, item.name) for item in fields(ArchivePass)}
         stored["checked_to"] = [
             (str(part.topic_id), part.partition, base) for part, base in position.checked_to.items()
         ]
-        self._catalog.put(_POSITION, json.dumps(stored))
+        self._catalog.put(_REQUESTED if position.is_requested else _SCHEDULED, json.dumps(stored))
 
     def finish(self, position: ArchivePass) -> None:
-        """Record a complete pass, which also replaces the stored one."""
+        """Record a complete pass, which also replaces the scheduled one."""
         if position.is_sweep:
             self._catalog.put(_SWEPT_MS, str(position.started_ms))
         self._catalog.put(_CHECKED_MS, str(position.started_ms))
         self._catalog.put(_LISTED_KEYS, str(position.keys))
-        self._catalog.put(_POSITION, "")
+        self._catalog.put(_SCHEDULED, "")
+        if position.is_requested:
+            self._catalog.put(_REQUESTED, "")
 
     @property
     def last_key_count(self) -> int:

@@ -98,6 +98,11 @@ class SweepTally:
         self._listed.sort(key=lambda row: (row.kind != LeftoverKind.UNEXPLAINED, row.refused is None))
         del self._listed[MAX_ROWS:]
 
+    @property
+    def needs_attention(self) -> bool:
+        """Whether a leftover is unexplained, or its delete was refused."""
+        return bool(self._unexplained or self._refused)
+
     def result(self) -> SweepResult:
         """Return the result so far. Unexplained objects are listed first, then refused deletes."""
         refusal = f"the bucket refused {counted(self._refused, 'delete')}: {self._first_refusal}"

@@ -128,6 +128,10 @@ class Sweeper:
         self.on_wal_objects: Callable[[], WalPosition | None] = lambda: None
         """Called in a thread if the bucket has WAL objects. Returns the position before which they are deletable."""
 
+    def plan_first_poll(self) -> int:
+        """Return the delay of the first `tick` in milliseconds, so that restarts do not postpone it."""
+        return self._schedule.plan_first_poll(self._context.now_ms(), self._context.options.sweep_poll_ms)
+
     async def tick(self) -> None:
         """Advance the scheduled pass, or begin one if it is due. Restarts affect neither its time nor its position."""
         context = self._context
@@ -135,6 +139,7 @@ class Sweeper:
             return
         async with self._lock:
             options = context.options
+            self._schedule.record_poll(context.now_ms())
             interval_ms = options.remote.sweep_interval_ms if self._blocking_reason() is None else 0
             if (run := self._find_scheduled(interval_ms)) is None or not await context.ownership.verify():
                 return
@@ -182,7 +187,7 @@ class Sweeper:
     async def run(
         self, *, dry: bool, purge: bool = False, retry: bool = False, report: ProgressCallback = lambda _: None
     ) -> SweepResult:
-        """Make a whole pass now, at full speed. A *dry* one omits the full check.
+        """Make a whole pass now, at full speed, or the rest of an interrupted one. A *dry* one omits the full check.
 
         *purge* also deletes noncurrent versions, and *retry* repeats the refused deletes of segments.
         """
@@ -191,7 +196,8 @@ class Sweeper:
         if (reason := self._blocking_reason()) is not None:
             return SweepResult(outcome=CommandOutcome.FAILED, detail=reason)
         async with self._lock:
-            position = ArchivePass(started_ms=self._context.now_ms(), is_sweep=True)
+            now_ms = self._context.now_ms()
+            position = ArchivePass(started_ms=now_ms, is_sweep=True) if dry else self._schedule.begin_requested(now_ms)
             return await self._run(_Run(position=position, dry=dry, purge=purge), report, retry=retry and not dry)
 
     async def _run(self, run: _Run, report: ProgressCallback, *, retry: bool) -> SweepResult:
@@ -201,10 +207,13 @@ class Sweeper:
             refused = await self._retry_refused() if retry else 0
             total = await asyncio.to_thread(self._estimate_keys, list(context.views)) // _SEGMENT_KEYS
 
-            def report_progress() -> None:
+            def save_and_report() -> None:
+                if not run.dry and not run.tally.needs_attention:  # otherwise a repetition must find that again
+                    with suppress(DiskFull):
+                        self._schedule.save(run.position)
                 report(CommandProgress(min(run.position.keys // _SEGMENT_KEYS, total), total, 0, 0))
 
-            await self._advance(run, math.inf, report_progress)
+            await self._advance(run, math.inf, save_and_report)
         except ClaimLost:
             return self._not_owned(run.tally.result())
         except BUCKET_ERRORS as error:

@@ -3,8 +3,8 @@
 `copied_to` is a partition's remote end offset, where the next upload starts. A topic or a head (a
 partition's metadata object) is dirty if it must be rewritten in the bucket.
 
-The older segments of a partition may not be loaded yet (unloaded_pages.py). A query whose result depends on them raises
-NotLoaded.
+The queries by offset are in segment_queries.py. The older segments of a partition may not be loaded yet
+(unloaded_pages.py). A query whose result depends on them raises NotLoaded.
 """
 
 import json
@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from itertools import batched, pairwise
+from itertools import batched
 from pathlib import Path
 from typing import Any, Self
 
@@ -23,12 +23,11 @@ from tierd.archive.catalog.expiry_records import ExpiryRecords, forget_expiry
 from tierd.archive.catalog.gap_records import DroppedOffsets, OffsetRanges, subtract_committed
 from tierd.archive.catalog.group_commit import SqliteGroupCommitter
 from tierd.archive.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
-from tierd.archive.catalog.range_cache import Key, SegmentRangeCache
+from tierd.archive.catalog.range_cache import Key, SegmentRangeCache, to_key
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.row_cache import RowCache
 from tierd.archive.catalog.schema import (
     ADOPTED,
-    COLUMNS,
     INSERT_SEGMENT,
     OPTIONAL_COLUMNS,
     RANGES,
@@ -36,27 +35,25 @@ from tierd.archive.catalog.schema import (
     TRANSFORMS,
     CatalogPartition,
     CatalogSegment,
-    from_row,
     parse_epochs,
     to_row,
     truncate_segments,
 )
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_queries import MAX_OFFSET as MAX_OFFSET
+from tierd.archive.catalog.segment_queries import OF, OF_SEGMENT, READABLE, UNFINISHED, SegmentQueries
 from tierd.archive.catalog.segment_totals import Block, SegmentTotals, store_full_blocks
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.catalog.unloaded_pages import CatalogPages
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, covers, merge_spans
+from tierd.base.offset_ranges import Span, covers
 from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.status.views import RemotePartition
 from tierd.storage.fs.database import BUSY_TIMEOUT_S, DatabaseDamaged, open_database, translate_errors
-from tierd.storage.view import SegmentView
-
-MAX_OFFSET = 2**63 - 1
 
 # Keys of the `meta` table.
 ARCHIVE_ID = "archive_id"
@@ -80,15 +77,8 @@ _MAX_VARIABLES = 10_000
 _BULK_ROWS = 100
 _MAX_CACHED_ROWS = 512
 """Topics and expiry records are cached for the uploads in progress, and not for every partition."""
-_SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
-_VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
-_OF = "WHERE topic_id = ? AND partition = ? "
-_OF_SEGMENT = _OF + "AND base = ? AND segment_id = ? "
-_DELETE_SEGMENT = f"DELETE FROM segments {_OF_SEGMENT}"  # noqa: S608
-_READABLE = f"AND state = {int(CopyState.COPY_FINISHED)} "
-_NOT_KEPT = _READABLE + "AND is_kept IS NULL "
-_OVERLAPPING = _OF + _READABLE + "AND base >= ? AND base < ? AND next_base > ? "
-_UNFINISHED = f"INDEXED BY segments_unfinished WHERE state <> {int(CopyState.COPY_FINISHED)} AND state = ? "
+_DELETE_SEGMENT = f"DELETE FROM segments {OF_SEGMENT}"  # noqa: S608
+_NOT_KEPT = READABLE + "AND is_kept IS NULL "
 _PARTITIONS = "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty FROM partitions "
 _TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty, revisions FROM topics "
 _TOMBSTONED = "SELECT topic_id FROM topics WHERE deleted_ms IS NOT NULL AND dirty = 0"
@@ -98,7 +88,7 @@ _INTO_TOPICS = (
 )
 
 
-class Catalog:
+class Catalog(SegmentQueries):
     """The SQLite database that caches the metadata of the bucket's segments, partitions and topics.
 
     Thread-safe. Each write is atomic and durable when it returns, and may raise DiskFull. Concurrent writes share one
@@ -120,8 +110,8 @@ class Catalog:
         self._committer = SqliteGroupCommitter(connection, path, self._on_transaction_end, self._store_full_blocks)
         self._reader = None if path == IN_MEMORY else _open_reader(path)
         self._read_lock = threading.Lock()
-        self.pages = CatalogPages(self._rows, self._commit, self._range_cache)
-        self._totals = SegmentTotals(self._rows, self._range_cache, self.pages)
+        pages = CatalogPages(self._rows, self._commit, self._range_cache)
+        super().__init__(self._rows, pages, SegmentTotals(self._rows, self._range_cache, pages))
         self.gaps = OffsetRanges(self.get(GAPS), lambda text: self.put(GAPS, text))
         """The accepted gaps, as also recorded in the heads."""
         self.purged = OffsetRanges(self.get(_PURGED), lambda text: self.put(_PURGED, text))
@@ -213,14 +203,6 @@ class Catalog:
     def is_loaded(self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET) -> bool:
         return self.pages.find_unloaded(part, start, stop) is None
 
-    def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
-        return [from_row(row) for row in self._rows(_SELECT + where, values)]
-
-    def _segments_of(self, part: PartitionId, condition: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
-        """Select from one partition's rows. A new partition is searched many times before its first upload."""
-        key = _key(part)
-        return [] if self._totals.is_known_empty(key) else self._segments(_OF + condition, (*key, *values))
-
     def use_prefix(self, keys: Keys) -> None:
         """Rewrite the object keys of all segments if the archive has been relocated to another prefix."""
         if self.get(_PREFIX) == keys.prefix:
@@ -233,159 +215,17 @@ class Catalog:
                 moved.append((expected, topic_id, partition, base, segment_id))
         try:
             with self._commit() as db:
-                db.executemany(f"UPDATE segments SET stem = ? {_OF_SEGMENT}", moved)  # noqa: S608
+                db.executemany(f"UPDATE segments SET stem = ? {OF_SEGMENT}", moved)  # noqa: S608
                 db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_PREFIX, keys.prefix))
         except DiskFull:
             if moved:
                 raise
-
-    # --- lookups for readers -----------------------------------------------------------------------------------------
-    def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        self.pages.require_loaded(part, offset, offset + 1)
-        condition = _READABLE + "AND base >= ? AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1"
-        found = self._segments_of(part, condition, (self._totals.find_lowest_base(_key(part), offset), offset, offset))
-        return found[0].remote if found else None
-
-    def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        found = self.find_first(part, offset, MAX_OFFSET)
-        return found[0] if found else None
-
-    def find_first(self, part: PartitionId, start: int, stop: int, condition: str = "1") -> list[RemoteSegment]:
-        """Return the first committed segment with a base offset in [start, stop) that meets the SQL *condition*."""
-        unloaded = self.pages.snapshot(part)
-        found = self.find_ordered(part, start, stop, condition, "base", 1)
-        unloaded.require_loaded(start, found[0].base + 1 if found else stop)
-        return found
-
-    def find_last(
-        self, part: PartitionId, start: int = 0, stop: int = MAX_OFFSET, condition: str = "1", *, limit: int = 1
-    ) -> list[RemoteSegment]:
-        """Like `find_first`, but return the last ones, ascending."""
-        unloaded = self.pages.snapshot(part)
-        found = self.find_ordered(part, start, stop, condition, "base DESC", limit)
-        unloaded.require_loaded(found[-1].base if len(found) == limit else start, stop, backwards=True)
-        return found[::-1]
-
-    def find_ordered(
-        self, part: PartitionId, start: int, stop: int, condition: str, order: str, limit: int
-    ) -> list[RemoteSegment]:
-        """Like `find_first`, in any *order*. The caller must check that the offsets are loaded."""
-        where = f"{_READABLE} AND base >= ? AND base < ? AND {condition} ORDER BY {order} LIMIT ?"
-        return [row.remote for row in self._segments_of(part, where, (start, stop, limit))]
-
-    def find_lowest_base(self, part: PartitionId, offset: int) -> int:
-        """Return a lower bound for the base offsets of the committed segments that end above *offset*."""
-        return self._totals.find_lowest_base(_key(part), offset)
-
-    def list_blocks(self, part: PartitionId) -> Sequence[Block]:
-        """Return the totals of the partition's segments in ascending blocks, whether they are loaded or not."""
-        return self._totals.list_blocks(_key(part))
-
-    def list_spans(self, part: PartitionId) -> list[Span]:
-        """Return the merged offset ranges of the committed segments, whether they are loaded or not."""
-        return merge_spans(span for block in self.list_blocks(part) for span in block.spans)
-
-    def has_overlaps(self, part: PartitionId) -> bool:
-        """Return whether two committed segments have a common offset."""
-        blocks = [block for block in self.list_blocks(part) if block.spans]
-        reaches_next = (first.end_offset > second.spans[0][0] for first, second in pairwise(blocks))
-        return any(block.has_overlaps for block in blocks) or any(reaches_next)
-
-    def count_segments(self, part: PartitionId) -> int:
-        """Return the number of committed segments, whether they are loaded or not."""
-        return sum(block.committed for block in self.list_blocks(part))
-
-    def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
-        return [row.remote for row in self.committed(part, start, stop)]
 
     def watch_segments(self, listener: Callable[[PartitionId], None]) -> None:
         """Pass each partition whose segments change to *listener*, in any thread. It must not use the catalog."""
         self._range_cache.on_changed = lambda key: listener(PartitionId(Uuid(key[0]), key[1]))
 
     # --- segments ----------------------------------------------------------------------------------------------------
-    def segments(self, part: PartitionId, state: CopyState | None = None) -> list[CatalogSegment]:
-        """Return the partition's rows in offset order, optionally only those in *state*."""
-        if state in (None, CopyState.COPY_FINISHED):
-            self.pages.require_loaded(part, 0, MAX_OFFSET)
-        if self._totals.is_known_empty(_key(part)):
-            return []
-        if state is None:
-            if not (rows := self._segments_of(part, "ORDER BY base")):
-                self._totals.list_blocks(_key(part))  # so that it is known to be empty
-            return rows
-        if state is CopyState.COPY_FINISHED:
-            return self._segments_of(part, _READABLE + "ORDER BY base")
-        where = _UNFINISHED + "AND topic_id = ? AND partition = ? ORDER BY base"
-        return self._segments(where, (int(state), *_key(part)))
-
-    def segments_between(
-        self, part: PartitionId, start: int, stop: int = MAX_OFFSET, *, limit: int = -1
-    ) -> list[CatalogSegment]:
-        """Return the rows, in any state, whose base offset is in [start, stop), ascending."""
-        unloaded = self.pages.snapshot(part)
-        rows = self._segments_of(part, "AND base >= ? AND base < ? ORDER BY base LIMIT ?", (start, stop, limit))
-        unloaded.require_loaded(start, rows[-1].remote.base + 1 if rows and len(rows) == limit else stop)
-        return rows
-
-    def segments_to_reload(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
-        """Like `segments_between`, but with the rows that a range still has from before it became unloaded."""
-        return self._segments_of(part, "AND base >= ? AND base < ? ORDER BY base", (start, stop))
-
-    def committed_exactly(self, part: PartitionId, base: int, next_base: int) -> list[CatalogSegment]:
-        """Return the committed segments whose offset range is [base, next_base)."""
-        self.pages.require_loaded(part, base, base + 1)
-        return self._segments_of(part, _READABLE + "AND base = ? AND next_base = ?", (base, next_base))
-
-    def committed(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
-        """Return the committed segments that overlap [start, stop), ascending."""
-        return self._segments(_OVERLAPPING + "ORDER BY base", self._bind_overlapping(part, start, stop))
-
-    def _bind_overlapping(self, part: PartitionId, start: int, stop: int) -> Sequence[Any]:
-        self.pages.require_loaded(part, start, stop)
-        return *_key(part), self._totals.find_lowest_base(_key(part), start), stop, start
-
-    def views(self, part: PartitionId, *, below: int = MAX_OFFSET) -> list[SegmentView]:
-        """Return summaries of the committed segments, ascending. This is ten times cheaper than reading full rows."""
-        self.pages.require_loaded(part, 0, below)
-        if self._totals.is_known_empty(_key(part)):
-            return []
-        query = _VIEWS + _OF + _READABLE + "AND base < ? ORDER BY base"
-        return [_view(row) for row in self._rows(query, (*_key(part), below))]
-
-    def iter_views(self, part: PartitionId, start: int = 0) -> Iterator[SegmentView]:
-        """Yield the committed segments that end above *start*, by base offset and the longer one first.
-
-        Each block is read when it is reached, and may raise NotLoaded.
-        """
-        query = _VIEWS + _OVERLAPPING + "ORDER BY base, next_base DESC"
-        for block in self.list_blocks(part):
-            if block.end_offset > start:
-                self.pages.require_loaded(part, block.start, block.stop)
-                yield from map(_view, self._rows(query, (*_key(part), block.start, block.stop, start)))
-
-    def oldest_above(self, part: PartitionId, offset: int) -> SegmentView | None:
-        """Return the first committed segment that ends above *offset*."""
-        unloaded, first = self.pages.snapshot(part), self._totals.find_lowest_base(_key(part), offset)
-        where = _OVERLAPPING + "ORDER BY base, next_base DESC LIMIT 1"
-        rows = self._rows(_VIEWS + where, (*_key(part), first, MAX_OFFSET, offset))
-        unloaded.require_loaded(offset, max(offset, rows[0][0]) + 1 if rows else MAX_OFFSET)
-        return _view(rows[0]) if rows else None
-
-    def bytes_above(self, part: PartitionId, offset: int) -> int:
-        """Return the total size of the committed segments that end above *offset*. Overlaps count twice."""
-        query, size_bytes = f"SELECT coalesce(sum(size_bytes), 0) FROM segments {_OVERLAPPING}", 0  # noqa: S608
-        for block in self.list_blocks(part):
-            if block.spans and block.spans[0][0] >= offset:
-                size_bytes += block.committed_bytes
-            elif block.end_offset > offset:
-                self.pages.require_loaded(part, block.start, block.stop)
-                size_bytes += self._rows(query, (*_key(part), block.start, block.stop, offset))[0][0]
-        return size_bytes
-
-    def ids_in(self, part: PartitionId, start: int, stop: int) -> set[Uuid]:
-        """Return the ids of the committed segments that overlap [start, stop)."""
-        query = f"SELECT segment_id FROM segments {_OVERLAPPING}"  # noqa: S608
-        return {Uuid(raw) for (raw,) in self._rows(query, self._bind_overlapping(part, start, stop))}
 
     def find_committed(self, segment_ids: Set[Uuid]) -> set[Uuid]:
         """Return those of *segment_ids* that are loaded and committed."""
@@ -394,26 +234,13 @@ class Catalog:
     def find_by_ids(self, segment_ids: Iterable[Uuid]) -> Iterator[CatalogSegment]:
         """Yield the loaded, committed segments with these ids. Each ten thousand of them cost a scan of all rows."""
         for batch in batched((segment_id.raw for segment_id in segment_ids), _MAX_VARIABLES, strict=False):
-            yield from self._segments(f"WHERE segment_id IN ({', '.join('?' * len(batch))}) {_READABLE}", batch)
+            yield from self._segments(f"WHERE segment_id IN ({', '.join('?' * len(batch))}) {READABLE}", batch)
 
     def in_state(self, state: CopyState) -> list[CatalogSegment]:
         if state is CopyState.COPY_FINISHED:
             self.pages.require_all_loaded()
-        where = "WHERE state = ? " if state is CopyState.COPY_FINISHED else _UNFINISHED
+        where = "WHERE state = ? " if state is CopyState.COPY_FINISHED else UNFINISHED
         return self._segments(where + "ORDER BY topic_id, partition, base", (int(state),))
-
-    def segment(self, part: PartitionId, base: int, segment_id: Uuid) -> CatalogSegment | None:
-        unloaded = self.pages.snapshot(part)
-        if not (found := self._segments(_OF_SEGMENT, (*_key(part), base, segment_id.raw))):
-            unloaded.require_loaded(base, base + 1)
-        return found[0] if found else None
-
-    def last(self, part: PartitionId) -> CatalogSegment | None:
-        """Return the committed segment with the highest base offset, even if retention has released it for deletion."""
-        unloaded = self.pages.snapshot(part)
-        found = self._segments_of(part, _READABLE + "ORDER BY base DESC LIMIT 1")
-        unloaded.require_loaded(found[0].remote.base if found else 0, MAX_OFFSET, backwards=True)
-        return found[0] if found else None
 
     def list_key_ids(self) -> list[str]:
         """Return the key ids of `key_uses`, without reading all rows."""
@@ -468,19 +295,19 @@ class Catalog:
         return [(topic, Uuid(raw), count, at_ms, size, delay_ms) for topic, raw, count, at_ms, size, delay_ms in rows]
 
     def segments_with_key(self, key_id: str, limit: int) -> list[CatalogSegment]:
-        return self._segments(f"WHERE key_id = ? {_READABLE}LIMIT ?", (key_id, limit))
+        return self._segments(f"WHERE key_id = ? {READABLE}LIMIT ?", (key_id, limit))
 
     def partitions_with_other_keys(self, key_id: str) -> list[PartitionId]:
         """Return the partitions that have a committed segment that is encrypted with a key other than *key_id*."""
         self.pages.require_all_loaded()
-        where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}"
+        where = f"WHERE key_id IS NOT NULL AND key_id <> ? {READABLE}"
         query = f"SELECT DISTINCT topic_id, partition FROM segments {where}"  # noqa: S608
         return sorted(PartitionId(Uuid(raw), number) for raw, number in self._rows(query, (key_id,)))
 
     def record_rewrap(self, segment: CatalogSegment, key_id: str, manifest_bytes: int) -> None:
         """Record that key rotation rewrote the segment's manifest, and mark the head dirty."""
         with self._commit() as db:
-            query = f"UPDATE segments SET key_id = ?, manifest_bytes = ? {_OF_SEGMENT}"  # noqa: S608
+            query = f"UPDATE segments SET key_id = ?, manifest_bytes = ? {OF_SEGMENT}"  # noqa: S608
             db.execute(query, (key_id, manifest_bytes, *_segment_key(segment.remote)))
             _mark_head_dirty(db, segment.remote.part)
 
@@ -488,13 +315,13 @@ class Catalog:
         """Store the new ETag of a `.log` or `.indexes` object whose content has been checked."""
         column = "log_etag" if kind is ObjectKind.LOG else "indexes_etag"
         with self._commit() as db:
-            query = f"UPDATE segments SET {column} = ? {_OF_SEGMENT}"  # noqa: S608
+            query = f"UPDATE segments SET {column} = ? {OF_SEGMENT}"  # noqa: S608
             db.execute(query, (etag, *_segment_key(segment)))
 
     def record_manifest(self, segment: RemoteSegment, etag: str | None, crc: int | None) -> None:
         """Store the ETag and the CRC-32C of a manifest that is known to be intact."""
         with self._commit() as db:
-            query = f"UPDATE segments SET manifest_etag = ?, manifest_crc = ? {_OF_SEGMENT}"  # noqa: S608
+            query = f"UPDATE segments SET manifest_etag = ?, manifest_crc = ? {OF_SEGMENT}"  # noqa: S608
             db.execute(query, (etag, crc, *_segment_key(segment)))
 
     def mark_copy_started(self, segment: CatalogSegment) -> None:
@@ -567,23 +394,23 @@ class Catalog:
         expiry = self.expiries.get(part)
         if expiry is not None and log_start > expiry.stop:
             self.expiries.finalize(part, log_start, now_ms)
-        where, released = _OF + _READABLE + "AND base >= ? AND base < ? AND next_base <= ? AND released_ms IS NULL", 0
+        where, released = OF + READABLE + "AND base >= ? AND base < ? AND next_base <= ? AND released_ms IS NULL", 0
         for block in self.list_blocks(part):
             if block.live_start is None or block.live_start >= log_start:
                 continue
-            values = (*_key(part), block.start, min(block.stop, log_start), log_start)
+            values = (*to_key(part), block.start, min(block.stop, log_start), log_start)
             if expiry is not None and log_start <= expiry.stop and (rows := self._segments(where, values)):
                 self.expiries.add_released(part, rows)
             released += self._update("segments", "released_ms = ?", (now_ms,), where, values)
         if released:  # a head that is being written may have the log start offset, but not these deadlines
-            self._update("partitions", "head_dirty = 1", (), _OF + "AND head_dirty != 1", _key(part))
+            self._update("partitions", "head_dirty = 1", (), OF + "AND head_dirty != 1", to_key(part))
         return released
 
     def release_times(self, part: PartitionId, log_start: int) -> list[tuple[int, int]]:
         """Return the end offset and the time of each release below *log_start* that still has segments, ascending."""
-        where = _OF + _NOT_KEPT + "AND base < ? AND released_ms IS NOT NULL"
+        where = OF + _NOT_KEPT + "AND base < ? AND released_ms IS NOT NULL"
         query = f"SELECT max(next_base), released_ms FROM segments {where} GROUP BY released_ms ORDER BY 1"  # noqa: S608
-        return [(stop, released_ms) for stop, released_ms in self._rows(query, (*_key(part), log_start))]
+        return [(stop, released_ms) for stop, released_ms in self._rows(query, (*to_key(part), log_start))]
 
     def partitions_due_for_deletion(self, now_ms: int, default_delay_ms: int) -> list[PartitionId]:
         """Return the partitions that have a released segment whose delete delay has elapsed."""
@@ -600,7 +427,7 @@ class Catalog:
         with self._commit() as db:
             db.execute(
                 "UPDATE segments SET released_ms = (SELECT deleted_ms FROM topics WHERE topic_id = segments.topic_id)"  # noqa: S608
-                f", is_kept = NULL WHERE topic_id IN ({_TOMBSTONED}) AND (released_ms IS NULL OR is_kept) {_READABLE}"
+                f", is_kept = NULL WHERE topic_id IN ({_TOMBSTONED}) AND (released_ms IS NULL OR is_kept) {READABLE}"
             )
 
     def emptied_partitions(self) -> list[CatalogPartition]:
@@ -625,7 +452,7 @@ class Catalog:
         return [_partition(row) for row in self._rows(_PARTITIONS + "ORDER BY topic, partition")]
 
     def partition(self, part: PartitionId) -> CatalogPartition | None:
-        return self._partition_cache.get(_key(part), self._query_partition)
+        return self._partition_cache.get(to_key(part), self._query_partition)
 
     def copied_to(self, part: PartitionId) -> int:
         """Return the partition's remote end offset, or 0 if it has none."""
@@ -633,7 +460,7 @@ class Catalog:
         return 0 if row is None else row.copied_to or 0
 
     def _query_partition(self, key: tuple[bytes, int]) -> CatalogPartition | None:
-        rows = self._rows(_PARTITIONS + _OF, key)
+        rows = self._rows(_PARTITIONS + OF, key)
         return _partition(rows[0]) if rows else None
 
     def ensure_partition(self, part: PartitionId, topic: str, delete_delay_ms: int | None = None) -> None:
@@ -654,7 +481,7 @@ class Catalog:
                 " head_dirty = CASE WHEN excluded.delete_delay_ms <> delete_delay_ms AND EXISTS (SELECT 1 FROM segments"
                 " WHERE topic_id = excluded.topic_id AND partition = excluded.partition AND released_ms IS NOT NULL)"
                 " THEN 1 ELSE head_dirty END",
-                [(*_key(part), topic, delay_ms) for part, topic, delay_ms in parts],
+                [(*to_key(part), topic, delay_ms) for part, topic, delay_ms in parts],
             )
 
     def set_log_start(self, part: PartitionId, log_start: int) -> bool:
@@ -667,13 +494,13 @@ class Catalog:
         self.expiries.truncate(part, log_start)
 
     def _move_log_start(self, part: PartitionId, log_start: int, condition: str) -> bool:
-        where, values = f"{_OF} AND {condition}", (*_key(part), log_start)
+        where, values = f"{OF} AND {condition}", (*to_key(part), log_start)
         return self._update("partitions", "log_start = ?, head_dirty = 1", (log_start,), where, values) > 0
 
     def set_copied_to(self, part: PartitionId, copied_to: int) -> None:
         """Raise the remote end offset to the head's value, which matters once all segments have expired."""
-        where = _OF + "AND coalesce(copied_to, -1) < ?"
-        self._update("partitions", "copied_to = ?", (copied_to,), where, (*_key(part), copied_to))
+        where = OF + "AND coalesce(copied_to, -1) < ?"
+        self._update("partitions", "copied_to = ?", (copied_to,), where, (*to_key(part), copied_to))
 
     def drop_uncopied(self, part: PartitionId, topic: str, gap: Gap) -> None:
         """Atomically record that *gap* will never be uploaded, and advance the remote end offset past it."""
@@ -715,7 +542,7 @@ class Catalog:
                 self.dropped.load(text)
         with self._commit() as db:
             for part in parts:
-                db.execute(f"DELETE FROM partitions {_OF}", _key(part))  # noqa: S608
+                db.execute(f"DELETE FROM partitions {OF}", to_key(part))  # noqa: S608
                 forget_written_head(db, part)
                 forget_expiry(db, part)
 
@@ -723,7 +550,7 @@ class Catalog:
         """Remove the partition so that it can be reloaded. The rows of unresolved uploads are kept."""
         self.pages.set_unloaded(part, ())  # first, so that a load in progress adds nothing
         with self._commit(rows=self.count_segments(part)) as db:
-            db.execute(f"DELETE FROM segments {_OF} AND state <> {int(CopyState.COPY_STARTED)}", _key(part))  # noqa: S608
+            db.execute(f"DELETE FROM segments {OF} AND state <> {int(CopyState.COPY_STARTED)}", to_key(part))  # noqa: S608
         self.drop_partition(part)
 
     def reset_all(self) -> None:
@@ -735,19 +562,19 @@ class Catalog:
             with self._commit(rows=_BULK_ROWS) as db:
                 truncate_segments(db)
                 for part in parts:
-                    self._range_cache.mark_changing(_key(part), (0, MAX_OFFSET))
+                    self._range_cache.mark_changing(to_key(part), (0, MAX_OFFSET))
             self.drop_partition(*parts)
 
     def rewind(self, part: PartitionId, copied_to: int) -> None:
         """Lower the remote end offset, because the data after it belongs to a truncated history."""
         with self._commit() as db:
-            db.execute(f"UPDATE partitions SET copied_to = ?, head_dirty = 1 {_OF}", (copied_to, *_key(part)))  # noqa: S608
+            db.execute(f"UPDATE partitions SET copied_to = ?, head_dirty = 1 {OF}", (copied_to, *to_key(part)))  # noqa: S608
 
     def remote_partition(self, part: PartitionId) -> RemotePartition:
         """Summarize the partition. Released segments and those being deleted count only in `deleting_bytes`."""
         row = self.partition(part)
         blocks = self.list_blocks(part)
-        last = self._rows(f"SELECT epochs FROM segments {_OF} {_READABLE} ORDER BY base DESC LIMIT 1", _key(part))  # noqa: S608
+        last = self._rows(f"SELECT epochs FROM segments {OF} {READABLE} ORDER BY base DESC LIMIT 1", to_key(part))  # noqa: S608
         epochs = parse_epochs(last[0][0]) if last else ()
         return RemotePartition(
             id=part,
@@ -847,12 +674,8 @@ def _open_reader(path: Path) -> sqlite3.Connection:
         return db
 
 
-def _key(part: PartitionId) -> tuple[bytes, int]:
-    return part.topic_id.raw, part.partition
-
-
 def _segment_key(segment: RemoteSegment) -> tuple[bytes, int, int, bytes]:
-    return *_key(segment.part), segment.base, segment.segment_id.raw
+    return *to_key(segment.part), segment.base, segment.segment_id.raw
 
 
 def _insert(db: sqlite3.Connection, segment: CatalogSegment) -> None:
@@ -860,7 +683,7 @@ def _insert(db: sqlite3.Connection, segment: CatalogSegment) -> None:
 
 
 def _check_transition(db: sqlite3.Connection, segment: CatalogSegment, new: CopyState) -> None:
-    query = f"SELECT state FROM segments {_OF_SEGMENT}"  # noqa: S608
+    query = f"SELECT state FROM segments {OF_SEGMENT}"  # noqa: S608
     for (old,) in db.execute(query, _segment_key(segment.remote)).fetchall():
         segment_lifecycle.check_transition(segment.remote.stem, CopyState(old), new)
 
@@ -869,19 +692,12 @@ def _advance_copied_to(db: sqlite3.Connection, part: PartitionId, topic: str, co
     db.execute(
         "INSERT INTO partitions (topic_id, partition, topic, copied_to, head_dirty) VALUES (?, ?, ?, ?, 1)"
         " ON CONFLICT DO UPDATE SET copied_to = max(coalesce(copied_to, 0), excluded.copied_to), head_dirty = 1",
-        (*_key(part), topic, copied_to),
+        (*to_key(part), topic, copied_to),
     )
 
 
 def _mark_head_dirty(db: sqlite3.Connection, part: PartitionId) -> None:
-    db.execute(f"UPDATE partitions SET head_dirty = 1 {_OF}", _key(part))  # noqa: S608
-
-
-def _view(row: tuple[Any, ...]) -> SegmentView:
-    base, stop, size_bytes, largest_ms, append_ms = row
-    return SegmentView(
-        base=base, next_base=stop, size_bytes=size_bytes, largest_timestamp_ms=largest_ms, append_ms=append_ms
-    )
+    db.execute(f"UPDATE partitions SET head_dirty = 1 {OF}", to_key(part))  # noqa: S608
 
 
 def _partition(row: tuple[Any, ...]) -> CatalogPartition:

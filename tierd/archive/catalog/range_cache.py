@@ -4,10 +4,15 @@ import sqlite3
 import threading
 from collections.abc import Callable
 
+from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 
 Key = tuple[bytes, int]
 """The topic id and the partition number."""
+
+
+def to_key(part: PartitionId) -> Key:
+    return part.topic_id.raw, part.partition
 
 
 class SegmentRangeCache[T]:

@@ -131,11 +131,6 @@ class SegmentTotals:
         blocks = self._cache.peek(key)
         return blocks is not None and not any(block.rows for block in blocks)
 
-    def find_lowest_base(self, key: Key, offset: int) -> int:
-        """Return a lower bound for the base offsets of the committed segments that end above *offset*."""
-        blocks = self.list_blocks(key)
-        return next((block for block in blocks if block.end_offset > offset), blocks[-1]).start
-
     def _read_blocks(self, key: Key) -> Sequence[Block]:
         # The pages are read first, so that one that is being loaded is not counted twice.
         blocks = [Block.of_page(page) for page in self._pages.list_unloaded(key)]

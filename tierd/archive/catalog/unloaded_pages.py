@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from tierd.archive.catalog.head_states import Commit
-from tierd.archive.catalog.range_cache import Key, SegmentRangeCache
+from tierd.archive.catalog.range_cache import Key, SegmentRangeCache, to_key
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
@@ -86,7 +86,7 @@ class CatalogPages:
 
     def snapshot(self, part: PartitionId) -> UnloadedPages:
         """Take this before a query, and check it afterwards: a page may be loaded after the query missed it."""
-        return UnloadedPages(part, self.list_unloaded(_key(part)))
+        return UnloadedPages(part, self.list_unloaded(to_key(part)))
 
     def find_unloaded(self, part: PartitionId, start: int = 0, stop: int = ALL_OFFSETS) -> Page | None:
         return self.snapshot(part).find(start, stop)
@@ -101,11 +101,11 @@ class CatalogPages:
 
     def list_recorded_ids(self, part: PartitionId) -> set[Uuid]:
         """Return the ids of the pages that are unloaded or unchanged."""
-        return {Uuid(raw) for (raw,) in self._query(f"SELECT page_id FROM pages {_OF}", _key(part))}  # noqa: S608
+        return {Uuid(raw) for (raw,) in self._query(f"SELECT page_id FROM pages {_OF}", to_key(part))}  # noqa: S608
 
     def set_unloaded(self, part: PartitionId, pages: Sequence[Page]) -> None:
         """Replace the partition's unloaded pages. The offsets of the others must be loaded already."""
-        key = _key(part)
+        key = to_key(part)
         if _describe(pages) == _describe(self.list_unloaded(key)):
             return
         with self._commit() as db:
@@ -119,12 +119,12 @@ class CatalogPages:
     def add_unloaded(self, part: PartitionId, pages: Sequence[Page]) -> None:
         """Record *pages* before later rows are added, which must never seem to follow a gap."""
         spans = [page.span for page in pages]
-        others = (page for page in self.list_unloaded(_key(part)) if not intersect(spans, page.start, page.stop))
+        others = (page for page in self.list_unloaded(to_key(part)) if not intersect(spans, page.start, page.stop))
         self.set_unloaded(part, sorted((*others, *pages), key=lambda page: page.start))
 
     def finish_load(self, part: PartitionId, page: Page, write: Callable[[sqlite3.Connection], None]) -> bool:
         """Atomically *write* the rows of an unloaded page. Return False, without that, if it is no longer unloaded."""
-        key = _key(part)
+        key = to_key(part)
         with self._commit(durable=False, rows=page.entries) as db:
             is_same = "AND start = ? AND stop = ? AND page_id = ? AND NOT is_loaded"
             is_unloaded = db.execute(f"{_DELETE} {is_same}", (*key, page.start, page.stop, page.page_id.raw)).rowcount
@@ -139,7 +139,7 @@ class CatalogPages:
 
         Ids and key ids are compared, because the other fields of an entry follow from its segment id.
         """
-        key = _key(part)
+        key = to_key(part)
         for page, entries in pages:
             identities = [(entry.segment_id.raw, entry.key_id) for entry in entries]
             with self._commit(durable=False) as db:
@@ -164,7 +164,3 @@ class CatalogPages:
 
 def _describe(pages: Iterable[Page]) -> list[tuple[Page, int | None]]:
     return [(page, page.listed_epoch) for page in pages]
-
-
-def _key(part: PartitionId) -> Key:
-    return part.topic_id.raw, part.partition

@@ -35,7 +35,7 @@ from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, covers, merge_spans
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans
 from tierd.remote.errors import AccessRefused
 from tierd.remote.metadata.displaced_topics import is_displaced, is_displaced_from
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -118,11 +118,16 @@ class ArchiveContents:
                 self.recoverable[name] = replace(topic, name=name)
 
     def load_tables(
-        self, topics: Iterable[ArchivedTopic], report: Callable[[int, int], None] = lambda _done, _total: None
+        self,
+        topics: Iterable[ArchivedTopic],
+        report: Callable[[int, int], None] = lambda _done, _total: None,
+        find_start: Callable[[HeadSummary], int] = lambda _: 0,
     ) -> Mapping[PartitionId, SegmentTable]:
         """Return the rows that a complete scan would give each partition of *topics*, and perhaps those of others.
 
         *report* receives from any thread the number of segments that have been listed, and an estimate of all.
+        *find_start* returns the base offset from which a long partition is listed. Later calls return the same tables.
+        Raises CorruptFile for a page, except after a scan with FOR_TABLES.
         """
         lazy = []
         for topic, number in ((item, n) for item in topics for n in range(len(item.partitions))):
@@ -130,10 +135,11 @@ class ArchiveContents:
                 continue
             found = self.partition(topic, number)
             if self.inventory.listed_from(part):
-                lazy.append((part, self.segment_list(topic, number, found).read_all(found.view.log_start)))
+                lazy.append((part, self.segment_list(topic, number, found), found.view.log_start))
             else:
                 self._tables[part] = SegmentTable(self._blocks, found.rows)
-        total, counter, is_stopped = sum(self.inventory.heads[part].entry_count for part, _ in lazy), count(1), False
+        heads = self.inventory.heads
+        total, counter, is_stopped = sum(heads[part].entry_count for part, *_ in lazy), count(1), False
 
         def follow(rows: Iterable[CatalogSegment]) -> Iterator[CatalogSegment]:
             for row in takewhile(lambda _: not is_stopped, rows):
@@ -141,8 +147,14 @@ class ArchiveContents:
                     report(min(done, total), total)
                 yield row
 
-        def load(part: PartitionId, rows: Iterable[CatalogSegment]) -> tuple[PartitionId, SegmentTable]:
-            return part, SegmentTable(self._blocks, follow(rows))
+        def load(part: PartitionId, segments: SegmentList, log_start: int) -> tuple[PartitionId, SegmentTable]:
+            if (start := find_start(heads[part])) <= log_start:
+                return part, SegmentTable(self._blocks, follow(segments.read_all(log_start)))
+            unlisted = list(intersect(heads[part].spans, log_start, start))
+            table = SegmentTable(self._blocks, follow(segments.rows(start, ALL_OFFSETS)), unlisted)
+            if segments.corrupt_head is not None:
+                raise CorruptFile(segments.corrupt_head, 0, "a page of the partition's segment list is corrupt")
+            return part, table
 
         with stoppable_group(self.inventory.bucket) as (_, group):
             try:

@@ -56,7 +56,9 @@ def create_block_store(directory: Path | None) -> BlockStore:
 class SegmentTable:
     """Ascending rows, which any thread may read. A read raises OSError if the temporary file is damaged."""
 
-    def __init__(self, store: BlockStore, rows: Iterable[CatalogSegment]) -> None:
+    def __init__(self, store: BlockStore, rows: Iterable[CatalogSegment], unlisted: Sequence[Span] = ()) -> None:
+        self.unlisted = unlisted
+        """The offsets before the rows for which the head has segments that were not listed."""
         self.rows = PackedSequence(store, to_row, from_row)
         self.blocks: list[BlockSummary] = []
         for block in batched(rows, _BLOCK_ROWS, strict=False):

@@ -85,7 +85,7 @@ class PrefixList(Sequence[SegmentPrefix]):
 
     @property
     def spans(self) -> Sequence[Span]:
-        """The merged offset ranges, ascending."""
+        """The merged offset ranges, ascending, including the table's unlisted ones."""
         return self._totals[0]
 
     @property
@@ -95,7 +95,7 @@ class PrefixList(Sequence[SegmentPrefix]):
 
     @cached_property
     def _totals(self) -> tuple[Sequence[Span], int]:
-        spans, file_bytes = list[Span](), 0
+        spans, file_bytes = list(self.table.unlisted), 0
         for block, indexes in self._list_blocks():
             if indexes == block.indexes and self.shortened.keys().isdisjoint(indexes):
                 spans += block.spans

@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.recovery_reader import include_wal
+from tierd.archive.inventory.recovery_time import MAX_LAG_MS
+from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.snapshot_counts import SnapshotCounts
+from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted, list_some
@@ -18,8 +21,9 @@ from tierd.remote.metadata.cut_record import CutRecord, EndedTopic, TruncatedLog
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.metadata.node_reports import NodeReport, read_nodes
 from tierd.remote.status.views import ArchivedTopic
+from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.metadata.resume_point import describe_unsupported_groups
 from tierd.tools.restore.archived_groups import read_archived_groups
@@ -28,9 +32,16 @@ from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import NoCut, choose_time, find_absent_ids
 from tierd.tools.restore.encryption_keys import check_keys
 from tierd.tools.restore.group_offsets import clamp_to_partition
+from tierd.tools.restore.in_place.recent_segments import scan_recent
 from tierd.tools.restore.journal import RestoreRequest
-from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, plan_topics, scan_archive
+from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, plan_topics
 from tierd.tools.restore.topic_selection import TopicSelection
+
+LOOK_BACK_MS = MAX_LAG_MS + 3_600_000
+"""A cut depends only on the segments of this time before it: a missing one may move it back by `MAX_LAG_MS`, and it
+reads some minutes of markers before that."""
+_EXPECTED_LAG_MS = 3_600_000
+"""If the cut is further before the newest recovery point, it is planned again with more segments."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,12 +52,16 @@ class Tail:
     part: PartitionId
     start: int
     archived: PartitionRestorePlan | None
-    """The whole log in the bucket. None if only the mirror's disk has the partition."""
+    """The log in the bucket, without the cut. None if only the mirror's disk has the partition."""
     local: PartitionView | None
 
     @property
     def archived_end(self) -> int:
         return self.start if self.archived is None else self.archived.log_end
+
+    @property
+    def has_unlisted(self) -> bool:
+        return self.archived is not None and any(stop > self.start for _, stop in self.archived.prefixes.table.unlisted)
 
     @property
     def stop(self) -> int:
@@ -69,11 +84,16 @@ class PlannedCut:
 
 
 class _Topics:
-    """The topics of the archive that own mode may continue. *views* are the mirror's logs."""
+    """The topics of the archive that own mode may continue. *views* are the mirror's logs.
 
-    def __init__(self, inventory: BucketInventory, views: Sequence[PartitionView]) -> None:
+    The segments are listed from *since_ms* on, and as far as those logs reach back, because a log may be removed only
+    if the bucket has its records.
+    """
+
+    def __init__(self, inventory: BucketInventory, views: Sequence[PartitionView], since_ms: int) -> None:
         self._request = _build_request(inventory)
-        self._contents = contents = scan_archive(inventory, self._request)
+        local_starts = {view.id: view.local_start for view in views}
+        self._contents = contents = scan_recent(inventory, ScanOptions(rebuilds_pages=True), since_ms, local_starts)
         untiered = {view.id.topic_id for view in views if not view.settings.remote_storage_enable}
         self.all = [
             topic
@@ -100,11 +120,11 @@ class _Topics:
 def check_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> int | None:
     """Return the highest leader epoch of the archive, or None if it has no topics. It downloads no records.
 
-    Raises WrongStartOptions if it has no cut, and StartRefused if a key is missing.
+    Raises WrongStartOptions if it has no cut, and StartRefused if the key of a recent segment is missing.
     """
     bucket = inventory.bucket
     reports = include_wal(bucket, list(read_nodes(bucket.store, bucket.keys)))
-    topics = _Topics(inventory, views)
+    topics = _Topics(inventory, views, _guess_since_ms(reports))
     if not topics.all:
         return None
     settings = read_kafka_topic_settings(bucket.store, bucket.keys)
@@ -125,11 +145,31 @@ def plan_cut(inventory: BucketInventory, views: Sequence[PartitionView]) -> Plan
     """No writer may be active. *views* are the mirror's logs. Raises as `CutPlanner.plan` does."""
     bucket, request = inventory.bucket, _build_request(inventory)
     planner = CutPlanner(bucket, request)
-    topics = _Topics(inventory, views)
-    try:
-        cut = planner.plan_live(topics.plan_logs(topics.all), topics.plan_continued)
-    except NoCut as error:
-        raise _advise_no_cut(error) from error
+    since_ms = _guess_since_ms(planner.node_reports)
+    while True:
+        topics = _Topics(inventory, views, since_ms)
+        try:
+            cut = planner.plan_live(topics.plan_logs(topics.all), topics.plan_continued)
+        except NoCut as error:
+            raise _advise_no_cut(error) from error
+        planned = _describe_cut(bucket, request, topics, cut, views)
+        needed_ms = min(cut.time.time_ms, cut.time.end_ms or cut.time.time_ms) - LOOK_BACK_MS
+        if any(tail.has_unlisted for tail in planned.tails):
+            since_ms = -END_OF_TIME_MS  # append times are wrong
+        elif since_ms > needed_ms:
+            since_ms = needed_ms - _EXPECTED_LAG_MS
+        else:
+            return planned
+
+
+def _guess_since_ms(reports: Sequence[NodeReport]) -> int:
+    points_ms = (point.time_ms for report in reports for point in report.recovery_points or ())
+    return max(points_ms, default=END_OF_TIME_MS) - _EXPECTED_LAG_MS - LOOK_BACK_MS
+
+
+def _describe_cut(
+    bucket: Bucket, request: RestoreRequest, topics: _Topics, cut: ConsistentCut, views: Sequence[PartitionView]
+) -> PlannedCut:
     with_losses = [str(partition.name) for partition in cut.plan.partitions if partition.missing]
     groups = read_archived_groups(bucket, cut.time.offsets_ms).inventory
     notes = [

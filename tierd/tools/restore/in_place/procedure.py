@@ -4,9 +4,10 @@ A promotion keeps the topic ids and the prefix, so it cannot simply leave the la
 records get their offsets. Two things must never happen. A record must not be deleted before another object has it, and
 clients must not be served from logs of which only some are cut. The steps are:
 
-1. Check that the archive has a cut and that its keys are there. Until now, nothing is written.
+1. Check that the archive has a cut and that the keys to read it are there. Until now, nothing is written.
 2. Write a fence, after which the mirror or the watch mode nodes add nothing.
-3. Plan the cut with the write-ahead log, as a restore does (`planner.py`).
+3. Plan the cut with the write-ahead log, as a restore does (`planner.py`), but from the end of each partition
+   (`recent_segments.py`).
 4. Copy the records after the cut to displaced topics, from the bucket and the mirror's disk (`displaced_writer.py`).
 5. Write the *cut record* (`remote/metadata/cut_record.py`). It has the end offsets and the group offsets.
 6. Truncate the logs in the bucket (`truncation.py`), and have the caller remove the local logs that are too long.
@@ -71,7 +72,8 @@ class InPlaceCut:
         """Return False if the archive has no topic to cut. Raises TierdError and OSError."""
         store, keys = self.bucket.store, self.bucket.keys
         epochs = claims.list_claimed_epochs(store, keys)
-        made = list(filter(None, (read_intact_claim(self.bucket, epoch) for epoch in epochs)))
+        with self.bucket.transfers.group() as group:
+            made = list(filter(None, group.imap(partial(read_intact_claim, self.bucket), epochs)))
         archive = read_archive(store, keys)
         if archive is not None:
             check_archive(archive, self.request.archive_id, self.bucket.url)

@@ -13,8 +13,9 @@ from functools import partial
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.overlap_resolution import find_unique_offsets
 from tierd.archive.catalog.segment_loader import ListedSegment, list_segments, load_row, to_head_entry
-from tierd.archive.inventory.archive_contents import ArchiveContents, PartitionContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS
+from tierd.archive.inventory.segment_table import SegmentTable
 from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.claims import TopicStart
 from tierd.remote.metadata.cut_record import CutRecord, EndedTopic, TruncatedLog
@@ -22,9 +23,12 @@ from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.metadata.topic_files import put_topic, read_topic
 from tierd.remote.object_keys import ObjectKind
+from tierd.remote.status.views import ArchivedPartition
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.download.segment_prefix import whole_segment
 from tierd.tools.restore.in_place.displaced_writer import MAX_PARALLEL_PARTITIONS
+from tierd.tools.restore.in_place.planner import LOOK_BACK_MS
+from tierd.tools.restore.in_place.recent_segments import scan_recent
 from tierd.tools.restore.in_place.slice_uploader import SliceUploader
 
 log = logging.getLogger(__name__)
@@ -39,15 +43,14 @@ def truncate_logs(uploader: SliceUploader, record: CutRecord) -> None:
     if not record.truncated:
         return
     with closing(Catalog.open(IN_MEMORY)) as catalog:
-        contents = ArchiveContents(BucketInventory(bucket, catalog))
-        topics = {topic.topic_id: topic for topic in contents.live.values()}
-        found = [
-            (item, contents.partition(topics[item.topic_id], item.partition))
-            for item in record.truncated
-            if item.topic_id in topics and item.partition < len(topics[item.topic_id].partitions)
-        ]
+        ends = {item.part: item.end for item in record.truncated}
+        since_ms = record.time_ms - LOOK_BACK_MS
+        contents = scan_recent(BucketInventory(bucket, catalog), DEFAULT_OPTIONS, since_ms, ends)
+        views = {view.remote.id: view for topic in contents.live.values() for view in topic.partitions}
+        tables = contents.load_tables(contents.live.values())
+    found = [(item, views[item.part], tables[item.part]) for item in record.truncated if item.part in views]
     with bucket.transfers.group(max_running=MAX_PARALLEL_PARTITIONS) as group:
-        list(group.imap(lambda pair: _truncate(uploader, *pair), found))
+        list(group.imap(lambda arguments: _truncate(uploader, *arguments), found))
 
 
 def _set_retired(uploader: SliceUploader, retired_ms: int | None, topic: EndedTopic | TopicStart) -> None:
@@ -59,13 +62,14 @@ def _set_retired(uploader: SliceUploader, retired_ms: int | None, topic: EndedTo
         put_topic(store, keys, replace(file, retired_ms=retired_ms))
 
 
-def _truncate(uploader: SliceUploader, item: TruncatedLog, stored: PartitionContents) -> None:
-    bucket, end = uploader.bucket, item.end
-    entries = [to_head_entry(row) for row in stored.rows if row.remote.next_base <= end]
-    prefixes = [whole_segment(row.remote) for row in stored.rows]
+def _truncate(uploader: SliceUploader, item: TruncatedLog, view: ArchivedPartition, table: SegmentTable) -> None:
+    bucket, end, rows = uploader.bucket, item.end, list(table.rows)
+    listed_from = table.unlisted[-1][1] if table.unlisted else 0
+    entries = [to_head_entry(row) for row in rows if row.remote.next_base <= end]
+    prefixes = [whole_segment(row.remote) for row in rows]
     for at, prefix in enumerate(prefixes):
-        if max(prefix.base, stored.view.log_start) < end < prefix.stop:
-            with uploader.download(bucket, prefixes, at, stored.view.epochs) as slicer:
+        if max(prefix.base, view.log_start) < end < prefix.stop:
+            with uploader.download(bucket, prefixes, at, view.epochs) as slicer:
                 entries.append(uploader.upload(slicer, prefix.base, end, item.topic, item.part))
     first_head = Head(
         topic=item.topic,
@@ -74,7 +78,7 @@ def _truncate(uploader: SliceUploader, item: TruncatedLog, stored: PartitionCont
         epoch=0,
         incarnation=uploader.fence.incarnation,
         updated_ms=0,
-        log_start=min(stored.view.log_start if stored.rows else 0, end),
+        log_start=min(view.log_start if rows else 0, end),
     )
     now_ms = uploader.resources.clock.now_ms()
     uploader.require_owned()
@@ -86,12 +90,13 @@ def _truncate(uploader: SliceUploader, item: TruncatedLog, stored: PartitionCont
         topic_id=item.topic_id,
         partition=item.partition,
         on_rotten=lambda raw, why: log.error("replacing a corrupt head: %s", why),
+        omits=lambda page: page.stop <= listed_from,
     )
-    _delete_kept_segments(bucket, item)
+    _delete_kept_segments(bucket, item, listed_from)
 
 
 def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
-    """Return *head* without its offsets from *end* on. *live* are the unexpired segments that remain."""
+    """Return *head* without its offsets from *end* on. *live* are the listed segments that remain."""
     live_from = live[0].base if live else end
     entries = (*(entry for entry in head.entries if entry.next_base <= live_from), *live)
     copied_to = max([min(head.copied_to or 0, end), *(entry.next_base for entry in live)])
@@ -109,10 +114,10 @@ def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
     )
 
 
-def _delete_kept_segments(bucket: Bucket, item: TruncatedLog) -> None:
+def _delete_kept_segments(bucket: Bucket, item: TruncatedLog, from_base: int) -> None:
     """Manifests go first, so that no committed segment is left incomplete. A refused delete only leaves a duplicate."""
     folder = bucket.keys.partition_folder(item.topic, item.topic_id, item.partition)
-    listed = list_segments(bucket.store, bucket.keys, folder)
+    listed = list_segments(bucket.store, bucket.keys, folder, start_after=f"{folder}{from_base:020}")
     kept_ids = set(item.kept_segments)
     kept = [found for found in listed if found.name.segment_id in kept_ids]
     later = [found for found in listed if found.name.base >= item.end and found.name.segment_id not in kept_ids]

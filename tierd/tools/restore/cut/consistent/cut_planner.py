@@ -139,8 +139,8 @@ class CutPlanner:
         self._request = request
         self._report = report
         self._falls_back = falls_back
-        self._node_reports = list(read_nodes(bucket.store, bucket.keys))
-        self._commit_history = OffsetLogReader(bucket, self._node_reports)
+        self.node_reports = list(read_nodes(bucket.store, bucket.keys))
+        self._commit_history = OffsetLogReader(bucket, self.node_reports)
         self._snapshots = EndOffsetHistory(read_end_offsets(bucket))
         self._search_snapshots = SnapshotCounts(bucket).find_times_before_addition
 
@@ -175,11 +175,11 @@ class CutPlanner:
             live = omit(absent_ids)
 
     def _choose_time(self, logs: RestorePlan) -> ConsistentTime:
-        return choose_time(logs, self._node_reports, self._settings, self._request, self._search_snapshots)
+        return choose_time(logs, self.node_reports, self._settings, self._request, self._search_snapshots)
 
     def _find_absent_ids(self, logs: RestorePlan, until_ms: int | None) -> frozenset[Uuid]:
         request = replace(self._request, until_ms=until_ms)
-        return find_absent_ids(logs, self._node_reports, self._settings, request, self._search_snapshots)
+        return find_absent_ids(logs, self.node_reports, self._settings, request, self._search_snapshots)
 
     @cached_property
     def _settings(self) -> KafkaTopicFile | None:
@@ -190,7 +190,7 @@ class CutPlanner:
     def _cut(self, plan: RestorePlan, time: ConsistentTime) -> _TruncatedLogs:
         """Truncate *plan* at *time* or earlier."""
         fallback = Fallback(
-            self._bucket, self._snapshots, self._node_reports, self._request, is_allowed=self._falls_back
+            self._bucket, self._snapshots, self.node_reports, self._request, is_allowed=self._falls_back
         )
         plan, time = fallback.apply(plan, _list_live_topics(plan, time), time)
         truncated, found = self._cut_before_needed_purges(plan, time)
@@ -246,7 +246,7 @@ class CutPlanner:
                 is_requested=time.time_ms == self._request.until_ms,
                 assumed=self._request.assumed_archived,
                 offsets=offset_logs,
-                has_wal=any(report.wal is not None for report in self._node_reports),
+                has_wal=any(report.wal is not None for report in self.node_reports),
             )
             truncated, found = finder.run(partitions)
             checkpoint_ends = _find_cut_checkpoints(offset_logs, found)

@@ -137,11 +137,13 @@ def lower(rng):
     for path, values in (_SMALL_KEY_SCAN_VALUES | _SMALL_JOURNAL_VALUES | _SMALL_MAINTENANCE_VALUES).items():
         _replace(path, rng.choice(values))
     _delay_page_loads(rng)
+    _replace("archive.catalog.page_windows.WINDOW_SEGMENTS", rng.choice([1, 2, 3]))
 
 
 def _delay_page_loads(rng):
     """Leave the older pages unloaded for a while, as in a large archive, and count their loads."""
-    tick, store_page, skipped = OwnedPages.tick, Catalog.store_page, rng.choice([0, 2, 6])
+    tick, skipped = OwnedPages.tick, rng.choice([0, 2, 6])
+    store_page, store_window = Catalog.store_page, Catalog.store_window
     ticks = Counter()
 
     async def tick_late(pages):
@@ -153,7 +155,11 @@ def _delay_page_loads(rng):
         kernel.count("page loaded after a start")
         return store_page(catalog, *arguments)
 
-    OwnedPages.tick, Catalog.store_page = tick_late, store_counted
+    def store_window_counted(catalog, *arguments):
+        kernel.count("window of a page loaded for a read")
+        return store_window(catalog, *arguments)
+
+    OwnedPages.tick, Catalog.store_page, Catalog.store_window = tick_late, store_counted, store_window_counted
 
 
 def lower_for_wal(rng):

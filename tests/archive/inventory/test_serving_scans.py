@@ -18,11 +18,11 @@ from kit.builders.paged_partition import (
 )
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_schedule import DailyTurns
+from tierd.archive.listing.page_loader import PageLoader
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.metadata.heads import page_key
 from tierd.remote.object_keys import ObjectKind
@@ -78,7 +78,7 @@ def test_reads_are_right_before_the_older_segments_are_loaded(tmp_path, catalog,
     assert scan(inventory) == scan_completely(log)
 
     async def work():
-        pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
+        pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
         async with open_remote_reader(log.bucket, catalog, pages, tmp_path / "cache") as reader:
             assert (await reader.by_time(PART, 1000 + 37, start=0, stop=120)).offset == 37
             assert not catalog.is_loaded(PART)
@@ -94,7 +94,7 @@ def test_read_of_a_lost_segment_waits_for_a_scan_instead_of_skipping_it(tmp_path
     scan(inventory)
 
     async def work():
-        pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
+        pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
         async with open_remote_reader(log.bucket, catalog, pages, tmp_path / "cache") as reader:
             with pytest.raises(RemoteUnavailable, match="wait for a scan"):
                 await read_offsets(reader, 24, committed=False)

@@ -12,10 +12,10 @@ from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_depth import ScanDepth
+from tierd.archive.listing.page_loader import PageLoader
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.memory_store import MemoryStore
@@ -121,7 +121,7 @@ class Writers:
 def scan(inventory: BucketInventory, part: PartitionId, depth: ScanDepth | None = None) -> object:
     (topic,) = inventory.scan(incremental=depth is None, depth=depth).values()
     (view,) = topic.partitions
-    pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
+    pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
     rows = pages.read(lambda: inventory.catalog.segments(part, CopyState.COPY_FINISHED))
     live = [row.remote for row in rows if row.remote.next_base > view.log_start]
     if inventory.listed_from(part):  # these two are estimates

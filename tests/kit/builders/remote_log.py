@@ -53,6 +53,10 @@ class Rows:
         self._catalog = Catalog.open(IN_MEMORY)
         weakref.finalize(self, self._catalog.close)
 
+    @property
+    def for_reads(self):
+        return self
+
     def record_etag(self, *_):
         """The list keeps its ETags."""
 

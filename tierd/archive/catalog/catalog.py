@@ -23,11 +23,13 @@ from tierd.archive.catalog.expiry_records import ExpiryRecords, forget_expiry
 from tierd.archive.catalog.gap_records import DroppedOffsets, OffsetRanges, subtract_committed
 from tierd.archive.catalog.group_commit import SqliteGroupCommitter
 from tierd.archive.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
+from tierd.archive.catalog.page_windows import WindowedQueries
 from tierd.archive.catalog.range_cache import Key, SegmentRangeCache, to_key
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.row_cache import RowCache
 from tierd.archive.catalog.schema import (
     ADOPTED,
+    COLUMNS,
     INSERT_SEGMENT,
     OPTIONAL_COLUMNS,
     RANGES,
@@ -35,6 +37,7 @@ from tierd.archive.catalog.schema import (
     TRANSFORMS,
     CatalogPartition,
     CatalogSegment,
+    from_row,
     parse_epochs,
     to_row,
     truncate_segments,
@@ -112,6 +115,7 @@ class Catalog(SegmentQueries):
         self._read_lock = threading.Lock()
         pages = CatalogPages(self._rows, self._commit, self._range_cache)
         super().__init__(self._rows, pages, SegmentTotals(self._rows, self._range_cache, pages))
+        self.for_reads = WindowedQueries(self._rows, pages, self._totals)
         self.gaps = OffsetRanges(self.get(GAPS), lambda text: self.put(GAPS, text))
         """The accepted gaps, as also recorded in the heads."""
         self.purged = OffsetRanges(self.get(_PURGED), lambda text: self.put(_PURGED, text))
@@ -363,6 +367,21 @@ class Catalog(SegmentQueries):
             _mark_head_dirty(db, part)
 
         return self.pages.finish_load(part, page, write)
+
+    def store_window(self, part: PartitionId, page: Page, window: Span, rows: Sequence[CatalogSegment]) -> bool:
+        """Add *rows* to a page that stays unloaded. Return False if it is not, or has other rows in *window*."""
+        wanted = {row.remote.segment_id: row for row in rows}
+
+        def write(db: sqlite3.Connection) -> bool:
+            query = f"SELECT {COLUMNS} FROM segments {OF} AND base >= ? AND base < ?"  # noqa: S608
+            for old in map(from_row, db.execute(query, (*to_key(part), *window)).fetchall()):
+                new = wanted.pop(old.remote.segment_id, None)
+                if (new and new.remote) != (old.remote if old.state is CopyState.COPY_FINISHED else None):
+                    return False
+            db.executemany(INSERT_SEGMENT, map(to_row, wanted.values()))
+            return True
+
+        return self.pages.write_if_unloaded(part, page, write)
 
     def discard_unsent(self, segment: CatalogSegment) -> None:
         """Remove the COPY_STARTED row of an upload that stored nothing."""

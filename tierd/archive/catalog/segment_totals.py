@@ -14,8 +14,9 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.unloaded_pages import CatalogPages
 from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
-from tierd.remote.metadata.head_pages import Page
+from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import ALL_OFFSETS
+from tierd.remote.metadata.page_totals import PageTotals
 
 _BLOCK_ROWS = 500
 _ALL_BASES = (0, ALL_OFFSETS)
@@ -94,22 +95,33 @@ class Block(NamedTuple):
         totals = page.totals
         assert totals is not None
         is_dated = totals.bounded_segments == totals.segments and bool(totals.smallest_timestamp_ms)
+        return cls._of_totals(page.span, page.entries, totals, None if is_dated else totals.append_ms or END_OF_TIME_MS)
+
+    @classmethod
+    def of_entries(cls, entries: Sequence[HeadEntry]) -> Self:
+        """Like `of_page`, for some of a page's entries."""
+        undated = (entry for entry in entries if entry.size_bytes and not entry.largest_timestamp_ms)
+        append_ms = max((entry.append_ms or END_OF_TIME_MS for entry in undated), default=None)
+        return cls._of_totals((entries[0].base, entries[-1].next_base), len(entries), PageTotals.of(entries), append_ms)
+
+    @classmethod
+    def _of_totals(cls, span: Span, entries: int, totals: PageTotals, undated_append_ms: int | None) -> Self:
         return cls(
-            start=page.start,
-            stop=page.stop,
-            spans=((page.start, page.stop),),
+            start=span[0],
+            stop=span[1],
+            spans=(span,),
             has_overlaps=False,
-            rows=page.entries,
-            committed=page.entries,
+            rows=entries,
+            committed=entries,
             committed_bytes=totals.size_bytes,
-            live=page.entries,
-            live_start=page.start,
+            live=entries,
+            live_start=span[0],
             live_bytes=totals.size_bytes,
             deleting_bytes=0,
             stored_segments=totals.segments,
             stored_bytes=totals.size_bytes,
             largest_timestamp_ms=totals.largest_timestamp_ms,
-            undated_append_ms=None if is_dated else totals.append_ms or END_OF_TIME_MS,
+            undated_append_ms=undated_append_ms,
             has_txn_index=True,
         )
 

@@ -2,7 +2,8 @@
 
 A start loads only the end of a partition, and records the other pages as *unloaded*. Such a page has no gap, and its
 totals are known. Unloaded never means absent: a query whose result depends on the page's offsets raises NotLoaded.
-Rows that an earlier load has left at those offsets do not count until the page is loaded again.
+Rows that an earlier load has left at those offsets do not count until the page is loaded again. Only a client's read
+can use a part of a page (page_windows.py).
 
 A *loaded* page is recorded for as long as it lists exactly the committed segments at its offsets. A trigger removes the
 record when one of them changes. So the next head can refer to any recorded page without reading or rebuilding it.
@@ -18,15 +19,17 @@ from tierd.archive.catalog.range_cache import Key, SegmentRangeCache, to_key
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import intersect
+from tierd.base.offset_ranges import Span, intersect, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.json_document import DocumentCodec
+from tierd.remote.metadata.page_totals import PageTotals
 
 _CODEC = DocumentCodec(Page)
 _OF = "WHERE topic_id = ? AND partition = ?"
 _DELETE = f"DELETE FROM pages {_OF}"  # noqa: S608
 _DELETE_OVERLAPPING = f"{_DELETE} AND start < ? AND stop > ?"
+_IS_SAME = "AND start = ? AND stop = ? AND page_id = ? AND NOT is_loaded"
 _IDENTITIES = (
     f"SELECT segment_id, key_id FROM segments {_OF} AND state = {int(CopyState.COPY_FINISHED)}"  # noqa: S608
     " AND base >= ? AND base < ? ORDER BY base"
@@ -34,13 +37,18 @@ _IDENTITIES = (
 
 
 class NotLoaded(RemoteUnavailable):
-    """A query needs the segments of *page*. Load it, and repeat the query."""
+    """A query needs the segments of *page*. Load it, and repeat the query.
 
-    def __init__(self, part: PartitionId, page: Page) -> None:
+    The query continues at *offset*. With *since_ms*, it skips the segments whose timestamps are all earlier.
+    """
+
+    def __init__(self, part: PartitionId, page: Page, offset: int, since_ms: int | None = None) -> None:
         offsets = f"offsets {page.start} to {page.stop - 1} of {part}"
         super().__init__(f"the catalog lacks {offsets}; a running daemon loads them in the background")
         self.part = part
         self.page = page
+        self.offset = offset
+        self.since_ms = since_ms
 
 
 class UnloadedPages(NamedTuple):
@@ -48,15 +56,19 @@ class UnloadedPages(NamedTuple):
 
     part: PartitionId
     pages: Sequence[Page]
+    windows: Sequence[Span] = ()
+    """The offsets in the pages that count as loaded."""
 
-    def find(self, start: int, stop: int, *, backwards: bool = False) -> Page | None:
-        """Return the first page that has offsets in [start, stop), or with *backwards* the last one."""
-        pages = reversed(self.pages) if backwards else self.pages
-        return next((page for page in pages if max(start, page.start) < min(stop, page.stop)), None)
+    def find(self, start: int, stop: int) -> Page | None:
+        """Return the first page that has offsets in [start, stop)."""
+        return next((page for page in self.pages if max(start, page.start) < min(stop, page.stop)), None)
 
-    def require_loaded(self, start: int, stop: int, *, backwards: bool = False) -> None:
-        if self.pages and (page := self.find(start, stop, backwards=backwards)) is not None:
-            raise NotLoaded(self.part, page)
+    def require_loaded(self, start: int, stop: int, *, backwards: bool = False, since_ms: int | None = None) -> None:
+        """Raise NotLoaded for the first unloaded offset in [start, stop), or with *backwards* for the last one."""
+        for page in reversed(self.pages) if backwards else self.pages:
+            first, end = max(start, page.start), min(stop, page.stop)
+            if first < end and (missing := uncovered(self.windows, first, end)):
+                raise NotLoaded(self.part, page, missing[-1][1] - 1 if backwards else missing[0][0], since_ms)
 
 
 class CatalogPages:
@@ -74,6 +86,8 @@ class CatalogPages:
         self._lock = threading.Lock()
         """Orders the changes of `_unloaded`, whose values are replaced and never modified."""
         self._unloaded: dict[Key, Sequence[Page]] = {}
+        self.on_removed: Callable[[Key, Page], None] = lambda key, page: None
+        """Receives each page that is no longer recorded as unloaded. It must not use the catalog."""
         for topic_id, partition in query("SELECT DISTINCT topic_id, partition FROM pages WHERE NOT is_loaded", ()):
             self._refresh((topic_id, partition))
 
@@ -126,13 +140,19 @@ class CatalogPages:
         """Atomically *write* the rows of an unloaded page. Return False, without that, if it is no longer unloaded."""
         key = to_key(part)
         with self._commit(durable=False, rows=page.entries) as db:
-            is_same = "AND start = ? AND stop = ? AND page_id = ? AND NOT is_loaded"
-            is_unloaded = db.execute(f"{_DELETE} {is_same}", (*key, page.start, page.stop, page.page_id.raw)).rowcount
+            is_unloaded = db.execute(f"{_DELETE} {_IS_SAME}", (*key, page.start, page.stop, page.page_id.raw)).rowcount
             if is_unloaded:
                 write(db)
                 self._cache.mark_changing(key, (page.start, page.stop))  # even if the rows were there already
         self._refresh(key)
         return bool(is_unloaded)
+
+    def write_if_unloaded(self, part: PartitionId, page: Page, write: Callable[[sqlite3.Connection], bool]) -> bool:
+        """Like `finish_load`, but the page stays unloaded, and the result of *write* is returned."""
+        query = f"SELECT 1 FROM pages {_OF} {_IS_SAME}"  # noqa: S608
+        with self._commit(durable=False) as db:
+            is_unloaded = db.execute(query, (*to_key(part), page.start, page.stop, page.page_id.raw)).fetchall()
+            return bool(is_unloaded) and write(db)
 
     def record_unchanged(self, part: PartitionId, pages: Iterable[tuple[Page, Sequence[HeadEntry]]]) -> None:
         """Record those of the loaded *pages* whose entries are the committed segments at their offsets.
@@ -153,14 +173,15 @@ class CatalogPages:
         """Copy the partition's unloaded pages from the database."""
         query = f"SELECT reference FROM pages {_OF} AND NOT is_loaded ORDER BY start"  # noqa: S608
         with self._lock:
-            if pages := tuple(
-                _CODEC.parse(text.encode(), "a page in the catalog") for (text,) in self._query(query, key)
-            ):
+            pages = tuple(_CODEC.parse(text.encode(), "a page in the catalog") for (text,) in self._query(query, key))
+            for page, _ in {(page, page.totals) for page in self.list_unloaded(key)} - {(p, p.totals) for p in pages}:
+                self.on_removed(key, page)
+            if pages:
                 self._unloaded[key] = pages
             else:
                 self._unloaded.pop(key, None)
             self._cache.discard(key)
 
 
-def _describe(pages: Iterable[Page]) -> list[tuple[Page, int | None]]:
-    return [(page, page.listed_epoch) for page in pages]
+def _describe(pages: Iterable[Page]) -> list[tuple[Page, PageTotals | None, int | None]]:
+    return [(page, page.totals, page.listed_epoch) for page in pages]

@@ -7,7 +7,6 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -20,11 +19,10 @@ from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.head_summary import HeadSummary, load_summary
 from tierd.archive.inventory.holder_index import HolderIndex
 from tierd.archive.inventory.object_lister import ObjectLister, SpilledListing, join_small_topics
-from tierd.archive.inventory.older_ranges import list_older_pages, load_older_page, may_defer, remove_unlisted
+from tierd.archive.inventory.older_ranges import OlderRanges, may_defer
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
-from tierd.archive.inventory.segment_list import OlderSegments
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan, scan_end
 from tierd.archive.inventory.topic_history import find_recorded_end_ms
@@ -41,7 +39,6 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.displaced_topics import displaced_prefix, is_displaced_from
-from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, PageKey, SegmentName, TopicFileKey
@@ -156,14 +153,14 @@ class BucketInventory:
     """The names that the last scan has left out, although they keep displaced records of its topics."""
     on_damaged: Callable[[], object] = lambda: None
     """Called in any thread when a read waits for the scan of a damaged partition."""
+    older: OlderRanges = field(init=False)
+    """Loads the offsets that a scan has left unloaded. Any thread may do that, also during a scan."""
     _claims: ClaimCache = field(init=False)
     _options: ScanOptions = DEFAULT_OPTIONS
     """Those of the scan in progress."""
     _depth: ScanDepth | None = None
     _suspect_heads: set[str] = field(default_factory=set)
     """The keys of the heads in which a page was found corrupt. They are read with all pages."""
-    _deferring_heads: dict[PartitionId, HeadSummary] = field(default_factory=dict)
-    """The head from which each partition's unloaded pages were derived."""
     _files: DocumentCache[TopicFile] = field(init=False)
     _heads: DocumentCache[HeadSummary] = field(init=False)
     _lister: ObjectLister = field(init=False)
@@ -176,6 +173,11 @@ class BucketInventory:
         self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
         self._heads = DocumentCache(partial(self._read_head, spill))
         self._lister = ObjectLister(self.bucket, spill)
+        self.older = OlderRanges(self.bucket, self.catalog, self._request_scan)
+
+    def _request_scan(self, part: PartitionId) -> None:
+        self.damaged.add(part)
+        self.on_damaged()
 
     def _read_head(self, spill: SpillFile, key: str) -> HeadSummary | None:
         depth, before = self._depth, self._heads.last(key)
@@ -572,36 +574,12 @@ class BucketInventory:
     def _scan_served_end(
         self, scanner: PartitionScanner, part: PartitionId, head: HeadSummary
     ) -> PartitionInventory | None:
-        """Scan the end of a partition, and record its other offsets in the catalog as unloaded."""
         if (before := self._partitions.get(part)) is not None:  # a failed attempt changes the catalog too
             self._partitions[part] = replace(before, inventory=replace(before.inventory, is_provisional=True))
-        pages: list[Page] = []
-
-        def defer(start: int) -> None:
-            pages.extend(list_older_pages(head, start))
-            self._deferring_heads[part] = head
-            self.catalog.pages.add_unloaded(part, pages)
-
         runs = self._runs(part)
-        if (found := scan_end(scanner, head, self.runs_of(part), defer)) is None or found.view.awaited:
+        if (found := self.older.scan_end(scanner, head, self.runs_of(part))) is None:
             return None
-        self._removed += [
-            row.remote.segment_id for row in remove_unlisted(self.catalog, part, pages, found.listed_from)
-        ]
-        self.catalog.pages.set_unloaded(part, pages)
         return self._record(part, head.topic, _Scanned(found, None, self._claims.known, runs))
-
-    def load_page(self, part: PartitionId, page: Page) -> None:
-        """Load offsets for a read. Any thread may call this, also during a scan."""
-        if (head := self._deferring_heads.get(part)) is not None:
-            with suppress(CorruptFile):
-                scanner = PartitionScanner(self.bucket, self.catalog)
-                if load_older_page(self.catalog, OlderSegments(scanner, head, self.runs_of(part)), page):
-                    return
-        if page in self.catalog.pages.snapshot(part).pages:
-            self.damaged.add(part)
-            self.on_damaged()
-            raise RemoteUnavailable(f"offsets {page.start} to {page.stop - 1} of {part} wait for a scan of the bucket")
 
     def _current(
         self, part: PartitionId, listed: SpilledListing | None, head: HeadSummary | None
@@ -635,14 +613,10 @@ class BucketInventory:
             segments = _without_replaced(segments, head)
         scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self._options.reads_history)
         found = scanner.scan(part, segments, None if head is None else head.read_head(), self.runs_of(part))
-        self._forget_unloaded(part)
+        self.older.forget(part)
         inventory = replace(found, head=head)
         topic = listed.topic if listed else head.topic if head else ""
         return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._claims.known, runs))
-
-    def _forget_unloaded(self, part: PartitionId) -> None:
-        self.catalog.pages.set_unloaded(part, ())
-        self._deferring_heads.pop(part, None)
 
     def _scan_tail(self, bucket: Bucket, part: PartitionId, tail: TailScan) -> PartitionInventory:
         runs = self._runs(part)
@@ -671,7 +645,7 @@ class BucketInventory:
     def _drop(self, parts: Iterable[PartitionId]) -> None:
         """Remove partitions that are no longer in the bucket from the catalog."""
         for part in parts:
-            self._forget_unloaded(part)
+            self.older.forget(part)
             rows = self.catalog.segments(part)
             self.catalog.replace_segments(rows, rows, ())
             self.catalog.drop_partition(part)

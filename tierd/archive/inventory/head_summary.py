@@ -17,6 +17,7 @@ from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
 from tierd.remote.metadata.heads import Head, HeadFields, download_page, load_head_as, page_key, read_page
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.page_totals import PageTotals
+from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
 
 log = logging.getLogger(__name__)
@@ -35,16 +36,19 @@ def _spill_entries(entries: Sequence[HeadEntry], spill: SpillFile) -> tuple[int,
 
 @dataclass(slots=True)
 class _DeferredPage:
-    """A page that is downloaded on first use."""
+    """A page that is kept as the bucket stores it. Unless it is *stored* already, it is downloaded on first use."""
 
-    load: Callable[[], Sequence[HeadEntry]]
+    store: ObjectStore
+    key: str
+    page: Page
     spill: SpillFile
     stored: Spilled | None = None
 
-    def read(self) -> bytes:
-        if self.stored is None:
-            self.stored = _spill_entries(self.load(), self.spill)[1]
-        return self.stored.read()
+    def read_entries(self) -> Sequence[HeadEntry]:
+        raw = download_page(self.store, self.key) if self.stored is None else self.stored.read()
+        entries = _parse_page(raw, self.page, self.page.totals, self.key)
+        self.stored = self.stored or self.spill.put(raw)
+        return entries
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +71,13 @@ class EntryBlock:
         return bool(self.spans) and start < self.spans[-1][1] and self.spans[0][0] < stop
 
     def read_entries(self) -> Sequence[HeadEntry]:
-        return _parse_block(self.stored.read())
+        stored = self.stored
+        return stored.read_entries() if isinstance(stored, _DeferredPage) else _parse_block(stored.read())
 
     def read_lines(self) -> list[bytes]:
         """Return the entries as input for `parse_entry`. Equal entries have equal lines. Blocking. Raises OSError."""
+        if isinstance(self.stored, _DeferredPage):
+            return [*map(_ENTRY.serializer.to_json, self.read_entries())]
         return self.stored.read().splitlines()
 
 
@@ -78,6 +85,12 @@ class EntryBlock:
 def _parse_block(raw: bytes) -> Sequence[HeadEntry]:
     """The steps of a read use the same few pages in turn."""
     return tuple(map(parse_entry, raw.splitlines()))
+
+
+@lru_cache(maxsize=4)
+def _parse_page(raw: bytes, page: Page, totals: PageTotals | None, key: str) -> Sequence[HeadEntry]:
+    """Like `_parse_block`. The *totals* are checked too, although pages are equal without them."""
+    return parse_page(raw, replace(page, totals=totals), key)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +128,7 @@ class HeadSummary(HeadFields):
 
     def read_head(self) -> Head:
         """Return the complete head. Blocking. Raises OSError."""
-        return self.with_entries(tuple(parse_entry(line) for block in self.blocks for line in block.read_lines()))
+        return self.with_entries(tuple(entry for block in self.blocks for entry in block.read_entries()))
 
     def with_entries(self, entries: tuple[HeadEntry, ...]) -> Head:
         return Head(**_field_values(self), entries=entries)
@@ -141,13 +154,12 @@ def load_summary(
     def load_page(head: Head, page: Page) -> EntryBlock:
         if page in known:
             return known[page]
-        load = partial(read_page, bucket.store, bucket.keys, replace(head, entries=()), page)
         if not is_lazy or page.totals is None or page.totals.offsets != page.stop - page.start:
-            return EntryBlock.of(page, load(), spill)
+            return EntryBlock.of(page, read_page(bucket.store, bucket.keys, head, page), spill)
+        deferred = _DeferredPage(bucket.store, page_key(bucket.keys, head, page), page, spill)
         if downloads_pages:
-            key = page_key(bucket.keys, head, page)
-            load = partial(_parse_spilled, spill.put(download_page(bucket.store, key)), page, key)
-        return EntryBlock(page, page.entries, ((page.start, page.stop),), page.totals, 0, _DeferredPage(load, spill))
+            deferred.stored = spill.put(download_page(bucket.store, deferred.key))
+        return EntryBlock(page, page.entries, (page.span,), page.totals, 0, deferred)
 
     def load_or_rebuild(head: Head, page: Page) -> EntryBlock:
         try:
@@ -161,10 +173,6 @@ def load_summary(
 
     summarize = partial(_summarize, load_or_rebuild if rebuilds_pages else load_page, spill)
     return load_head_as(bucket.store, key, summarize)[0]
-
-
-def _parse_spilled(stored: Spilled, page: Page, key: str) -> tuple[HeadEntry, ...]:
-    return parse_page(stored.read(), page, key)
 
 
 def _summarize(load_page: Callable[[Head, Page], EntryBlock], spill: SpillFile, stored: Head) -> HeadSummary:

@@ -3,10 +3,10 @@
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
+from tierd.archive.listing.page_loader import PageLoader
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.tierer.modes.shared import GapPredicate, call_after_outages, open_reader, serve_recovery_status
 from tierd.tierer.poller_handlers import register_archive_handlers, register_poller_handlers
@@ -55,7 +55,7 @@ def serve_inventory(
         wal=wal,
         depth=depth,
     )
-    reader.pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
+    reader.pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)

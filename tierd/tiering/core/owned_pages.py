@@ -10,14 +10,16 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tierd.archive.catalog.overlap_resolution import list_run_starts
-from tierd.archive.catalog.page_loader import LOADS_AT_ONCE, PageLoader
 from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPage, PartitionLoader
+from tierd.archive.catalog.schema import CatalogPartition
 from tierd.archive.catalog.status_queries import describe_missing_keys
 from tierd.archive.listing.known_segments import list_bases
+from tierd.archive.listing.page_loader import LOADS_AT_ONCE, PageLoader
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
-from tierd.remote.metadata.head_pages import Page
+from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
+from tierd.remote.metadata.heads import download_page
 from tierd.remote.status.failures import Operation
 from tierd.remote.transfer.priority import Priority
 
@@ -33,7 +35,7 @@ class OwnedPages(PageLoader):
     """Loads pages on demand and in the background, and records what is lost in them."""
 
     def __init__(self, context: TiererContext) -> None:
-        super().__init__(context.catalog, context.bucket.transfers, self._load_and_queue)
+        super().__init__(context.catalog, context.bucket, source=self)
         self._context = context
         self.claims: Sequence[OwnerClaim] | None = None
         """The bucket's claims, once they have been read."""
@@ -59,7 +61,7 @@ class OwnedPages(PageLoader):
                 while self.loads_in_background and await self.load_next_in_background(part):
                     self._report_progress()
 
-        await self._transfers.for_each(range(LOADS_AT_ONCE), load_remaining)
+        await self._bucket.transfers.for_each(range(LOADS_AT_ONCE), load_remaining)
         if not self._catalog.pages.list_partitions():
             log.info("loaded the older segments of all partitions")
 
@@ -72,11 +74,16 @@ class OwnedPages(PageLoader):
             self._reported_ms, left = now_ms, len(self._catalog.pages.list_partitions())
             log.info("loading the older segments in the background", extra={"partitions_left": left})
 
-    async def _run_load(self, part: PartitionId, page: Page, priority: Priority) -> None:
-        await super()._run_load(part, page, priority)
+    async def _run_load(self, load: Callable[[], None], priority: Priority) -> None:
+        await super()._run_load(load, priority)
         await self._record_results()
 
-    def _load_and_queue(self, part: PartitionId, page: Page) -> None:
+    def read_entries(self, row: CatalogPartition, page: Page) -> Sequence[HeadEntry]:
+        part = row.part
+        key = self._bucket.keys.page(row.topic, part.topic_id, part.partition, page.start, page.stop - 1, page.page_id)
+        return parse_page(download_page(self._bucket.store, key), page, key)
+
+    def load_page(self, part: PartitionId, page: Page) -> None:
         context, bucket = self._context, self._context.bucket
         if (row := context.catalog.partition(part)) is None:
             context.catalog.pages.set_unloaded(part, ())
@@ -99,7 +106,7 @@ class OwnedPages(PageLoader):
         if self.claims is not None or not self._context.owns_logs:
             return self.claims or ()
         store, keys = self._context.bucket.store, self._context.bucket.keys
-        with self._transfers.group() as group:
+        with self._bucket.transfers.group() as group:
             found = group.imap(lambda epoch: read_claim(store, keys, epoch), list_claimed_epochs(store, keys))
             self.claims = list(filter(None, found))
         return self.claims

@@ -12,8 +12,8 @@ end with the last record of a listed transaction that has no marker, or before t
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_queries import SegmentQueries
 from tierd.archive.catalog.segment_search import find_txn_index
 from tierd.archive.catalog.segment_totals import HAS_RECORDS
 from tierd.archive.catalog.unloaded_pages import NotLoaded
@@ -58,7 +58,10 @@ class AbortedTxnFinder:
     """Reads the transaction indexes that a response needs. Call `invalidate` for every change of the segments."""
 
     def __init__(
-        self, catalog: Catalog, indexes: RemoteIndexCache, is_skippable_gap: Callable[[PartitionId, int, int], bool]
+        self,
+        catalog: SegmentQueries,
+        indexes: RemoteIndexCache,
+        is_skippable_gap: Callable[[PartitionId, int, int], bool],
     ) -> None:
         self._catalog = catalog
         self._indexes = indexes
@@ -96,7 +99,7 @@ class AbortedTxnFinder:
             try:
                 segment = find_txn_index(catalog, part, position)
             except NotLoaded as needed:
-                if needed.page.start < ends[0] and await self._is_decided_before(part, needed.page.start, collected):
+                if needed.offset < ends[0] and await self._is_decided_before(part, needed.offset, collected):
                     return
                 raise
             if segment is None:

@@ -10,16 +10,15 @@ from itertools import islice
 from pathlib import Path
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.unloaded_pages import NotLoaded
+from tierd.archive.listing.page_loader import PageLoader
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store import ObjectStore
-from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice, TimestampOffset
 from tierd.tiering.remote_reads.aborted_transactions import AbortedTxnCollector, AbortedTxnFinder
@@ -100,7 +99,7 @@ class RemoteReader:
         """
         self._is_skippable_gap = is_skippable_gap
         self._options = options = options or ReaderOptions()
-        self._catalog = catalog
+        self._catalog = catalog.for_reads
         self.pages: PageLoader | None = None
         """Loads the pages that a request needs. Set it if the catalog can have unloaded ones."""
         self._clock = clock
@@ -109,8 +108,8 @@ class RemoteReader:
         self._fetcher = fetcher = RangeFetcher(store, self._cache, ring, clock, catalog)
         self._indexes = RemoteIndexCache(fetcher, self._cache, self._downloads, options)
         self._pool = ExtentPool(self._cache, fetcher, self._indexes, self._downloads, options)
-        self._times = TimestampLookup(catalog, self._pool, self._indexes, self._cache, options.first_bytes)
-        self._aborted = AbortedTxnFinder(catalog, self._indexes, is_skippable_gap)
+        self._times = TimestampLookup(self._catalog, self._pool, self._indexes, self._cache, options.first_bytes)
+        self._aborted = AbortedTxnFinder(self._catalog, self._indexes, is_skippable_gap)
         self._streams = ReadStreams(options.streams)
         self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
         self._load_existing_files()
@@ -132,7 +131,7 @@ class RemoteReader:
         return await self._with_pages(read)
 
     def _with_pages[T](self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        return work() if self.pages is None else self.pages.retry(work, Priority.CONSUMER)
+        return work() if self.pages is None else self.pages.retry_client_read(work)
 
     async def _read(
         self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool, following: bool

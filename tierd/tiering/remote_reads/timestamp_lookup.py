@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
-from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_queries import SegmentQueries
 from tierd.archive.catalog.segment_search import list_for_time, list_largest, sort_segments
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -73,7 +73,7 @@ class TimestampLookup:
 
     def __init__(
         self,
-        catalog: Catalog,
+        catalog: SegmentQueries,
         pool: ExtentPool,
         indexes: RemoteIndexCache,
         cache: DiskCache,

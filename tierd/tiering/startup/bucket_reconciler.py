@@ -16,13 +16,13 @@ from types import MappingProxyType
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, OTHER_OWNER, Catalog
 from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
-from tierd.archive.catalog.page_loader import PageLoader
 from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.folders import list_topics
+from tierd.archive.listing.page_loader import PageLoader
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
 from tierd.archive.wal.late_commits import check_for_late_commits

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from functools import partial
 
-from tierd.archive.catalog.page_loader import PageLoader
+from tierd.archive.listing.page_loader import PageLoader
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.retention.preview import RetentionPreview, limit_rows, preview_watched
 from tierd.watch.watch_tierer import WatchTierer
@@ -17,7 +17,7 @@ async def preview_cluster(
     The other nodes are assumed to have the same settings as this one.
     """
     context, pipeline, inventory = tierer.context, tierer.pipeline, tierer.leadership.inventory
-    pages = PageLoader(inventory.catalog, inventory.bucket.transfers, inventory.load_page)
+    pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
     found = [row for row in await tierer.retention.preview(within_ms, only) if context.views.get(row.part) is not None]
     in_kafka = {name.topic for led in pipeline.poller.cluster.led_by.values() for name in led}
     in_kafka -= {excluded.topic for excluded in tierer.exclusions.refresh()}

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 from kit.builders.competing_segments import PART
 from kit.builders.paged_partition import build_paged_partition, read_stored_head
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
-from tierd.archive.catalog.page_loader import PageLoader
+from tierd.archive.listing.page_loader import PageLoader
 
 
 def test_reads_load_a_few_pages_at_once_and_before_the_background(monkeypatch):
-    monkeypatch.setattr("tierd.archive.catalog.page_loader.LOADS_AT_ONCE", 2)
+    monkeypatch.setattr("tierd.archive.listing.page_loader.LOADS_AT_ONCE", 2)
     log, _ = build_paged_partition(monkeypatch, 1)
     parts = [replace(PART, partition=number) for number in range(8)]
     running, counts, loaded = set(), [], []
@@ -28,7 +28,8 @@ def test_reads_load_a_few_pages_at_once_and_before_the_background(monkeypatch):
         catalog.pages.set_unloaded(part, ())
 
     async def load_all():
-        loader = PageLoader(catalog, SimpleNamespace(run=run_in_thread), load_page)
+        bucket = SimpleNamespace(transfers=SimpleNamespace(run=run_in_thread))
+        loader = PageLoader(catalog, bucket, SimpleNamespace(load_page=load_page))
         await asyncio.gather(*map(loader.load, parts[1:]), loader.load_next_in_background(parts[0]))
 
     with closing(Catalog.open(IN_MEMORY)) as catalog:

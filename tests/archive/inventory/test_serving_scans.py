@@ -23,7 +23,8 @@ from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_schedule import DailyTurns
 from tierd.archive.listing.page_loader import PageLoader
-from tierd.base.errors import RemoteUnavailable
+from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import page_key
 from tierd.remote.object_keys import ObjectKind
 
@@ -150,3 +151,15 @@ def test_each_partition_has_one_turn_a_day():
     chosen = [turns.take(segments) for _ in range(3 * 200)]
     assert Counter(number for numbers in chosen for number in numbers) == dict.fromkeys(segments, 3)
     assert max(map(len, chosen)) == 1
+
+
+@pytest.mark.parametrize("depth", [None, SERVING, replace(SERVING, is_serving=False)])
+def test_scan_that_fails_on_a_corrupt_object_keeps_the_damaged_partitions(catalog, monkeypatch, depth):
+    log, _ = build_paged_partition(monkeypatch, 2)
+    inventory = BucketInventory(log.bucket, catalog)
+    scan(inventory, depth)
+    inventory.damaged.add(PART)
+    log.bucket.store.put(KEYS.archive, b"{", crc32c=crc32c(b"{"))
+    with pytest.raises(CorruptFile):
+        scan(inventory, depth)
+    assert inventory.damaged == {PART}

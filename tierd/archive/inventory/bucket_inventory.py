@@ -7,6 +7,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -217,19 +218,25 @@ class BucketInventory:
         if self._depth is not None and depth is None:
             self._heads = DocumentCache(self._heads.read)  # their pages have not been checked
         self._options, self._depth = options, depth
-        damaged, self.damaged = self.damaged, set()
         while True:
             try:
-                with stoppable_group(self.bucket) as (bucket, group):
+                with self._taking_damaged() as damaged, stoppable_group(self.bucket) as (bucket, group):
                     return self._scan(bucket, group, names, damaged, incremental=incremental)
             except CorruptFile as error:
                 if depth is not None and not depth.is_serving:
                     return self.scan(options, names=names)
                 if not self._suspect_page(error.where):
                     raise
-            except BaseException:
-                self.damaged |= damaged
-                raise
+
+    @contextmanager
+    def _taking_damaged(self) -> Iterator[Set[PartitionId]]:
+        """Take the damaged partitions for a scan, and leave them to the next one if it fails."""
+        damaged, self.damaged = self.damaged, set()
+        try:
+            yield damaged
+        except BaseException:
+            self.damaged |= damaged
+            raise
 
     def _suspect_page(self, key: str) -> bool:
         """Have the head of a corrupt page read again. Return False if *key* is no page, or that has not helped."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
 
-from tierd.base.ids import ID_CHARS, Uuid
+from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 
 OFFSET_DIGITS = 20
 EPOCH_DIGITS = 10
@@ -65,6 +65,10 @@ class HeadKey:
     topic: str
     topic_id: Uuid
     partition: int
+
+    @property
+    def part(self) -> PartitionId:
+        return PartitionId(self.topic_id, self.partition)
 
 
 @dataclass(frozen=True, slots=True)

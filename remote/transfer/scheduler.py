@@ -40,6 +40,11 @@ class TransferScheduler:
         """Create a group of tasks. Without a *priority*, each has that of the thread that submits it."""
         return TaskGroup(self._pool, priority, max_running)
 
+    def map[Item, Result](self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+        """Run *work* for all *items* in parallel, and return the results in their order. Blocking."""
+        with self.group() as group:
+            return list(group.imap(work, items))
+
     async def run[Result](self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
         """Run *work* in a thread. Cancellation stops it only if it has not started."""
         import asyncio  # the caller has loaded it; commands without an event loop start faster without it

@@ -106,9 +106,8 @@ class OwnedPages(PageLoader):
         if self.claims is not None or not self._context.owns_logs:
             return self.claims or ()
         store, keys = self._context.bucket.store, self._context.bucket.keys
-        with self._bucket.transfers.group() as group:
-            found = group.imap(lambda epoch: read_claim(store, keys, epoch), list_claimed_epochs(store, keys))
-            self.claims = list(filter(None, found))
+        found = self._bucket.transfers.map(partial(read_claim, store, keys), list_claimed_epochs(store, keys))
+        self.claims = list(filter(None, found))
         return self.claims
 
     async def _record_results(self) -> None:

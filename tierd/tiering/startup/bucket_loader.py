@@ -59,7 +59,7 @@ class BucketLoader:
         The *changed* heads differ from the catalog's record, and are checked.
         """
         keys, catalog = self.bucket.keys, self.catalog
-        self._map(lambda key: self._read_head(key) is None, changed)
+        self.bucket.transfers.map(lambda key: self._read_head(key) is None, changed)
         parts = {**tiered, **{row.part: row.topic for row in catalog.partitions()}}
         lost = LostSegments(catalog)
         interrupted = {row.remote.part for row in catalog.in_state(CopyState.COPY_STARTED)}
@@ -86,21 +86,23 @@ class BucketLoader:
             runs = list_run_starts(self.claims, part)
             return _trim(self.partitions.load(part, by_part.get(part, ()), None, runs, faults=faults))
 
-        return self._map(load, [part for part in parts if part in by_part or part in interrupted or lost.of(part)])
+        return self.bucket.transfers.map(
+            load, [part for part in parts if part in by_part or part in interrupted or lost.of(part)]
+        )
 
     def load_all(self) -> list[LoadedPartition]:
         """Load every partition folder and head, because another run has written since or the catalog is new."""
         log.info("loading the catalog from the whole bucket", extra={"url": self.bucket.url})
         keys, parsed = self.bucket.keys, map(self.bucket.keys.parse, self.listing.others)
-        paged = {_part_of(key) for key in parsed if isinstance(key, PageKey)}
-        names = Counter(map(_part_of, self.listing.heads))
-        long = [key for key in self.listing.heads if _part_of(key) in paged and names[_part_of(key)] == 1]
+        paged = {PartitionId(key.topic_id, key.partition) for key in parsed if isinstance(key, PageKey)}
+        names = Counter(key.part for key in self.listing.heads)
+        long = [key for key in self.listing.heads if key.part in paged and names[key.part] == 1]
         long_folders = {keys.partition_folder(key.topic, key.topic_id, key.partition) for key in long}
-        short = [key for key in self.listing.heads if _part_of(key) not in paged or names[_part_of(key)] > 1]
-        heads = dict(zip(map(_part_of, short), self._map(self._read_head, short), strict=True))
+        short = [key for key in self.listing.heads if key.part not in paged or names[key.part] > 1]
+        heads = dict(zip((key.part for key in short), self.bucket.transfers.map(self._read_head, short), strict=True))
         folders = self._find_folders(heads.values(), divided={(key.topic, key.topic_id) for key in long})
         by_part = self._list_segments((folder, None) for folder in folders if folder not in long_folders)
-        short_parts = (by_part.keys() | heads.keys()) - set(map(_part_of, long))
+        short_parts = (by_part.keys() | heads.keys()) - {key.part for key in long}
         loaded: list[LoadedPartition] = []
 
         def load_short(part: PartitionId) -> LoadedPartition:
@@ -110,7 +112,7 @@ class BucketLoader:
             head = self._read_head(key)
             folder = keys.partition_folder(key.topic, key.topic_id, key.partition)
             listed = list_outside(self.bucket.store, keys, folder, () if head is None else head.omitted_pages)
-            return self._load(_part_of(key), [*listed, *by_part.get(_part_of(key), ())], head)
+            return self._load(key.part, [*listed, *by_part.get(key.part, ())], head)
 
         window = _COMPLETE_PARTITIONS_AT_ONCE if self.local is None else _LONG_PARTITIONS_AT_ONCE
         with self.bucket.transfers.group() as group:
@@ -131,7 +133,7 @@ class BucketLoader:
                 return [keys.topic_folder(*topic)]
             return [key.folder(keys) for key in list_partitions(self.bucket, *topic)]
 
-        return chain.from_iterable(self._map(split, list_topics(self.bucket)))
+        return chain.from_iterable(self.bucket.transfers.map(split, list_topics(self.bucket)))
 
     def _load(self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None) -> LoadedPartition:
         runs, is_corrupt = list_run_starts(self.claims, part), part in self.corrupt_heads
@@ -142,7 +144,7 @@ class BucketLoader:
 
         Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data.
         """
-        part, keys = _part_of(key), self.bucket.keys
+        part, keys = key.part, self.bucket.keys
 
         def find_needed(head: Head) -> list[Span]:
             if self.local is None:
@@ -176,19 +178,11 @@ class BucketLoader:
             return group_segments(self.bucket.keys, filter(is_wanted, self.bucket.store.list(*place)))
 
         by_part: dict[PartitionId, list[ListedSegment]] = defaultdict(list)
-        for found in chain.from_iterable(self._map(list_place, places)):
+        for found in chain.from_iterable(self.bucket.transfers.map(list_place, places)):
             by_part[found.part].append(found)
         return dict(by_part)
-
-    def _map[Item, Result](self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
-        with self.bucket.transfers.group() as group:
-            return list(group.imap(work, items))
 
 
 def _trim(loaded: LoadedPartition) -> LoadedPartition:
     """Keep only the last authoritative segment, so that the results of all partitions fit into memory."""
     return replace(loaded, authoritative=loaded.authoritative[-1:])
-
-
-def _part_of(key: HeadKey | PageKey) -> PartitionId:
-    return PartitionId(key.topic_id, key.partition)

@@ -457,7 +457,7 @@ class BucketReconciler:
 
     def _read_claims(self) -> list[OwnerClaim]:
         epochs = list_claimed_epochs(self.bucket.store, self.bucket.keys)
-        return [claim for claim in self._map_parallel(self._read_claim, epochs) if claim is not None]
+        return [claim for claim in self.bucket.transfers.map(self._read_claim, epochs) if claim is not None]
 
     def _read_claim(self, epoch: int) -> OwnerClaim | None:
         try:
@@ -490,7 +490,7 @@ class BucketReconciler:
             catalog.check_integrity()
         if is_known and not has_holes and self._is_last_writer(claims, request, listing, unchanged):
             changed = {*written, *latest_starts} - unchanged.keys()
-            changed_keys = [key for key in listing.heads if _part_of(key) in changed]
+            changed_keys = [key for key in listing.heads if key.part in changed]
             parts = loader.load_new({view.id: view.name.topic for view in tiered}, changed_keys)
             must_fence = catalog.get(HEADS_EPOCH) != catalog.get(HELD_EPOCH)
         else:
@@ -589,10 +589,10 @@ class BucketReconciler:
             return False
         if is_foreign(last_run, request.identity.holder):
             return False
-        others = (key for key in listing.heads if PartitionId(key.topic_id, key.partition) not in unchanged)
+        others = (key for key in listing.heads if key.part not in unchanged)
         latest = heapq.nlargest(_LATEST_HEADS, others, key=lambda key: listing.heads[key].modified_ms)
         written_ms = int(self.catalog.get(HEADS_MS) or 0)
-        return all(self._map_parallel(lambda key: self._is_head_known(key, written_ms), latest))
+        return all(self.bucket.transfers.map(lambda key: self._is_head_known(key, written_ms), latest))
 
     def _is_head_known(self, key: HeadKey, written_ms: int) -> bool:
         """Return whether the head at *key* is no newer than this catalog. A corrupt head is assumed to be newer."""
@@ -610,7 +610,7 @@ class BucketReconciler:
         """
 
         keys = list_topic_keys(self.bucket.store, self.bucket.keys)
-        files = list(filter(None, self._map_parallel(self._read_topic_file, keys)))
+        files = list(filter(None, self.bucket.transfers.map(self._read_topic_file, keys)))
         self._retired.update(find_retired(files, local or (), promotes=promotes))
 
         def load(file: TopicFile) -> StoredTopic:
@@ -633,7 +633,7 @@ class BucketReconciler:
                 self.catalog.mark_topic_dirty(topic.topic_id)
             return StoredTopic(topic, file.epoch)
 
-        return {stored.state.topic_id: stored for stored in self._map_parallel(load, files)}
+        return {stored.state.topic_id: stored for stored in self.bucket.transfers.map(load, files)}
 
     def _read_topic_file(self, key: TopicFileKey) -> TopicFile | None:
         """Return None if the file was deleted meanwhile or is corrupt. One bad file must not prevent startup."""
@@ -653,11 +653,7 @@ class BucketReconciler:
         started = self.catalog.in_state(CopyState.COPY_STARTED)
         unresolved = [row for row in started if row.remote.segment_id not in superseded]
         resolve = partial(resolve_interrupted_upload, self.bucket, self.catalog, self.clock, settle_ms=self.settle_ms)
-        self._map_parallel(resolve, unresolved)
-
-    def _map_parallel[Item, Result](self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
-        with self.bucket.transfers.group() as group:
-            return list(group.imap(work, items))
+        self.bucket.transfers.map(resolve, unresolved)
 
 
 def _is_resumed(request: OpenRequest) -> bool:
@@ -690,10 +686,6 @@ def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:
 
 def _to_version(file: StoredGroupBackup | None) -> GroupVersion:
     return NO_VERSION if file is None else GroupVersion.of_file(file.epoch, file.revision)
-
-
-def _part_of(key: HeadKey) -> PartitionId:
-    return PartitionId(key.topic_id, key.partition)
 
 
 def _to_head_repair(stored: StoredHead) -> Repair:

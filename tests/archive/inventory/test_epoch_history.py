@@ -6,7 +6,7 @@ from kit.builders.remote_log import bare_segment
 from tierd.archive.catalog.epoch_history import is_within_epochs, missing_ranges, newest_segment, without_contained
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
+from tierd.archive.inventory.archived_topics import NameCandidate, assign_names
 from tierd.base.ids import Uuid
 from tierd.remote.segment.manifest import EpochStart
 

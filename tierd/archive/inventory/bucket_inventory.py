@@ -3,7 +3,6 @@
 It also reads the claims (the writers' fencing records) and the heads (the partitions' metadata objects).
 """
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future
@@ -15,10 +14,11 @@ from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart, list_run_starts
 from tierd.archive.catalog.segment_loader import ListedSegment
 from tierd.archive.catalog.status_queries import describe_missing_keys
+from tierd.archive.inventory.archived_topics import FoundTopic, add_reported, build_topics, collect_topics
 from tierd.archive.inventory.claim_cache import ClaimCache
-from tierd.archive.inventory.document_cache import DocumentCache
-from tierd.archive.inventory.head_summary import HeadSummary, load_summary
+from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.holder_index import HolderIndex
+from tierd.archive.inventory.metadata_reader import BucketMetadata, MetadataReader
 from tierd.archive.inventory.object_lister import ObjectLister, SpilledListing, join_small_topics
 from tierd.archive.inventory.older_ranges import OlderRanges, may_defer
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
@@ -26,8 +26,7 @@ from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS, ScanOptions
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan, scan_end
-from tierd.archive.inventory.topic_history import find_recorded_end_ms
-from tierd.archive.listing.reported_coverage import ReportedCoverage, count_partitions
+from tierd.archive.listing.reported_coverage import ReportedCoverage
 from tierd.archive.listing.vanished_partitions import VanishedPartition, find_vanished
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
@@ -35,43 +34,13 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers, subtract, uncovered
 from tierd.base.text import counted
-from tierd.config.topic_precedence import is_internal
-from tierd.config.topic_settings import MAX_PARTITIONS
-from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim
-from tierd.remote.metadata.displaced_topics import displaced_prefix, is_displaced_from
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.metadata.topic_files import TOPIC, TopicFile
-from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, PageKey, SegmentName, TopicFileKey
-from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
-from tierd.remote.store import ObjectInfo
+from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
+from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
-
-
-@dataclass(frozen=True, slots=True)
-class NameCandidate:
-    topic: str
-    topic_id: Uuid
-    newest_ms: int
-    """The later of its creation time and its last append time."""
-    is_retired: bool = False
-    """Whether a mirror has ended this history. It is then older than one that continues, even after a wrong clock."""
-
-
-def assign_names(topics: Iterable[NameCandidate]) -> dict[Uuid, str]:
-    """Give each name to the newest topic that had it, and name the others `<topic>.<id>`. Internal topics also get the
-    suffix, because the broker that serves the bucket needs those names for itself."""
-    names: dict[Uuid, str] = {}
-    taken: set[str] = set()
-    for candidate in sorted(topics, key=lambda item: (item.is_retired, -item.newest_ms, item.topic_id)):
-        is_free = candidate.topic not in taken and not is_internal(candidate.topic)
-        names[candidate.topic_id] = candidate.topic if is_free else f"{candidate.topic}.{candidate.topic_id}"
-        taken.add(candidate.topic)
-    return names
-
-
-log = logging.getLogger(__name__)
 
 _MAX_SEGMENTS_IN_FLIGHT = 16_384
 """Limits the partitions that are scanned in parallel. A scan needs about 4 kB for each segment of its partition."""
@@ -89,31 +58,6 @@ class _Scanned:
     """A hash of the listing and the head. None if only the tail was listed."""
     claims: Sequence[OwnerClaim]
     runs: Sequence[RunStart]
-
-
-@dataclass(frozen=True, slots=True)
-class _Metadata:
-    files: Sequence[TopicFile]
-    heads: Mapping[PartitionId, HeadSummary]
-
-    @property
-    def tombstones(self) -> tuple[TopicFile, ...]:
-        return tuple(file for file in self.files if file.deleted_ms is not None)
-
-    @property
-    def deleted_ids(self) -> set[Uuid]:
-        return {file.topic_id for file in self.tombstones}
-
-
-@dataclass(slots=True)
-class _Topic:
-    topic: str
-    partitions: int = 0
-    file: TopicFile | None = None
-    lost_ends: dict[int, int] = field(default_factory=dict)
-    """The end offsets of its vanished partitions."""
-    reported_ms: int = 0
-    """The latest recovery point of those, which dates a topic without any object."""
 
 
 @dataclass(slots=True)
@@ -150,48 +94,31 @@ class BucketInventory:
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
     damaged: set[PartitionId] = field(default_factory=set)
     """The partitions in which a read has failed. The next scan lists them completely."""
-    unscanned_displaced: frozenset[str] = frozenset()
-    """The names that the last scan has left out, although they keep displaced records of its topics."""
     on_damaged: Callable[[], object] = lambda: None
     """Called in any thread when a read waits for the scan of a damaged partition."""
     older: OlderRanges = field(init=False)
     """Loads the offsets that a scan has left unloaded. Any thread may do that, also during a scan."""
-    _claims: ClaimCache = field(init=False)
+    _metadata: MetadataReader = field(init=False)
     _options: ScanOptions = DEFAULT_OPTIONS
     """Those of the scan in progress."""
     _depth: ScanDepth | None = None
-    _suspect_heads: set[str] = field(default_factory=set)
-    """The keys of the heads in which a page was found corrupt. They are read with all pages."""
-    _files: DocumentCache[TopicFile] = field(init=False)
-    _heads: DocumentCache[HeadSummary] = field(init=False)
     _lister: ObjectLister = field(init=False)
     _partitions: dict[PartitionId, _Scanned] = field(default_factory=dict)
     _removed: list[Uuid] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        store, spill = self.bucket.store, SpillFile(self.catalog.directory)
-        self._claims = ClaimCache(self.bucket)
-        self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
-        self._heads = DocumentCache(partial(self._read_head, spill))
+        spill = SpillFile(self.catalog.directory)
+        self._metadata = MetadataReader(self.bucket, self.catalog, spill)
         self._lister = ObjectLister(self.bucket, spill)
         self.older = OlderRanges(self.bucket, self.catalog, self._request_scan)
+
+    @property
+    def _claims(self) -> ClaimCache:
+        return self._metadata.claims
 
     def _request_scan(self, part: PartitionId) -> None:
         self.damaged.add(part)
         self.on_damaged()
-
-    def _read_head(self, spill: SpillFile, key: str) -> HeadSummary | None:
-        depth, before = self._depth, self._heads.last(key)
-        is_followed = depth is not None and depth.is_serving and before is not None
-        return load_summary(
-            self.bucket,
-            key,
-            spill,
-            before,
-            is_lazy=depth is not None and not is_followed and key not in self._suspect_heads,
-            downloads_pages=depth is not None and depth.downloads_pages,
-            rebuilds_pages=self._options.rebuilds_pages,
-        )
 
     def take_removed(self) -> list[Uuid]:
         """Return the segments that scans, even failed ones, have removed since the last call. Call it between scans."""
@@ -215,8 +142,7 @@ class BucketInventory:
         page, it is repeated without deferring pages.
         Raises WrongBucket, RemoteUnavailable, DiskFull, OSError; the previous results then remain valid.
         """
-        if self._depth is not None and depth is None:
-            self._heads = DocumentCache(self._heads.read)  # their pages have not been checked
+        self._metadata.begin_scan(depth, rebuilds_pages=options.rebuilds_pages)
         self._options, self._depth = options, depth
         while True:
             try:
@@ -225,7 +151,7 @@ class BucketInventory:
             except CorruptFile as error:
                 if depth is not None and not depth.is_serving:
                     return self.scan(options, names=names)
-                if not self._suspect_page(error.where):
+                if not self._metadata.suspect_page(error.where):
                     raise
 
     @contextmanager
@@ -238,17 +164,6 @@ class BucketInventory:
             self.damaged |= damaged
             raise
 
-    def _suspect_page(self, key: str) -> bool:
-        """Have the head of a corrupt page read again. Return False if *key* is no page, or that has not helped."""
-        keys = self.bucket.keys
-        if not isinstance(page := keys.parse(key), PageKey):
-            return False
-        head_key = keys.head(page.topic, page.topic_id, page.partition)
-        is_new = head_key not in self._suspect_heads
-        self._suspect_heads.add(head_key)
-        self._heads.forget(head_key)
-        return is_new
-
     def _scan(
         self,
         bucket: Bucket,
@@ -260,7 +175,7 @@ class BucketInventory:
     ) -> dict[Uuid, ArchivedTopic]:
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
         coverage = group.submit(ReportedCoverage.load, bucket, group) if self._options.reads_coverage else None
-        metadata = self._read_metadata(group, names)
+        metadata = self._metadata.read(group, names)
         self.coverage = ReportedCoverage() if coverage is None else coverage.result()
 
         # Objects are listed after the heads, which must not be newer.
@@ -288,15 +203,21 @@ class BucketInventory:
         self.heads = metadata.heads
         self.erased_heads = {part: head for part, head in self.heads.items() if head.erased_to or head.erased_all}
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
-        self.deleted_topics = _build_topics(deleted, scanned) if self._options.scans_deleted else {}
-        self.topics = _build_topics(topics, scanned)
+        self.deleted_topics = build_topics(deleted, scanned) if self._options.scans_deleted else {}
+        self.topics = build_topics(topics, scanned)
         return dict(self.topics)
 
     def _had_other_topics(self, topic_ids: Container[Uuid]) -> bool:
         return any(row.part.topic_id not in topic_ids for row in self.catalog.partitions())
 
     def _find_shortcuts(
-        self, bucket: Bucket, group: TaskGroup, metadata: _Metadata, damaged: Set[PartitionId], *, incremental: bool
+        self,
+        bucket: Bucket,
+        group: TaskGroup,
+        metadata: BucketMetadata,
+        damaged: Set[PartitionId],
+        *,
+        incremental: bool,
     ) -> tuple[dict[PartitionId, PartitionInventory], dict[PartitionId, TailScan]]:
         """Return the partitions that need no complete listing: those with a result, and those with a tail to scan."""
         depth, deleted_ids = self._depth, metadata.deleted_ids
@@ -334,15 +255,15 @@ class BucketInventory:
         return self._lister.list_folders(group, join_small_topics({*others, *changed}, segments))
 
     def _find_topics(
-        self, metadata: _Metadata, listings: Mapping[PartitionId, SpilledListing], names: Collection[str] | None
-    ) -> tuple[dict[Uuid, _Topic], dict[Uuid, _Topic]]:
+        self, metadata: BucketMetadata, listings: Mapping[PartitionId, SpilledListing], names: Collection[str] | None
+    ) -> tuple[dict[Uuid, FoundTopic], dict[Uuid, FoundTopic]]:
         """Return the live and the deleted topics, and record which are deleted, vanished, created or adopted."""
         deleted_ids = metadata.deleted_ids
         self.deleted = metadata.tombstones
         self.deleted_with_objects = frozenset(part for part in listings if part.topic_id in deleted_ids)
-        topics = _topics(metadata.files, metadata.heads.values(), listings)
+        topics = collect_topics(metadata.files, metadata.heads.values(), listings)
         self.vanished = self._find_vanished(listings.keys() | metadata.heads.keys(), names, deleted_ids)
-        _add_reported(topics, self.coverage, self.vanished)
+        add_reported(topics, self.coverage, self.vanished)
         self.created_topics = frozenset(key for key, item in topics.items() if item.file and item.file.adopted is False)
         self.adopted_topics = frozenset(file.topic_id for file in metadata.files if file.adopted)
         deleted = {topic_id: topics.pop(topic_id) for topic_id in deleted_ids}
@@ -384,8 +305,7 @@ class BucketInventory:
     ) -> dict[PartitionId, VanishedPartition]:
         if not self._options.reads_coverage:
             return {}
-        parsed = map(self.bucket.keys.parse, self._heads.unreadable)
-        corrupt = (PartitionId(key.topic_id, key.partition) for key in parsed if isinstance(key, HeadKey))
+        corrupt = self._metadata.list_corrupt_heads()
         coverage = self.coverage if names is None else self.coverage.select_topics(names)
         found = find_vanished(
             self.bucket, coverage, {*present, *corrupt}, self.topics_with_file, has_archive_id=self.has_owner
@@ -435,8 +355,15 @@ class BucketInventory:
 
     @property
     def topics_with_file(self) -> set[Uuid]:
-        """The topics whose file the last scan listed, even if it failed to parse."""
-        return {key.topic_id for key in map(self.bucket.keys.parse, self._files) if isinstance(key, TopicFileKey)}
+        return self._metadata.topics_with_file
+
+    @property
+    def unreadable(self) -> tuple[str, ...]:
+        return self._metadata.unreadable
+
+    @property
+    def unscanned_displaced(self) -> frozenset[str]:
+        return self._metadata.unscanned_displaced
 
     @property
     def has_owner(self) -> bool:
@@ -448,11 +375,6 @@ class BucketInventory:
         return max(self._claims.known, key=lambda claim: claim.epoch, default=None)
 
     @property
-    def unreadable(self) -> tuple[str, ...]:
-        """The keys of the claims, topic files and heads that failed to parse in the last scan."""
-        return (*self._claims.documents.unreadable, *self._files.unreadable, *self._heads.unreadable)
-
-    @property
     def error(self) -> str | None:
         """A description of what the last scan could not read, or None."""
         if problem := describe_missing_keys(self.catalog, self.bucket.ring.ids):
@@ -461,58 +383,6 @@ class BucketInventory:
             objects = counted(len(keys), "metadata object")
             return f"cannot parse {objects} (first: {keys[0]}); deleted records may be served"
         return None
-
-    def _read_metadata(self, group: TaskGroup, names: Collection[str] | None) -> _Metadata:
-        """Check the archive id and refresh the claims. Return the topic files and the heads."""
-        keys = self.bucket.keys
-        archive = group.submit(read_archive, self.bucket.store, keys)
-        claims = group.submit(self._listed, keys.owner_folder, OwnerKey, self._claims.documents)
-        files = group.submit(self._list_topic_files, names)
-        heads = group.submit(self._listed, keys.partitions_folder, HeadKey, self._heads, names)
-        self._check_archive(archive.result())
-        is_lazy = self._depth is not None and not self._depth.is_serving
-        read_claims = group.submit(self._claims.refresh, claims.result(), is_lazy=is_lazy)
-        read_files = group.submit(self._files.refresh, files.result(), group)
-        read_heads = self._heads.refresh(heads.result(), group)
-        read_claims.result()
-        return _select_valid(keys, read_files.result(), read_heads)
-
-    def _check_archive(self, found: Archive | None) -> None:
-        known = self.catalog.get(ARCHIVE_ID)
-        check_archive(found, None if known is None else Uuid.parse(known), self.bucket.url)
-        if found is not None and known is None:
-            self.catalog.put(ARCHIVE_ID, str(found.archive_id))
-
-    def _listed(
-        self, folder: str, kind: type, known: Container[str], names: Collection[str] | None = None
-    ) -> list[ObjectInfo]:
-        store, keys = self.bucket.store, self.bucket.keys
-        if names is None:
-            return [info for info in store.list(folder) if info.key in known or isinstance(keys.parse(info.key), kind)]
-        return [
-            info
-            for name in names
-            for info in store.list(keys.name_prefix(folder, name))
-            if isinstance(key := keys.parse(info.key), HeadKey) and key.topic == name
-        ]
-
-    def _list_topic_files(self, names: Collection[str] | None) -> list[ObjectInfo]:
-        """The same requests show whether the named topics have displaced records, and set `unscanned_displaced`."""
-        store, keys = self.bucket.store, self.bucket.keys
-        if names is None:
-            self.unscanned_displaced = frozenset()
-            return self._listed(keys.topics_folder, TopicFileKey, self._files)
-        files, displaced = [], set()
-        for name in names:
-            for info in store.list(keys.topics_folder + displaced_prefix(name)):
-                if not isinstance(key := keys.parse(info.key), TopicFileKey):
-                    continue
-                if key.topic == name:
-                    files.append(info)
-                elif key.topic not in names and is_displaced_from(name, key.topic, key.topic_id):
-                    displaced.add(key.topic)
-        self.unscanned_displaced = frozenset(displaced)
-        return files
 
     @property
     def follows_heads(self) -> bool:
@@ -604,9 +474,7 @@ class BucketInventory:
         return self._partitions[part].inventory
 
     def _fingerprint(self, listed: SpilledListing | None, head: HeadSummary | None) -> int:
-        head_etag = None
-        if head is not None:
-            head_etag = self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
+        head_etag = None if head is None else self._metadata.get_etag(head)
         return hash((None if listed is None else listed.fingerprint, head_etag or head))
 
     def _runs(self, part: PartitionId) -> Sequence[RunStart]:
@@ -660,18 +528,6 @@ class BucketInventory:
             self._removed += [row.remote.segment_id for row in rows]
 
 
-def _select_valid(keys: Keys, files: Mapping[str, TopicFile], heads: Mapping[str, HeadSummary]) -> _Metadata:
-    """Omit the documents whose content does not match their key, and the heads of impossible partitions."""
-    return _Metadata(
-        files=[file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)],
-        heads={
-            PartitionId(head.topic_id, head.partition): head
-            for key, head in heads.items()
-            if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
-        },
-    )
-
-
 def _folder_of(keys: Keys, head: HeadSummary) -> str:
     return keys.partition_folder(head.topic, head.topic_id, head.partition)
 
@@ -714,79 +570,3 @@ def _with_reported_end(item: PartitionInventory, end: int) -> PartitionInventory
         return item
     remote = replace(view.remote, copied_to=end, lost=(*view.remote.lost, (view.log_end, end)))
     return replace(item, view=replace(view, remote=remote, log_end=end))
-
-
-def _topics(
-    files: Iterable[TopicFile], heads: Iterable[HeadSummary], parts: Mapping[PartitionId, SpilledListing]
-) -> dict[Uuid, _Topic]:
-    """Return all topics, including deleted ones. The partition count is the highest that any source implies."""
-    found: dict[Uuid, _Topic] = {}
-    for head in heads:
-        topic = found.setdefault(head.topic_id, _Topic(head.topic))
-        topic.partitions = max(topic.partitions, head.partition + 1)
-    for part, listed in parts.items():
-        topic = found.setdefault(part.topic_id, _Topic(listed.topic))
-        topic.partitions = max(topic.partitions, part.partition + 1)
-    for file in files:
-        topic = found.setdefault(file.topic_id, _Topic(file.topic))
-        topic.file, topic.partitions = file, max(topic.partitions, min(file.partitions, MAX_PARTITIONS))
-    return found
-
-
-def _add_reported(
-    topics: dict[Uuid, _Topic], coverage: ReportedCoverage, vanished: Mapping[PartitionId, VanishedPartition]
-) -> None:
-    """Add the vanished partitions, and the new ones that neither a head nor the topic file shows yet."""
-    for part, item in vanished.items():
-        topic = topics.setdefault(part.topic_id, _Topic(item.topic))
-        topic.partitions = max(topic.partitions, part.partition + 1)
-        topic.reported_ms = max(topic.reported_ms, coverage.recovery_points.get(part, 0))
-        if item.end is not None:
-            topic.lost_ends[part.partition] = item.end
-    for topic_id, count in count_partitions(coverage.kafka_topics, coverage.recovery_points).items():
-        if topic_id in topics:
-            topics[topic_id].partitions = max(topics[topic_id].partitions, count)
-
-
-def _build_topics(
-    topics: Mapping[Uuid, _Topic], inventories: Mapping[PartitionId, PartitionInventory]
-) -> dict[Uuid, ArchivedTopic]:
-    newest = defaultdict(int, {topic_id: item.reported_ms for topic_id, item in topics.items()})
-    heads: dict[Uuid, list[HeadSummary]] = defaultdict(list)
-    for part, item in inventories.items():
-        newest[part.topic_id] = max(newest[part.topic_id], item.newest_ms)
-        if item.head is not None:
-            heads[part.topic_id].append(item.head)
-    created = {topic_id: item.file.created_ms for topic_id, item in topics.items() if item.file is not None}
-    retired = {topic_id for topic_id, item in topics.items() if item.file and item.file.retired_ms is not None}
-    candidates = [
-        NameCandidate(item.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)), topic_id in retired)
-        for topic_id, item in topics.items()
-    ]
-    names = assign_names(candidates)
-    return {
-        topic_id: ArchivedTopic(
-            name=names[topic_id],
-            topic_id=topic_id,
-            created_ms=created.get(topic_id, newest[topic_id]),
-            config={} if item.file is None else dict(item.file.config),
-            partitions=tuple(
-                _partition_view(PartitionId(topic_id, n), inventories, item.lost_ends.get(n))
-                for n in range(item.partitions)
-            ),
-            ended_ms=find_recorded_end_ms(item.file, heads[topic_id]),
-        )
-        for topic_id, item in topics.items()
-    }
-
-
-def _partition_view(
-    part: PartitionId, inventories: Mapping[PartitionId, PartitionInventory], lost_end: int | None
-) -> ArchivedPartition:
-    """Return the partition's view, which is empty if nothing was ever uploaded. A vanished one has *lost_end*."""
-    if part in inventories:
-        return inventories[part].view
-    remote = RemotePartition(id=part, start=None, copied_to=lost_end, log_start=None, size_bytes=0, leader_epoch=None)
-    if lost_end is not None:
-        remote = replace(remote, lost=((0, lost_end),))
-    return ArchivedPartition(remote=remote, log_start=0, readable_to=0, log_end=lost_end or 0, epochs=())

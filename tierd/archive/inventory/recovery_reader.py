@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
+from tierd.archive.inventory.archived_topics import NameCandidate, assign_names
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.recovery_status import assess_recovery
 from tierd.archive.inventory.recovery_time import is_mirrored, is_promoted

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
+from tierd.archive.inventory.archived_topics import NameCandidate, assign_names
 from tierd.base.errors import DiskFull
 from tierd.base.ids import Uuid
 from tierd.remote.status.views import ArchivedTopic

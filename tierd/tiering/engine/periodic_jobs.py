@@ -72,14 +72,15 @@ class PeriodicJobs:
 
     def start(self, *jobs: tuple[Job, int], first_delays_ms: Mapping[Job, int] | None = None) -> None:
         """Start the jobs. Each is given with its interval in milliseconds, which is also its default first delay."""
-        self._scheduler = scheduler = MonotonicScheduler(SystemClock())
+        clock = SystemClock()
+        self._scheduler = scheduler = MonotonicScheduler(clock)
         for job, every_ms in jobs:
             delay_ms = (first_delays_ms or {}).get(job, every_ms)
             scheduler.add_job(
                 self._wrap(job),
                 "interval",
                 seconds=every_ms / 1000,
-                next_run_time=datetime.now(UTC) + timedelta(milliseconds=delay_ms),
+                next_run_time=datetime.fromtimestamp((clock.now_ms() + delay_ms) / 1000, UTC),
                 name=job.__qualname__,
                 coalesce=True,
                 max_instances=1,

@@ -11,6 +11,7 @@ from simulation.kafka.formats import Batch, Record
 from simulation.kernel import kernel
 from simulation.mirror_cases import Case
 from simulation.reports import copy_everything
+from simulation.thresholds import lower_for_promotion
 from simulation.wal.setup import without_wal
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.daemon import registry_state
@@ -195,6 +196,30 @@ def promotion_is_interrupted_at_each_step_of_the_cut(rng, root):
     _require_cut(case, [1, 2, 3])
 
 
+def promotion_lists_only_the_end_of_a_long_partition(rng, root):
+    """The promotion is interrupted after it has written the head."""
+    lower_for_promotion()
+    case = _Application(rng, root)
+    for key in "abcdefghijkl":
+        case.produce(key)
+        case.copy(case.mirror)
+    kernel.sleep(600)
+    case.hold_back()
+    case.produce("mn")
+    case.wait_for_mirror()
+    case.mirror.command("copy", "--wait", "--roll", "--timeout", "5s")
+    keys = _read_keys(case, "t")
+    case.mirror.wipe()
+    with patch.object(truncation, "_delete_kept_segments", side_effect=StartRefused("interrupted")) as delete:
+        assert not case.promote("--recover", "--take-over")
+    assert [call.args[2] for call in delete.mock_calls if call.args[1].topic == "t"] == [9]
+    assert case.promote("--recover", "--take-over"), case.mirror.daemon.err
+    assert _read_keys(case, "t") == keys[:12]
+    kernel.sleep(120)
+    assert case.mirror.command("status")[1]["problems"] == []
+    assert readers.verify(case.bucket)["verdict"] == "OK"
+
+
 def _promote_after_a_deletion(rng, root, *, is_created_again, loses_disk):
     """The mirror has retired `t` after the cut. The record of a new `t` is in no segment."""
     case = _Application(rng, root)
@@ -254,6 +279,7 @@ CASES = {
     ),
     "promotion_keeps_the_records_after_the_cut": promotion_keeps_the_records_after_the_cut,
     "promotion_is_interrupted_at_each_step_of_the_cut": promotion_is_interrupted_at_each_step_of_the_cut,
+    "promotion_lists_only_the_end_of_a_long_partition": promotion_lists_only_the_end_of_a_long_partition,
     "promotion_without_a_cut_is_refused_before_the_fence": promotion_without_a_cut_is_refused_before_the_fence,
     "promotion_from_the_bucket_follows_a_truncation": promotion_from_the_bucket_follows_a_truncation,
     "promotion_lacks_a_new_partition": promotion_lacks_a_new_partition,

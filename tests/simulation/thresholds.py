@@ -171,6 +171,14 @@ def lower_for_wal(rng):
         object_uploader.ObjectUpload = lambda **options: create(**options | {"part_bytes": _SMALL_WAL_PART_BYTES})
 
 
+def lower_for_promotion():
+    _replace("remote.metadata.head_pages.MAX_PAGE_ENTRIES", 3)
+    _replace("remote.metadata.head_pages.MAX_HEAD_ENTRIES", 2)
+    _replace("tools.restore.in_place.planner.LOOK_BACK_MS", 60_000)
+    _replace("tools.restore.in_place.planner._EXPECTED_LAG_MS", 10_000)
+    object.__setattr__(scan_depth.FOR_READING, "partition_entries", 3)
+
+
 def remove_wal_grace():
     _replace("tiering.wal.release_policy.GRACE_MS", 0)
 

@@ -64,7 +64,7 @@ def main(
     load, aborted = BackgroundLoad(), []
     for job in plan_jobs(rows or ROWS, modes or MODES, partitions, segments // partitions):
         try:
-            with open_session(job.mode, job.partitions, job.hours, setup) as session:
+            with open_session(job.mode, job.partitions, job.hours, setup, is_encrypted=job.is_encrypted) as session:
                 job.run(session, job.rows)
         except Exception as error:  # noqa: BLE001 - the other jobs still run
             aborted.append(f"Steps of {job.mode} mode with {job.partitions * job.hours:,} segments did not run.")

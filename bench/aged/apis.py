@@ -1,9 +1,10 @@
 """Times the Kafka APIs that touch a partition's archive or its size."""
 
 from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AdminClient, NewPartitions
+from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, ResourceType
 from kio.schema.describe_log_dirs.v4 import request as log_dirs_api
 from kio.schema.describe_producers.v0 import request as producers_api
+from kio.schema.describe_topic_partitions.v0 import request as describe_api
 from kio.schema.metadata.v12 import request as metadata_api
 from kio.schema.offset_for_leader_epoch.v4 import request as epoch_api
 
@@ -40,6 +41,15 @@ def measure_reading_apis(session: Session) -> None:
             session, metadata_api.MetadataRequest(topics=None, include_topic_authorized_operations=False)
         )
         check("partitions", [len(item.partitions) for item in response.topics if item.name == TOPIC], [len(partitions)])
+    with AdminClient({"bootstrap.servers": session.address, "log_level": 3}) as admin:
+        with session.step("DescribeConfigs"):
+            for future in admin.describe_configs([ConfigResource(ResourceType.TOPIC, TOPIC)]).values():
+                check("cleanup.policy", future.result()["cleanup.policy"].value, "delete")
+        with session.step("DescribeCluster"):
+            check("nodes", len(admin.describe_cluster().result().nodes), 1)
+    with session.step("DescribeTopicPartitions"):
+        request = describe_api.DescribeTopicPartitionsRequest(topics=(describe_api.TopicRequest(name=TOPIC),))
+        check("partitions", len(client.call(session, request).topics[0].partitions), len(partitions))
     with session.step("DescribeLogDirs"):
         check("error", client.call(session, log_dirs_api.DescribeLogDirsRequest(topics=None)).error_code, 0)
     with session.step("DescribeProducers"):
@@ -60,6 +70,8 @@ def measure_changing_apis(session: Session) -> None:
             starts = [TopicPartition(TOPIC, number, archive.offset_at(hour)) for number in range(archive.partitions)]
             answers = admin.delete_records(starts, **limits).values()
             check("log start offsets", {answer.result().low_watermark for answer in answers}, {archive.offset_at(hour)})
+    with session.step("CreateTopics"):
+        daemon_ops.create(session, "new")
     with session.step("CreatePartitions"):
         admin.create_partitions([NewPartitions(TOPIC, archive.partitions + 1)], **limits)[TOPIC].result()
     with session.step("DeleteTopics"):

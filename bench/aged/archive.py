@@ -40,6 +40,7 @@ class AgedArchive:
     end_ms: int
     has_totals: bool = True
     """Whether the page references in heads have totals, which release 0.2.0 did not write."""
+    is_encrypted: bool = False
 
     @cached_property
     def topic(self) -> Topic:

@@ -73,6 +73,13 @@ STOPPED = _on_daemon(
     }
 )
 ERASING = _on_daemon({"erase --before": "erase {topic} --before {middle} --yes", "erase": "erase {topic} --yes"})
+_ACCEPT = {"gaps accept": "gaps accept {topic}-0 --why lost"}
+GAPS = {
+    "own": _on_daemon(_ACCEPT | {"gaps acknowledge": "gaps acknowledge {topic} --why seen"}),
+    "mirror": _on_daemon(_as_named("refetch {topic} --dry-run", "refetch {topic}")),
+    "watch": _on_daemon(_ACCEPT),
+}
+"""By mode, the commands that follow the loss of a segment."""
 
 READING = _on_bucket(
     _as_named("verify", "verify --deep", "cat {topic}")

@@ -12,6 +12,17 @@ from tierd import __version__
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
+from tierd.remote.metadata.commit_coverage import CommitCoverage
+from tierd.remote.metadata.commit_files import (
+    LOG_START,
+    CommitBatch,
+    CommitFile,
+    CommitPoint,
+    CommitRange,
+    CommittedOffset,
+    Position,
+    encode_commit_file,
+)
 from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
@@ -20,7 +31,9 @@ from tierd.remote.metadata.node_reports import ArchivedEnds, NodeReport, Recover
 from tierd.remote.metadata.topic_files import TOPIC as TOPIC_FILE
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.watch_scope import WATCH_SCOPE, NodeScope, WatchScope
-from tierd.remote.object_keys import WAL_START, KafkaSeries, Series
+from tierd.remote.object_keys import WAL_START, CommitFileKey, KafkaSeries, Series
+
+_OFFSETS_PARTITIONS = 50
 
 
 def write_documents(store: Any, archive: AgedArchive) -> None:
@@ -61,6 +74,7 @@ def write_documents(store: Any, archive: AgedArchive) -> None:
             recovery_points=points,
             archived_ends=ends,
             mirror=mode == "mirror",
+            commit_history=_write_commit_history(store, archive),
         )
         put_node(store, KEYS, report)
         _write_kafka_snapshots(store, archive)
@@ -92,13 +106,24 @@ def _write_claims(store: Any, archive: AgedArchive) -> None:
 
 def _build_group(archive: AgedArchive) -> GroupOffsets:
     """It has consumed all but the last segment."""
-    offset = archive.offset_at(archive.hours - 1)
-    offsets = (GroupOffset(TOPIC, TOPIC_ID, n, offset, None, "", archive.end_ms) for n in range(archive.partitions))
+    offset, commit_ms = archive.offset_at(archive.hours - 1), archive.time_at(archive.hours - 1)
+    offsets = (GroupOffset(TOPIC, TOPIC_ID, n, offset, None, "", commit_ms) for n in range(archive.partitions))
     return GroupOffsets("bench", tuple(offsets))
 
 
+def _write_commit_history(store: Any, archive: AgedArchive) -> CommitCoverage:
+    """Write a checkpoint in which the group's commit is the only entry of `__consumer_offsets`."""
+    group = _build_group(archive)
+    offsets = tuple(CommittedOffset(group.group, item.topic, item.partition, item.offset) for item in group.offsets)
+    batch, end = CommitBatch(0, group.offsets[0].commit_ms, None, -1, offsets), Position(len(offsets), 1)
+    ends = [end] + [LOG_START] * (_OFFSETS_PARTITIONS - 1)
+    points = tuple(CommitPoint(number, position, archive.end_ms) for number, position in enumerate(ends))
+    raw = encode_commit_file(CommitFile(points, [CommitRange(0, None, end, [batch])]))
+    store.put(KEYS.commit_file(CommitFileKey(NODE_ID, 0, archive.end_ms, is_checkpoint=True)), raw, crc32c=crc32c(raw))
+    return CommitCoverage(partition_count=_OFFSETS_PARTITIONS, points=points)
+
+
 def _write_kafka_snapshots(store: Any, archive: AgedArchive) -> None:
-    """They have no group, because a consistent recovery would need its commit history."""
     settings = KafkaTopicSettings(
         topic=TOPIC,
         topic_id=TOPIC_ID,
@@ -109,7 +134,7 @@ def _write_kafka_snapshots(store: Any, archive: AgedArchive) -> None:
         inherited={"cleanup.policy": "delete", "retention.bytes": "-1", "retention.ms": "-1"},
     )
     groups = KafkaGroupFile(
-        GroupFile(archive.end_ms, (), requested_ms=archive.end_ms),
+        GroupFile(archive.end_ms, (_build_group(archive),), requested_ms=archive.end_ms),
         end_offsets={TOPIC_ID: [archive.end_offset] * archive.partitions},
         ends_requested_ms=archive.end_ms,
     )

@@ -7,6 +7,8 @@ import hashlib
 import os
 import random
 import shutil
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -29,23 +31,32 @@ from tierd.remote.metadata.head_pages import MAX_HEAD_ENTRIES, HeadEntry, pagina
 from tierd.remote.metadata.heads import HEAD, Head, page_key
 from tierd.remote.metadata.version_links import start_chain
 from tierd.remote.object_keys import SegmentName
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing, load_key_ring
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 
 DEFAULT_CACHE = Path.home() / ".cache" / "tierd-tests" / "aged-archives"
+KEY_FILE = "old.pem"
+"""In the directory of an encrypted archive."""
 _MAX_AGE_MS = 6 * HOUR_MS
 _BENCH = Path(__file__).parents[1]
 _SOURCES = ("aged/archive.py", "aged/documents.py", "aged/generate.py", "reading/generate.py", "reading/topic.py")
 
 
 def find_or_generate(
-    cache: Path, mode: str, partitions: int, segments: int, *, has_totals: bool = True
+    cache: Path, mode: str, partitions: int, segments: int, *, has_totals: bool = True, is_encrypted: bool = False
 ) -> tuple[AgedArchive, Path]:
     """Return an archive and the directory of its pack files. One that ended some hours ago is replaced."""
     now_ms = time.time_ns() // 10**6
     archive = AgedArchive(
-        mode=mode, partitions=partitions, hours=segments // partitions, end_ms=now_ms, has_totals=has_totals
+        mode=mode,
+        partitions=partitions,
+        hours=segments // partitions,
+        end_ms=now_ms,
+        has_totals=has_totals,
+        is_encrypted=is_encrypted,
     )
-    shape = f"{mode}-{partitions}x{archive.hours}-{'totals' if has_totals else 'plain'}"
+    writer = f"encrypted-{mode}" if is_encrypted else mode
+    shape = f"{writer}-{partitions}x{archive.hours}-{'totals' if has_totals else 'plain'}"
     digest = hashlib.sha256(b"".join((_BENCH / name).read_bytes() for name in _SOURCES)).hexdigest()[:8]
     for packs in cache.glob(f"{shape}-*"):
         end_ms = int(packs.name.rpartition("-")[2])
@@ -66,7 +77,8 @@ def encode_epochs_until(archive: AgedArchive, hour: int) -> bytes:
 
 def _generate(archive: AgedArchive, packs: Path) -> None:
     (packs / "template").mkdir(parents=True)
-    entries = _write_template(archive, packs / "template")
+    ring = _create_key(packs / KEY_FILE) if archive.is_encrypted else NO_KEYS
+    entries = _write_template(archive, packs / "template", ring)
     with open_pack(packs, "documents") as store:
         write_documents(store, archive)
     workers = min(archive.partitions, os.cpu_count() or 1)
@@ -75,14 +87,19 @@ def _generate(archive: AgedArchive, packs: Path) -> None:
         list(processes.map(partial(_write_heads, archive, packs, entries), shares))
 
 
-def _write_template(archive: AgedArchive, directory: Path) -> list[HeadEntry]:
+def _create_key(file: Path) -> KeyRing:
+    subprocess.run([sys.executable, "-m", "tierd", "keys", "add", file], check=True, capture_output=True)
+    return load_key_ring([file], file.stem)
+
+
+def _write_template(archive: AgedArchive, directory: Path, ring: KeyRing) -> list[HeadEntry]:
     rng, entries = random.Random(0), []
     with open_pack(directory, "segments") as store:
         for hour in range(archive.hours):
             store.modified_ms = archive.time_at(hour + 1)
             name = SegmentName(TOPIC, TOPIC_ID, 0, archive.offset_at(hour), _with_partition(Uuid(rng.randbytes(16)), 0))
             checkpoint = encode_epochs_until(archive, hour)
-            entries.append(write_segment(store, KEYS, archive.topic, name, archive.epoch_at(hour), checkpoint))
+            entries.append(write_segment(store, KEYS, archive.topic, name, archive.epoch_at(hour), checkpoint, ring))
     return entries
 
 

@@ -1,9 +1,9 @@
 """The order of the steps. They share a daemon where they can, because its first start is expensive."""
 
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from bench.aged import apis, commands, expiries, rows, starts
+from bench.aged import apis, commands, coordinator_apis, expiries, repairs, rows, starts
 from bench.aged.archive import MAX_PARTITIONS, WRITERS
 from bench.aged.session import Session
 
@@ -22,6 +22,7 @@ class Job:
     partitions: int
     hours: int
     rows: Collection[str]
+    is_encrypted: bool = False
 
 
 def plan_jobs(selected: Collection[str], modes: Collection[str], partitions: int, hours: int) -> Iterator[Job]:
@@ -42,7 +43,10 @@ def plan_jobs(selected: Collection[str], modes: Collection[str], partitions: int
     yield from at_both_sizes(_run_listing_commands, "own", 10, {"commands"})
     yield from at_both_sizes(_run_changing_apis, "own", 10, {"apis"})
     yield from at_both_sizes(_run_promotion, "mirror", 10, {"commands"})
+    for mode in WRITERS:
+        yield from at_both_sizes(_run_gap_commands, mode, 10, {"commands"})
     yield from at_both_sizes(_run_reading_commands, "own", 100, {"commands"})
+    yield from (replace(job, is_encrypted=True) for job in at_both_sizes(_run_key_rotation, "own", 100, {"commands"}))
 
 
 def _run_daemon(session: Session, names: Collection[str]) -> None:
@@ -54,8 +58,10 @@ def _run_daemon(session: Session, names: Collection[str]) -> None:
     rows.measure_reads(session, names, is_loaded=True)
     if "apis" in names:
         apis.measure_reading_apis(session)
+        coordinator_apis.measure_group_apis(session)
         if session.mode == "own":
             apis.measure_produce(session)
+            coordinator_apis.measure_transaction_apis(session)
     if "commands" in names:
         commands.measure_commands(session, commands.DAEMON[session.mode])
     if "sweep" in names:
@@ -105,6 +111,14 @@ def _run_changing_apis(session: Session, _: Collection[str]) -> None:
 def _run_promotion(session: Session, _: Collection[str]) -> None:
     starts.prepare(session)
     starts.promote(session)
+
+
+def _run_gap_commands(session: Session, _: Collection[str]) -> None:
+    repairs.measure_gap_commands(session)
+
+
+def _run_key_rotation(session: Session, _: Collection[str]) -> None:
+    repairs.measure_key_rotation(session)
 
 
 def _run_reading_commands(session: Session, _: Collection[str]) -> None:

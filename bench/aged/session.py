@@ -19,7 +19,7 @@ import click
 from bench import servers
 from bench.aged.archive import KEYS, AgedArchive
 from bench.aged.daemon import DaemonProcess
-from bench.aged.generate import find_or_generate
+from bench.aged.generate import KEY_FILE, find_or_generate
 from bench.aged.results import Result, Target
 from bench.aged.source import start_source
 from bench.archive.proxy import Network, Traffic
@@ -75,6 +75,8 @@ class Session(CommandRunner):
         self.environment |= {"AWS_ENDPOINT_URL": self.store.bucket.endpoint, "AWS_DEFAULT_REGION": "us-east-1"}
         self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.daemon: DaemonProcess | None = None
+        self.key_file = server.packs / KEY_FILE
+        """It exists if the archive is encrypted."""
         self._results, self._stack, self._requests = setup.results, stack, Counter[str]()
         self._ended_cpu_s = 0.0
         self._peaks_mib: list[float] = []
@@ -205,11 +207,13 @@ class Session(CommandRunner):
 
 
 @contextmanager
-def open_session(mode: str, partitions: int, hours: int, setup: Setup) -> Iterator[Session]:
+def open_session(
+    mode: str, partitions: int, hours: int, setup: Setup, *, is_encrypted: bool = False
+) -> Iterator[Session]:
     """Serve the archive that *mode* has written, or own mode's for archive mode."""
     writer = "own" if mode == "archive" else mode
     archive, packs = find_or_generate(
-        setup.archives, writer, partitions, partitions * hours, has_totals=setup.has_totals
+        setup.archives, writer, partitions, partitions * hours, has_totals=setup.has_totals, is_encrypted=is_encrypted
     )
     with closing(BucketServer(packs, partitions)) as server, ExitStack() as stack:
         yield Session(mode, archive, setup, server, stack)

@@ -19,7 +19,7 @@ _PAGED_HOURS = 96
 """A generated head with fewer segments has no page, so nothing is left to load."""
 _SERVE = "serve -c {config}"
 _ARCHIVE = "archive --remote {remote} --state {home}/state --listen {listen}"
-_RECOVER = "--recover --take-over"
+RECOVER = "--recover --take-over"
 _RECOVERY_STEP = "`serve --recover`, until it serves"
 
 
@@ -33,7 +33,7 @@ def start_first(session: Session) -> None:
     if has_source:
         client.produce(session.kafka.address, session.archive.partitions)
     if session.mode in ("own", "mirror"):
-        start(session, _RECOVERY_STEP, f"{_SERVE} {_RECOVER}")
+        start(session, _RECOVERY_STEP, f"{_SERVE} {RECOVER}")
     else:
         start(session, "First start, until it serves", _ARCHIVE if session.mode == "archive" else _SERVE)
     if has_source:
@@ -50,7 +50,7 @@ def promote(session: Session) -> None:
     start(session, "`serve --promote`, until it serves", f"{_SERVE} --promote", target=None)
 
 
-def prepare(session: Session, arguments: str = _RECOVER, load_delay_s: float = LOAD_DELAY_S) -> None:
+def prepare(session: Session, arguments: str = RECOVER, load_delay_s: float = LOAD_DELAY_S) -> None:
     """Start a daemon and wait until it is idle, without a result. *arguments* are those of `serve`."""
     session.stop()
     daemon = session.launch(_ARCHIVE if session.mode == "archive" else f"{_SERVE} {arguments}")
@@ -62,7 +62,7 @@ def recover_watch_archive(session: Session) -> None:
     """Continue the archive in own mode, and then undo that."""
     command = "serve --data {home}/recovered --remote {remote} --listen {listen}"
     with suppress(StartFailed):
-        start(session, _RECOVERY_STEP, f"{command} {_RECOVER}")
+        start(session, _RECOVERY_STEP, f"{command} {RECOVER}")
     session.kill()
     session.server.undo_writes()
 

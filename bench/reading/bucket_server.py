@@ -17,6 +17,7 @@ class BucketServer:
     """
 
     def __init__(self, packs: Path, partitions: int | None = None) -> None:
+        self.packs = packs
         command = [build_go_program(*SOURCES), packs, *([str(partitions)] if partitions else ())]
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0

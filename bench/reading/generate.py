@@ -30,9 +30,11 @@ from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.metadata.topic_files import TOPIC as TOPIC_FILE
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
-from tierd.remote.segment.chunk_index import plain_chunks
+from tierd.remote.segment.chunk_index import DEFAULT_CHUNK_BYTES, encrypted_chunks
 from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.segment.manifest import EpochStart, Manifest, encode_manifest
+from tierd.remote.segment.transform import Transform
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.remote.store import ObjectInfo
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
@@ -155,8 +157,13 @@ def _write_partition(topic: Topic, open_store: Callable[[str], Any], keys: Keys,
         update_head(store, keys, lambda _: head, topic=TOPIC, topic_id=TOPIC_ID, partition=partition, is_absent=True)
 
 
-def write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch: int, checkpoint: bytes) -> HeadEntry:
-    """Write the three objects of a segment. *checkpoint* is its leader epoch file."""
+def write_segment(
+    store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch: int, checkpoint: bytes, ring: KeyRing = NO_KEYS
+) -> HeadEntry:
+    """Write the three objects of a segment. *checkpoint* is its leader epoch file.
+
+    If *ring* has an active key, the segment is encrypted, and must fit into one chunk.
+    """
     log, builder = bytearray(), IndexBuilder(name.base)
     for header, batch in topic.encode_segment(name.partition, name.base // topic.segment_records, epoch):
         builder.note(len(log), len(batch), header.last_offset, header.max_timestamp_ms, _INDEX_INTERVAL_BYTES)
@@ -169,7 +176,9 @@ def write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch
         producer_snapshot=encode_snapshot(()),
         leader_epoch=checkpoint,
     )
-    indexes, layout = join_indexes(files)
+    secret, encryption = ring.new_secret() or (None, None)
+    indexes, layout = join_indexes(files, Transform(secret=secret).store_index)
+    stored = log if secret is None else secret.seal(log)
     manifest = Manifest(
         topic=TOPIC,
         topic_id=TOPIC_ID,
@@ -181,12 +190,13 @@ def write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch
         node_id=1,
         written_ms=largest_ms,
         epochs=epochs,
-        chunks=plain_chunks(len(log)),
+        chunks=encrypted_chunks(len(log), DEFAULT_CHUNK_BYTES, len(stored) - len(log)),
         layout=layout,
+        encryption=encryption,
         transactions_empty=True,
     )
     extras: dict[str, Any] = {
-        "log_crc": crc32c(log),
+        "log_crc": crc32c(stored),
         "indexes_crc": crc32c(indexes),
         "append_ms": largest_ms,
         "largest_timestamp_offset": header.last_offset - header.last_offset_delta % RECORDS_PER_MS,
@@ -195,7 +205,7 @@ def write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch
     }
     metadata = to_metadata(SegmentExtras(**extras, epoch=epoch, incarnation=to_incarnation(epoch)))
     stem, raw = keys.stem(name), encode_manifest(manifest)
-    store.put(stem + ObjectKind.LOG, log, crc32c=extras["log_crc"])
+    store.put(stem + ObjectKind.LOG, stored, crc32c=extras["log_crc"])
     store.put(stem + ObjectKind.INDEXES, indexes, crc32c=extras["indexes_crc"], metadata=metadata)
     store.put(stem + ObjectKind.MANIFEST, raw, crc32c=crc32c(raw), metadata=metadata)
     return HeadEntry(
@@ -206,6 +216,8 @@ def write_segment(store: Any, keys: Keys, topic: Topic, name: SegmentName, epoch
         index_sizes=tuple(part.length for part in layout.parts()),
         largest_timestamp_ms=largest_ms,
         epochs=epochs,
+        stored_bytes=manifest.stored_bytes,
+        key_id=ring.active,
         **extras,
     )
 

@@ -36,6 +36,12 @@ class PageSource(Protocol):
         """Return once the page is loaded or no longer recorded."""
 
 
+class BlockingRead(Protocol):
+    """Runs a query of the catalog and loads the pages that it needs, like `PageLoader.read`."""
+
+    def __call__[T](self, query: Callable[[], T], /) -> T: ...
+
+
 class PageLoader:
     """Runs queries of the catalog, and loads the pages that they need. The methods raise the bucket's errors."""
 

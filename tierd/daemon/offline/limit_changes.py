@@ -1,14 +1,14 @@
 """Finds what a startup with the given settings would expire, for `tierd config check`.
 
-It reads the files of a running or stopped daemon, changes none of them, and does not access the bucket.
+It reads the files of a running or stopped daemon, and changes none of them. The bucket is read only for segments that
+the daemon has not loaded yet.
 """
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock import Clock
@@ -18,6 +18,7 @@ from tierd.base.ids import TopicPartition
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, COPIES, REGISTRY
+from tierd.daemon.offline.catalog_copy import copy_database, open_catalog_copy
 from tierd.daemon.offline.state_reader import StoredState
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.status.limit_changes import LimitChange
@@ -66,13 +67,14 @@ def _read_previous_limits(catalog: Path) -> str | None:
 
 def _compare(settings: Settings, previous: str | None, now_ms: int) -> list[LimitChange]:
     mode = mode_of(settings)
-    with _copy_database(settings.state_dir / CATALOG) as path, closing(Catalog.open(path)) as catalog:
+    with open_catalog_copy(settings) as copy:
+        catalog = copy.catalog
         if mode.owns_logs:
             views = list(_list_local_views(settings, catalog))
             policies = load_policies(catalog)
         else:
             views = list(_list_watched_views(settings, catalog))
-            with _copy_database(settings.state_dir / COPIES) as copies, closing(Catalog.open(copies)) as uploads:
+            with copy_database(settings.state_dir / COPIES) as copies, closing(Catalog.open(copies)) as uploads:
                 policies = load_policies(uploads)
         comparison = LimitComparison(
             catalog=catalog,
@@ -81,22 +83,13 @@ def _compare(settings: Settings, previous: str | None, now_ms: int) -> list[Limi
             policies=policies if mode.has_source else None,
             is_watch_mode=not mode.owns_logs,
             now_ms=now_ms,
+            read=copy.read,
         )
         return comparison.list_changes(views)
 
 
-@contextmanager
-def _copy_database(path: Path) -> Iterator[Path]:
-    """Yield a temporary copy, because opening the database of an earlier release would migrate it."""
-    with TemporaryDirectory(prefix="tierd-") as directory:
-        copy = Path(directory, path.name)
-        with open_read_only(path) as source, closing(sqlite3.connect(copy)) as target:
-            source.backup(target)
-        yield copy
-
-
 def _list_local_views(settings: Settings, catalog: Catalog) -> Iterator[PartitionView]:
-    with _copy_database(settings.state_dir / REGISTRY) as registry:
+    with copy_database(settings.state_dir / REGISTRY) as registry:
         state = StoredState(settings, registry)
     for error in state.errors.values():
         raise error

@@ -1,8 +1,11 @@
 """The `tierd retention` document, computed from the files of a stopped daemon or from a bucket alone."""
 
+import operator
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from tierd.archive.catalog.catalog import Catalog
@@ -10,11 +13,13 @@ from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.archive.inventory.archive_end import find_stop
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_options import ScanOptions
+from tierd.archive.listing.page_loader import BlockingRead
 from tierd.base.errors import StartRefused, UsageError
 from tierd.broker.maintenance.untiered_retention import expired_segments
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.source_policy import SourcePolicy, list_omitted
+from tierd.daemon.offline.catalog_copy import open_catalog_copy
 from tierd.daemon.offline.state_reader import ASSUMED_DEFAULTS, StoredState, open_catalog
 from tierd.daemon.topics.description import UnknownTopic, group_exempt_topics
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
@@ -29,11 +34,10 @@ from tierd.watch.bucket_owner_check import require_unclaimed
 def preview_stored_state(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
     """Preview what retention will delete once the daemon runs again."""
     now_ms, state = time.time_ns() // 1_000_000, StoredState(settings)
-    with open_catalog(settings) as catalog:
+    with _open_for_queries(settings) as (catalog, read):
         views = [view for stored in state.partitions(catalog) if (view := stored.view()) is not None]
-        previews = [
-            p for p in _previews(catalog, views, now_ms, within_ms) if not p.is_empty and topic in (None, p.topic)
-        ]
+        queries = _list_queries(catalog, views, now_ms, within_ms)
+        previews = [p for name, query in queries if topic in (None, name) and not (p := read(query)).is_empty]
         rows = (row for row in state.topics if topic in (None, row.name))
         exempt = group_exempt_topics(rows, state.defaults, state.mode.name, load_policies(catalog))
     unread = [f"{path}: {error}" for path, error in state.errors.items()]
@@ -46,25 +50,39 @@ def preview_stored_state(settings: Settings, within_ms: int, topic: str | None) 
     return _document(previews, now_ms, within_ms, blocking_reason, unread)
 
 
-def _previews(
+@contextmanager
+def _open_for_queries(settings: Settings) -> Iterator[tuple[Catalog | None, BlockingRead]]:
+    """Only a catalog with unloaded pages is copied, because a complete one can be large."""
+    with open_catalog(settings) as catalog:
+        if catalog is None or not catalog.pages.list_partitions():
+            yield catalog, operator.call
+            return
+    with open_catalog_copy(settings) as copy:
+        yield copy.catalog, copy.read
+
+
+def _list_queries(
     catalog: Catalog | None, views: list[PartitionView], now_ms: int, within_ms: int
-) -> Iterator[RetentionPreview]:
+) -> Iterator[tuple[str, Callable[[], RetentionPreview]]]:
+    """Yield the topic of each partition, and the function that previews it."""
     for view in views:
         if not view.settings.remote_storage_enable:
-            yield preview_untiered(
-                view, expired_segments(view, now_ms, now_ms + within_ms), now_ms=now_ms, within_ms=within_ms
-            )
+            expired = expired_segments(view, now_ms, now_ms + within_ms)
+            yield view.name.topic, partial(preview_untiered, view, expired, now_ms=now_ms, within_ms=within_ms)
     if catalog is None:
         return
     losses, tiered = LostSegments(catalog), [view for view in views if view.settings.remote_storage_enable]
-    for view in tiered:
+
+    def preview_tiered(view: PartitionView) -> RetentionPreview:
         copied = preview.intact_copies(catalog, view, {loss.segment_id for loss in losses.of(view.id)})
-        yield preview.preview_partition(catalog, view, copied, now_ms=now_ms, within_ms=within_ms)
+        return preview.preview_partition(catalog, view, copied, now_ms=now_ms, within_ms=within_ms)
+
+    yield from ((view.name.topic, partial(preview_tiered, view)) for view in tiered)
     tiered_ids = {view.id for view in tiered}
     deleted = {topic.topic_id for topic in catalog.topics() if topic.deleted_ms is not None}
     for row in catalog.partitions():
         if row.part not in tiered_ids:
-            yield preview.preview_released(catalog, row, deleted=row.part.topic_id in deleted)
+            yield row.topic, partial(preview.preview_released, catalog, row, deleted=row.part.topic_id in deleted)
 
 
 def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: int, topic: str | None) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import operator
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -75,6 +76,7 @@ class LimitChangeLog:
             policies=await context.policies.list_last_known() if context.options.has_source else None,
             is_watch_mode=context.options.watch is not None,
             now_ms=context.clock.now_ms(),
+            read=operator.call,  # `pages.query` below loads the pages
         )
         current = [context.views.supplied.get(view.id, view) for view in views]
         try:

@@ -2,8 +2,10 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.listing.page_loader import BlockingRead
 from tierd.base.ids import Uuid
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_changes import shortens_retention
@@ -25,11 +27,12 @@ class LimitComparison:
     """The cleanup policies in Kafka. None in own mode."""
     is_watch_mode: bool
     now_ms: int
+    read: BlockingRead
 
     def list_changes(self, views: Iterable[PartitionView]) -> list[LimitChange]:
         """Return the topics whose limits are lower than before or, if that is unknown, expire records now.
 
-        *views* have all limits of the new configuration. Raises OSError and NotLoaded.
+        *views* have all limits of the new configuration. Raises OSError, and the errors of `read`.
         """
         by_topic: dict[Uuid, list[PartitionView]] = {}
         for view in views:
@@ -45,9 +48,11 @@ class LimitComparison:
         new = self.after.apply_source_policy(name, views[0].settings, assumed)
         if not new.lets_go or (old is not None and not shortens_retention(old, new)):
             return None
-        views = [replace(view, settings=new, log_start=self._find_first_kept(view, old)) for view in views]
+        starts = [self.read(partial(self._find_first_kept, view, old)) for view in views]
+        views = [replace(view, settings=new, log_start=start) for view, start in zip(views, starts, strict=True)]
         expired = list(filter(None, map(self._find_expired, views)))
         remote_bytes = sum(found.remote_bytes for found in expired)
+        archived_bytes = sum(self.read(partial(self.catalog.bytes_above, view.id, view.log_start)) for view in views)
         delay_ms = DAY_MS if self.is_watch_mode else new.tierd_delete_delay_ms
         never_uploaded_bytes = sum(found.local_only_bytes for found in expired)
         is_reversible = delay_ms and (remote_bytes or (expired and new.is_uploaded))
@@ -60,7 +65,7 @@ class LimitComparison:
             partitions=len(views),
             offsets=sum(found.stop - found.start for found in expired),
             remote_bytes=remote_bytes,
-            archived_bytes=max(remote_bytes, sum(self.catalog.bytes_above(view.id, view.log_start) for view in views)),
+            archived_bytes=max(remote_bytes, archived_bytes),
             never_uploaded_bytes=never_uploaded_bytes,
             delete_delay_ms=delay_ms,
             reversible_until_ms=self.now_ms + delay_ms if is_reversible else None,
@@ -92,7 +97,9 @@ class LimitComparison:
 
     def _find_expired(self, view: PartitionView) -> RemovedRange | None:
         changed = ChangedLog(view, _read_active_segment(view))
-        return preview_stored_change(self.catalog, changed, now_ms=self.now_ms, delete_all=False).deleted
+        return self.read(
+            partial(preview_stored_change, self.catalog, changed, now_ms=self.now_ms, delete_all=False)
+        ).deleted
 
 
 def _extract_limits(settings: TopicSettings) -> Limits:

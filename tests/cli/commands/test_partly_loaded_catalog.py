@@ -1,16 +1,20 @@
-"""`tierd retention` and `tierd config check` for a daemon that was stopped before it had loaded its older segments."""
+"""Without a daemon, `tierd retention` and `tierd config check` load the older segments that they need."""
 
 import json
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.harnesses.cli import tierd
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import CATALOG, REGISTRY
+from tierd.daemon.offline import retention_preview
+from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.heads import HEAD
 from tierd.remote.object_keys import OFFSET_DIGITS
 
@@ -79,3 +83,28 @@ def test_offsets_that_the_bucket_lacks_are_not_taken_for_absent(capsys, tmp_path
     assert (result.code, result.out) == (1, "")
     assert "t-0: the partition head lacks offsets 0 to 19" in result.err
     assert "lacks offsets 0 to 19" in tierd(capsys, "config", "check", *location, limit).err
+
+
+@pytest.mark.parametrize(("log_start", "lost"), [(0, None), (6, None), (0, 3)], ids=["intact", "expired", "damaged"])
+def test_preview_of_a_bucket_lists_only_the_pages_that_expire(capsys, tmp_path, monkeypatch, location, log_start, lost):
+    def run():
+        result = tierd(capsys, "retention", f"--remote=file:{tmp_path / 'bucket'}", limit_to(tmp_path, 35), "--json")
+        (partition,) = json.loads(result.out)["partitions"]
+        return partition | {"rows": [row | {"at_ms": row["at_ms"] is None} for row in partition["rows"]]}
+
+    (file,) = (tmp_path / "bucket" / "tierd").rglob("0.json")
+    head = replace(HEAD.parse(file.read_bytes(), "head"), log_start=log_start)
+    file.write_bytes(HEAD.encode(head))
+    if lost is not None:
+        sorted(tmp_path.glob("bucket/t-*/0/*.log"))[lost].unlink()
+    expected, listed, list_objects = run(), set(), FileStore.list
+
+    def record_listed(store, *arguments, **options):
+        for info in list_objects(store, *arguments, **options):
+            listed.update([info.key] if info.key.endswith(".log") else [])
+            yield info
+
+    monkeypatch.setattr(FileStore, "list", record_listed)
+    monkeypatch.setattr(retention_preview, "FOR_SERVING", ScanDepth(partition_entries=5, is_serving=True))
+    assert run() == expected
+    assert lost is not None or 0 < len(listed) < SEGMENTS / 2

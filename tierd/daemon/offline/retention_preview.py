@@ -12,9 +12,10 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.archive.inventory.archive_end import find_stop
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
 from tierd.archive.inventory.scan_options import ScanOptions
-from tierd.archive.listing.page_loader import BlockingRead
-from tierd.base.errors import StartRefused, UsageError
+from tierd.archive.listing.page_loader import BlockingRead, PageLoader
+from tierd.base.errors import RemoteUnavailable, StartRefused, UsageError
 from tierd.broker.maintenance.untiered_retention import expired_segments
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
@@ -86,10 +87,25 @@ def _list_queries(
 
 
 def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: int, topic: str | None) -> dict[str, Any]:
-    """Preview retention as the bucket's writer applies it. Without settings, as in Aiven's buckets, nothing expires."""
+    """Preview retention as the bucket's writer applies it. Without settings, as in Aiven's buckets, nothing expires.
+
+    Of long partitions, only the end and the expiring pages are listed, unless one of those differs from its head.
+    """
+    try:
+        return _preview_scan(settings, inventory, within_ms, topic, FOR_SERVING)
+    except RemoteUnavailable:
+        if not inventory.damaged:
+            raise
+    return _preview_scan(settings, inventory, within_ms, topic, None)
+
+
+def _preview_scan(
+    settings: Settings, inventory: BucketInventory, within_ms: int, topic: str | None, depth: ScanDepth | None
+) -> dict[str, Any]:
     now_ms, previews = time.time_ns() // 1_000_000, list[RetentionPreview]()
     defaults, catalog = replace(settings.topic_defaults, tiering=True), inventory.catalog
-    scanned = inventory.scan(ScanOptions(reads_coverage=True))
+    scanned = inventory.scan(ScanOptions(reads_coverage=True), depth=depth)
+    read = PageLoader(catalog, inventory.bucket, inventory.older).read
     topics = [archived for archived in scanned.values() if topic in (None, archived.name)]
     if not catalog.partitions() and not topics and not inventory.has_owner:
         url = inventory.bucket.url
@@ -111,7 +127,9 @@ def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: in
             if archived.topic_id in deleted or is_stopped:
                 continue
             limits = defaults.resolve_watched(name)
-            previews += preview.preview_watched(catalog, archived, defaults, policy, now_ms=now_ms, within_ms=within_ms)
+            previews += preview.preview_watched(
+                catalog, archived, defaults, policy, read=read, now_ms=now_ms, within_ms=within_ms
+            )
         else:
             is_mirrored = defaults.mirrored and archived.topic_id not in deleted and name == archived.original_name
             adopted = not inventory.has_owner or (archived.topic_id in inventory.adopted_topics and not is_mirrored)
@@ -119,7 +137,9 @@ def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: in
             parts = (partition.remote.id for partition in archived.partitions)
             catalog.ensure_partitions((part, name, limits.tierd_delete_delay_ms) for part in parts)
             applied = defaults.apply_source_policy(name, limits, policy)
-            previews += preview.preview_archived(catalog, archived, applied, now_ms=now_ms, within_ms=within_ms)
+            previews += preview.preview_archived(
+                catalog, archived, applied, read=read, now_ms=now_ms, within_ms=within_ms
+            )
         if (
             policy is SourcePolicy.UNKNOWN
             and name == archived.original_name

@@ -16,6 +16,7 @@ from tierd.archive.catalog.kept_segments import is_only_copy
 from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_scans import iter_future_timestamps, iter_rows
+from tierd.archive.listing.page_loader import BlockingRead
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_precedence import TopicDefaults
@@ -325,13 +326,14 @@ def remote_only_view(
 
 
 def preview_archived(
-    catalog: Catalog, topic: ArchivedTopic, settings: TopicSettings, *, now_ms: int, within_ms: int
+    catalog: Catalog, topic: ArchivedTopic, settings: TopicSettings, *, read: BlockingRead, now_ms: int, within_ms: int
 ) -> Iterator[RetentionPreview]:
     """Preview the partitions of a topic from a scan of the bucket, without their local logs."""
+    preview = partial(preview_partition, catalog, now_ms=now_ms, within_ms=within_ms)
     for number, partition in enumerate(topic.partitions):
         part, name = PartitionId(topic.topic_id, number), TopicPartition(topic.name, number)
         view = remote_only_view(part, name, settings, partition.log_start, partition.log_end)
-        yield preview_partition(catalog, view, (), now_ms=now_ms, within_ms=within_ms, kept_from=partition.kept_from)
+        yield read(partial(preview, view, (), kept_from=partition.kept_from))
 
 
 def preview_watched(
@@ -340,13 +342,14 @@ def preview_watched(
     defaults: TopicDefaults,
     policy: SourcePolicy,
     *,
+    read: BlockingRead,
     now_ms: int,
     within_ms: int,
 ) -> Iterator[RetentionPreview]:
     """Like `preview_archived`, with the settings that a leader in watch mode applies. Kafka must have the topic."""
     settings = defaults.apply_source_policy(topic.name, defaults.resolve_watched(topic.name), policy)
     if settings.remote_storage_enable and topic.name == topic.original_name:
-        yield from preview_archived(catalog, topic, settings, now_ms=now_ms, within_ms=within_ms)
+        yield from preview_archived(catalog, topic, settings, read=read, now_ms=now_ms, within_ms=within_ms)
 
 
 def preview_released(catalog: Catalog, row: CatalogPartition, *, deleted: bool) -> RetentionPreview:

@@ -1,5 +1,6 @@
 """The retention preview of a running watch mode daemon, which covers the whole cluster. Event loop only."""
 
+import asyncio
 from collections.abc import Iterable
 from functools import partial
 
@@ -25,7 +26,9 @@ async def preview_cluster(
         if only in (None, topic.name) and topic.name in in_kafka:
             now_ms = context.clock.now_ms()
             policy = context.policies.get_last_known(topic.topic_id)
-            preview = partial(preview_watched, inventory.catalog, topic, context.options.topics, policy)
-            rows = await pages.query(lambda: list(preview(now_ms=now_ms, within_ms=within_ms)))  # noqa: B023
+            preview = partial(
+                preview_watched, inventory.catalog, topic, context.options.topics, policy, read=pages.read
+            )
+            rows = await asyncio.to_thread(list, preview(now_ms=now_ms, within_ms=within_ms))
             found += (row for row in rows if not row.is_empty and context.views.get(row.part) is None)
     return limit_rows(found)

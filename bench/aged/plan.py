@@ -36,13 +36,13 @@ def plan_jobs(selected: Collection[str], modes: Collection[str], partitions: int
     for mode in MODES:
         skipped = {"own": set(), "archive": _WRITER_ROWS}.get(mode, {"apis"})
         yield from at_both_sizes(_run_daemon, mode, 1, set(ROWS) - {"idle", "restore"} - skipped)
+    yield from at_both_sizes(_run_promotion, "mirror", 1, {"start"})
     for mode in WRITERS:
         yield from at_both_sizes(_run_without_daemon, mode, 1, {"restore", "commands"})
     if "idle" in selected and "archive" in modes:
         yield Job(_run_idle, "archive", min(10 * partitions, MAX_PARTITIONS), hours // 10, ())
     yield from at_both_sizes(_run_listing_commands, "own", 10, {"commands"})
     yield from at_both_sizes(_run_changing_apis, "own", 10, {"apis"})
-    yield from at_both_sizes(_run_promotion, "mirror", 10, {"commands"})
     for mode in WRITERS:
         yield from at_both_sizes(_run_gap_commands, mode, 10, {"commands"})
     yield from at_both_sizes(_run_reading_commands, "own", 100, {"commands"})
@@ -109,7 +109,6 @@ def _run_changing_apis(session: Session, _: Collection[str]) -> None:
 
 
 def _run_promotion(session: Session, _: Collection[str]) -> None:
-    starts.prepare(session)
     starts.promote(session)
 
 

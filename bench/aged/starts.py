@@ -5,7 +5,7 @@ import time
 from contextlib import closing, suppress
 
 from bench.aged import client
-from bench.aged.results import START, UNLIMITED, Target
+from bench.aged.results import START, UNLIMITED
 from bench.aged.session import Session, check
 from bench.archive.results import Measurement
 from tierd.config.state_files import CATALOG
@@ -46,8 +46,14 @@ def restart(session: Session, arguments: str) -> None:
 
 
 def promote(session: Session) -> None:
+    """Promote a mirror that has a new record of each partition in its write-ahead log."""
+    archive = session.archive
+    client.produce(session.kafka.address, archive.partitions)
+    daemon = session.launch(f"{_SERVE} {_RECOVER}")
+    session.wait(lambda: daemon.count_logged(_READY))
+    session.wait(lambda: session.read_offsets("log_end") == [archive.end_offset + 1] * archive.partitions)
     session.stop()
-    start(session, "`serve --promote`, until it serves", f"{_SERVE} --promote", target=None)
+    start(session, "`serve --promote`, until it serves", f"{_SERVE} --promote")
 
 
 def prepare(session: Session, arguments: str = RECOVER, load_delay_s: float = LOAD_DELAY_S) -> None:
@@ -67,10 +73,10 @@ def recover_watch_archive(session: Session) -> None:
     session.server.undo_writes()
 
 
-def start(session: Session, step: str, command: str, target: Target | None = START) -> None:
+def start(session: Session, step: str, command: str) -> None:
     """Measure until the daemon answers ListOffsets with the end of every partition. Raise StartFailed."""
     archive = session.archive
-    with session.report(step, target) as result:
+    with session.report(step, START) as result:
         daemon = session.launch(command)
         session.wait(lambda: daemon.count_logged(_READY))
         ends = client.list_offsets(session, result, range(archive.partitions), client.LATEST)

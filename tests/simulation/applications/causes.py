@@ -7,6 +7,7 @@ from typing import NamedTuple
 import zstandard
 
 from simulation.reads.cuts import CLOCK_SKEW_MS
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 
 COMMITS_FOLDER = "tierd/kafka/commits/"
 
@@ -47,6 +48,8 @@ class Causes:
                 return "damaged history"
             case "no_history" if self._was_compacted_unread(archive, group, cut):
                 return "compaction"
+            case "no_history" if cut["groups_ms"] < _find_first_snapshot_ms(archive.bucket.store):
+                return "cut before the first snapshot"
         return None
 
     def _was_compacted_unread(self, archive, group, cut):
@@ -68,3 +71,8 @@ def _read_points(store, number):
         for partition, (offset, _), time_ms in json.loads(lines[0])["points"]:
             if partition == number:
                 yield _Point(time_ms, offset, info.modified_ms)
+
+
+def _find_first_snapshot_ms(store):
+    keys = (info.key for info in store.list("tierd/kafka/groups/"))
+    return min((parse_kafka_groups(store.get(key), key).offsets.taken_ms for key in keys), default=-math.inf)

@@ -128,6 +128,20 @@ def test_archive_without_history_names_the_group_and_the_age(app):
     assert f"WARNING: group {GROUP} is not exact" in app.text
 
 
+def test_group_is_named_if_only_a_later_snapshot_has_its_unproven_commit(tmp_path):
+    app = Application(tmp_path)
+    for _ in range(2):
+        app.source.data(app.topic.time_ms)
+        app.sink.data(app.topic.time_ms)
+        app.committed = app.source.end
+        app.topic.commit(GROUP, "source", app.committed)
+        app.topic.time_ms += 10_000
+    app.poll()
+    app.report()
+    offsets = app.recover(START_MS + 5_000, by_timestamps=("source-0",), groups_ms=START_MS + 5_000)
+    assert (offsets, app.inexact) == ({}, {GROUP: ("no_history", None)})
+
+
 def test_group_that_has_read_everything_needs_no_history(app):
     app.poll()
     app.report(follows=False)

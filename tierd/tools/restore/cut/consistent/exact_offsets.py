@@ -176,7 +176,7 @@ class _OffsetChoice:
                 return self._use(version)
             if self._is_hanging(version):
                 return _Result(self.polled, InexactReason.HANGING_TRANSACTION)
-            if version.has_erased_predecessors:
+            if version.has_erased_predecessors or self._lacks_earlier_snapshot(version):
                 return undecided
         had_not_committed = polled is None and complete_ms is not None
         return _Result(self.polled) if had_not_committed else undecided
@@ -213,6 +213,11 @@ class _OffsetChoice:
         if is_end_proven or is_deletion:
             return version.time_ms < self.end_ms - MAX_CLOCK_SKEW_MS
         return version.time_ms < self.poll_start_ms
+
+    def _lacks_earlier_snapshot(self, version: _Version) -> bool:
+        """Whether a commit that does not apply precedes `cut.offsets_ms`, from when no snapshot can replace it."""
+        is_due = not version.commit.is_transactional and version.time_ms < self.cut.offsets_ms - MAX_CLOCK_SKEW_MS
+        return is_due and self.polled is not None and self._polled_before_cut is None
 
     def _is_polled(self, version: _Version) -> bool:
         polled = self._polled_before_cut

@@ -212,3 +212,22 @@ def test_shutdown_ends_the_background_load_before_its_last_writes(tmp_path, monk
         return loaded
 
     assert asyncio.run(work()) == [False]
+
+
+def test_restart_reads_only_the_claims_that_are_new_or_have_changed(tmp_path, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 1)
+    for epoch in range(2, 30):
+        log.claim(epoch, entries[-1].next_base)
+
+    async def list_read_epochs(recover):
+        with record_requests(log.bucket.store) as requests:
+            async with start(tmp_path, log, recover=recover) as context:
+                assert [claim.epoch for claim in context.pages.claims][:29] == list(range(1, 30))
+        keys = {key for _, key in requests}
+        return {epoch for epoch in range(1, 30) if KEYS.owner(epoch) in keys}
+
+    assert len(asyncio.run(list_read_epochs(recover=True))) == 29
+    assert asyncio.run(list_read_epochs(recover=False)) == set()
+    log.bucket.store.delete([KEYS.owner(7)])
+    log.claim(7, entries[-1].next_base + 1)
+    assert asyncio.run(list_read_epochs(recover=False)) == {7}

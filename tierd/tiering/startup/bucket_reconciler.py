@@ -27,7 +27,6 @@ from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
 from tierd.archive.wal.late_commits import check_for_late_commits
 from tierd.archive.wal.tail import WalTail, read_wal_tail
-from tierd.base.bounded_input import LimitExceeded
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused, WrongStartOptions
 from tierd.base.ids import PartitionId, Uuid
@@ -37,7 +36,7 @@ from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.errors import WrongBucket
 from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
-from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_claimed_epochs, read_claim
+from tierd.remote.metadata.claims import OwnerClaim, is_foreign
 from tierd.remote.metadata.heads import Head, StoredHead, read_head
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
@@ -64,6 +63,7 @@ from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
 from tierd.tiering.startup.retired_logs import find_sole_copies
 from tierd.tiering.startup.run_record import is_own_fence
+from tierd.tiering.startup.stored_claims import read_claims
 from tierd.tiering.startup.wal_comparison import WalComparison, compare_wal, list_late_segments
 from tierd.tiering.startup.witnesses import (
     BucketWitness,
@@ -456,17 +456,7 @@ class BucketReconciler:
         return create_archive(self.bucket.store, self.bucket.keys, archive)
 
     def _read_claims(self) -> list[OwnerClaim]:
-        epochs = list_claimed_epochs(self.bucket.store, self.bucket.keys)
-        return [claim for claim in self.bucket.transfers.map(self._read_claim, epochs) if claim is not None]
-
-    def _read_claim(self, epoch: int) -> OwnerClaim | None:
-        try:
-            return read_claim(self.bucket.store, self.bucket.keys, epoch)
-        except NewerFormat, LimitExceeded:
-            raise
-        except CorruptFile as error:
-            remedy = "restore this object, or make sure that no other tierd uses the bucket and delete it"
-            raise CorruptFile(error.where, error.position, f"{error.reason}; {remedy}") from error
+        return read_claims(self.bucket, self.catalog)
 
     # --- topics and segments -----------------------------------------------------------------------------------------
     def _list_heads(self) -> HeadListing:

@@ -17,6 +17,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import StoredHead
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
+from tierd.tiering.startup import stored_claims
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler
 
 Key = tuple[PartitionId, Uuid]
@@ -162,8 +163,9 @@ def _difference(row: CatalogSegment, what: str) -> Difference:
 def _carry_over(old: Catalog, new: Catalog) -> None:
     """Copy what the bucket cannot provide: the `meta` table, unfinished uploads and deletes, offsets that no segment
     proves, and changes that are not published yet."""
+    rebuilt = erased_offsets.KEY_PREFIX, expiry_records.KEY_PREFIX, stored_claims.KEY_PREFIX
     for key, value in old.meta_items().items():
-        if key != GAPS and not key.startswith((erased_offsets.KEY_PREFIX, expiry_records.KEY_PREFIX)):
+        if key != GAPS and not key.startswith(rebuilt):
             new.put(key, value)
     new.erased.advance(old.erased.to_dict())
     for row in old.partitions():

@@ -129,7 +129,6 @@ def lower(rng):
         scan_depth.FOR_READING,
         scan_depth.FOR_LISTING,
         scan_depth.FOR_SERVING,
-        scan_depth.FOR_WATCHING,
         FOR_TABLES,
     ):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))

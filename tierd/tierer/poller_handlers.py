@@ -31,7 +31,7 @@ def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> No
 def register_archive_handlers(process: TiererProcess, poller: BucketPoller) -> None:
     async def open_archive(request: m.OpenArchive, _: Call) -> tuple[ArchivedTopic, ...]:
         topics = await poller.open()
-        process.spawn(poller.run(relists_lost=True))
+        process.spawn(poller.run())
         return topics
 
     process.rpc.register(m.OpenArchive.handled_by(open_archive))

@@ -83,7 +83,7 @@ class WatchModeHandlers:
             else:
                 break
         tierer.context.failures.succeeded(Operation.CLAIM)
-        self._process.spawn(poller.run())
+        self._process.spawn(poller.run(relies_on_leaders=True))
         self._process.spawn(self._follow_rearranged())
         self._process.spawn(tierer.kafka_metadata.run())
         self._process.spawn(tierer.reporter.commits.run(WatchedOffsetsTopic(self._pipeline.poller)))

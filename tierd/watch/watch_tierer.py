@@ -53,6 +53,7 @@ from tierd.watch.log_dirs.inotify_trigger import InotifyTrigger
 from tierd.watch.model.change_feed import ChangeFeed
 from tierd.watch.model.replicas import EndOffsets
 from tierd.watch.model.tiered_topics import TieredTopics
+from tierd.watch.pins.compared_pages import download_compared_pages
 from tierd.watch.pins.pin_limits import DroppedPins
 from tierd.watch.pins.pin_manager import PinManager
 from tierd.watch.pins.pin_space_warnings import PinSpaceMonitor
@@ -185,6 +186,7 @@ class WatchTierer(BaseTierer):
             inventory.durable_ranges,
             watch.is_vouched_for,
         )
+        inventory.on_heads_read = partial(download_compared_pages, pin_manager)
         pin_manager.release_check.on_damaged = self.recheck_range
         leadership = LeadershipManager(
             context,

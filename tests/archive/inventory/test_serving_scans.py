@@ -115,15 +115,6 @@ def test_restart_drops_the_rows_that_the_head_no_longer_has(catalog, monkeypatch
     assert catalog.list_spans(PART) == [(30, entries[-1].next_base)]
 
 
-def test_watch_mode_can_read_the_entries_during_an_outage(catalog, monkeypatch):
-    log, entries = build_paged_partition(monkeypatch, 3, node=1)
-    inventory = BucketInventory(log.bucket, catalog)
-    scan(inventory, replace(SERVING, downloads_pages=True))
-    with record_requests(log.bucket.store) as requests:
-        assert list(inventory.heads[PART].read_newest_first()) == entries[::-1]
-    assert requests == []
-
-
 @pytest.mark.parametrize("has_lost_page", [False, True])
 def test_poller_completes_the_partitions_in_the_background(catalog, monkeypatch, has_lost_page):
     log, entries = build_paged_partition(monkeypatch, 4)
@@ -163,3 +154,23 @@ def test_scan_that_fails_on_a_corrupt_object_keeps_the_damaged_partitions(catalo
     with pytest.raises(CorruptFile):
         scan(inventory, depth)
     assert inventory.damaged == {PART}
+
+
+def test_watch_mode_leaves_the_background_load_to_the_leaders(catalog, monkeypatch):
+    log, _ = build_paged_partition(monkeypatch, 4, node=1)
+    inventory, scanned = BucketInventory(log.bucket, catalog), []
+    inventory.on_heads_read = scanned.append
+
+    async def work():
+        poller = BucketPoller(inventory, 1, forget=lambda _: None, depth=SERVING)
+        await poller.open()
+        with record_requests(log.bucket.store) as requests:
+            running = asyncio.create_task(poller.run(relies_on_leaders=True))
+            while len(scanned) < 4:
+                await asyncio.sleep(0.001)
+            async with poller._scanning:
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+        assert [key for _, key in requests if str(TOPIC_ID) in key] == []
+
+    asyncio.run(work())

@@ -9,17 +9,19 @@ from pathlib import Path
 import pytest
 
 from kit.builders.kafka_log_dirs import remove_segment, write_partition, write_segment
+from kit.builders.paged_partition import record_requests
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.heads import HEAD, Gap, Head, read_head
+from tierd.remote.metadata.heads import HEAD, Gap, Head, page_key, read_head
 from tierd.tiering.metadata.replaced_pages import REPLACED_PAGE_DELAY_MS
 from tierd.tiering.retention.remote_deleter import delete_segments
 
@@ -215,5 +217,36 @@ def test_recording_a_gap_does_not_recreate_a_deleted_head(tmp_path: Path) -> Non
                 long.tierer.pipeline.gap_filler.filler(NAME, long.part).record([Gap(start=0, stop=2, reason="full")])
         finally:
             await long.close()
+
+    asyncio.run(run())
+
+
+def test_start_downloads_only_the_pages_that_pinning_compares(tmp_path: Path) -> None:
+    local_start = 2 * (SEGMENTS - 10)
+
+    async def run() -> None:
+        long = LongPartition(tmp_path)
+        try:
+            await long.tierer.join_archive()
+            await long.run_cycle()
+            (long.part,) = long.tierer.pipeline.broker.replicas
+        finally:
+            await long.close()
+        for base in range(0, local_start, 2):
+            remove_segment(long.directory, base)
+        again = WatchTiererHarness(tmp_path, long.store, tmp_path / "data", 1, "127.0.0.1:1", "*")
+        again.tierer.pipeline.poller.cluster = long.cluster  # type: ignore[assignment]
+        try:
+            await again.pin()
+            with record_requests(long.store) as requests:
+                again.inventory.scan(depth=ScanDepth(partition_entries=5, is_serving=True))
+            head, keys = long.head, {key for _, key in requests}
+            downloaded = [page for page in head.pages if page_key(KEYS, head, page) in keys]
+            assert downloaded == [page for page in head.pages if page.stop >= local_start] != list(head.pages)
+            with record_requests(long.store) as requests:
+                assert len([*again.inventory.heads[long.part].read_between(local_start - 1, long.end)]) == 11
+            assert requests == []
+        finally:
+            await again.close()
 
     asyncio.run(run())

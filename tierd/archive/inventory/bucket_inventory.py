@@ -96,6 +96,8 @@ class BucketInventory:
     """The partitions in which a read has failed. The next scan lists them completely."""
     on_damaged: Callable[[], object] = lambda: None
     """Called in any thread when a read waits for the scan of a damaged partition."""
+    on_heads_read: Callable[[Iterable[HeadSummary]], None] = lambda heads: None
+    """Receives all heads in each scan, before any result refers to them. Its errors are the scan's."""
     older: OlderRanges = field(init=False)
     """Loads the offsets that a scan has left unloaded. Any thread may do that, also during a scan."""
     _metadata: MetadataReader = field(init=False)
@@ -176,6 +178,7 @@ class BucketInventory:
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
         coverage = group.submit(ReportedCoverage.load, bucket, group) if self._options.reads_coverage else None
         metadata = self._metadata.read(group, names)
+        self.on_heads_read(metadata.heads.values())
         self.coverage = ReportedCoverage() if coverage is None else coverage.result()
 
         # Objects are listed after the heads, which must not be newer.

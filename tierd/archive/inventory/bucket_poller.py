@@ -151,12 +151,12 @@ class BucketPoller:
         self._set_error(self._find_error())
         self._has_changes.set()  # the broker also needs to know that the bucket is empty
 
-    async def run(self, *, relists_lost: bool = False) -> None:
+    async def run(self, *, relies_on_leaders: bool = False) -> None:
         """Rescan at the configured interval. Only unexpected errors are raised.
 
-        A scan relies on the heads to find changes, and with *relists_lost* also searches for objects that were put
-        back. Each partition is listed completely once a day: the short ones together, and the long ones in turn. Those
-        of which only the end has been listed are completed without a pause.
+        A scan relies on the heads to find changes. Each partition is listed completely once a day: the short ones
+        together, and the long ones in turn. Those with lost objects, which may be put back, and those of which only the
+        end has been listed, are also listed at once. Watch mode *relies_on_leaders* for that, which load them anyway.
         """
         inventory, scans_per_day = self._inventory, max(1, round(_DAY_S / self._interval_s))
         inventory.on_damaged = partial(asyncio.get_running_loop().call_soon_threadsafe, self._retry.set)
@@ -169,10 +169,11 @@ class BucketPoller:
                     await self._retry.wait()
             self._retry.clear()
             due = turns.take(inventory.measure_long())
-            due |= inventory.list_lost() if relists_lost else set()
+            due |= set() if relies_on_leaders else inventory.list_lost()
             try:
                 await self._scan(Priority.BULK, incremental=(scans + 1) % scans_per_day != 0, due=due)
-                await self._complete_unlisted()
+                if not relies_on_leaders:
+                    await self._complete_unlisted()
             except TierdError as error:
                 self._on_scan_failed(error)
             else:

@@ -35,14 +35,17 @@ def _spill_entries(entries: Sequence[HeadEntry], spill: SpillFile) -> tuple[int,
 
 
 @dataclass(slots=True)
-class _DeferredPage:
-    """A page that is kept as the bucket stores it. Unless it is *stored* already, it is downloaded on first use."""
+class DeferredPage:
+    """A page that is kept as the bucket stores it, and is downloaded on first use. Raises CorruptFile."""
 
     store: ObjectStore
     key: str
     page: Page
     spill: SpillFile
     stored: Spilled | None = None
+
+    def download(self) -> None:
+        self.stored = self.spill.put(download_page(self.store, self.key))
 
     def read_entries(self) -> Sequence[HeadEntry]:
         raw = download_page(self.store, self.key) if self.stored is None else self.stored.read()
@@ -60,7 +63,7 @@ class EntryBlock:
     spans: tuple[Span, ...]
     totals: PageTotals
     content_hash: int
-    stored: Spilled | _DeferredPage = field(compare=False)
+    stored: Spilled | DeferredPage = field(compare=False)
 
     @classmethod
     def of(cls, page: Page | None, entries: Sequence[HeadEntry], spill: SpillFile) -> EntryBlock:
@@ -72,11 +75,11 @@ class EntryBlock:
 
     def read_entries(self) -> Sequence[HeadEntry]:
         stored = self.stored
-        return stored.read_entries() if isinstance(stored, _DeferredPage) else _parse_block(stored.read())
+        return stored.read_entries() if isinstance(stored, DeferredPage) else _parse_block(stored.read())
 
     def read_lines(self) -> list[bytes]:
         """Return the entries as input for `parse_entry`. Equal entries have equal lines. Blocking. Raises OSError."""
-        if isinstance(self.stored, _DeferredPage):
+        if isinstance(self.stored, DeferredPage):
             return [*map(_ENTRY.serializer.to_json, self.read_entries())]
         return self.stored.read().splitlines()
 
@@ -126,6 +129,12 @@ class HeadSummary(HeadFields):
         blocks = (block for block in reversed(self.blocks) if block.overlaps(0, stop))
         return (entry for block in blocks for entry in reversed(block.read_entries()) if entry.base < stop)
 
+    def list_undownloaded(self, start: int) -> list[DeferredPage]:
+        """Return the pages that a read of the entries from the last one below offset *start* on would download."""
+        first = max((index for index, block in enumerate(self.blocks) if block.overlaps(0, start)), default=0)
+        pages = (block.stored for block in self.blocks[first:])
+        return [page for page in pages if isinstance(page, DeferredPage) and page.stored is None]
+
     def read_head(self) -> Head:
         """Return the complete head. Blocking. Raises OSError."""
         return self.with_entries(tuple(entry for block in self.blocks for entry in block.read_entries()))
@@ -141,13 +150,11 @@ def load_summary(
     before: HeadSummary | None,
     *,
     is_lazy: bool = False,
-    downloads_pages: bool = False,
     rebuilds_pages: bool = False,
 ) -> HeadSummary | None:
     """Read a head like `load_head`, one page at a time. The pages of its earlier version *before* are not read.
 
-    With *is_lazy*, a page is read only if its reference lacks totals or shows a gap. With *downloads_pages*, the others
-    are downloaded too, but parsed on first use.
+    With *is_lazy*, a page is read only if its reference lacks totals or shows a gap.
     """
     known = {block.page: block for block in before.blocks} if before else {}
 
@@ -156,9 +163,7 @@ def load_summary(
             return known[page]
         if not is_lazy or page.totals is None or page.totals.offsets != page.stop - page.start:
             return EntryBlock.of(page, read_page(bucket.store, bucket.keys, head, page), spill)
-        deferred = _DeferredPage(bucket.store, page_key(bucket.keys, head, page), page, spill)
-        if downloads_pages:
-            deferred.stored = spill.put(download_page(bucket.store, deferred.key))
+        deferred = DeferredPage(bucket.store, page_key(bucket.keys, head, page), page, spill)
         return EntryBlock(page, page.entries, (page.span,), page.totals, 0, deferred)
 
     def load_or_rebuild(head: Head, page: Page) -> EntryBlock:

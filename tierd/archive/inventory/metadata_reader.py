@@ -107,7 +107,6 @@ class MetadataReader:
             spill,
             before,
             is_lazy=depth is not None and not is_followed and key not in self._suspect_heads,
-            downloads_pages=depth is not None and depth.downloads_pages,
             rebuilds_pages=self._rebuilds_pages,
         )
 

@@ -1,7 +1,7 @@
 """Decides which partitions a scan lists only at their end. No I/O."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.listing.request_plan import PAGE_SEGMENTS
@@ -19,8 +19,6 @@ class ScanDepth:
 
     Otherwise the caller lists those offsets itself, and claims are read on demand too.
     """
-    downloads_pages: bool = False
-    """Whether the pages of the heads are downloaded at once, so that their entries can be read during an outage."""
 
     def find_long(
         self, heads: Mapping[PartitionId, HeadSummary], all_heads: Iterable[HeadSummary]
@@ -33,5 +31,3 @@ class ScanDepth:
 FOR_READING = ScanDepth(partition_entries=64)
 FOR_LISTING = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000)
 FOR_SERVING = ScanDepth(partition_entries=64, total_entries=3_000, is_serving=True)
-FOR_WATCHING = replace(FOR_SERVING, downloads_pages=True)
-"""Pinning compares Kafka's files with the heads, and must never wait for the bucket."""

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
-from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
 from tierd.archive.listing.page_loader import PageLoader
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.tierer.modes.shared import GapPredicate, call_after_outages, open_reader, serve_recovery_status
@@ -42,7 +41,6 @@ def serve_inventory(
     *,
     skip_gaps: bool = True,
     wal: WalFollower | None = None,
-    depth: ScanDepth = FOR_SERVING,
 ) -> tuple[RemoteReader, BucketPoller]:
     """Serve reads of all partitions in the bucket, and create the poller that keeps *inventory* up to date."""
     process.cleanup.callback(inventory.catalog.close)
@@ -53,7 +51,6 @@ def serve_inventory(
         forget=reader.forget,
         purge_cache=partial(reader.purge, inventory.catalog.find_committed),
         wal=wal,
-        depth=depth,
     )
     reader.pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have

@@ -5,7 +5,6 @@ from dataclasses import replace
 from functools import partial
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_depth import FOR_WATCHING
 from tierd.config.state_files import COPIES, DELETED_TOPICS
 from tierd.remote.segment.keyring import load_writer_key_ring
 from tierd.remote.wrappers.read_only import ReadOnlyStore
@@ -40,7 +39,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     ring.list_archive_keys = resources.catalog.list_key_ids
     read_only = replace(resources.bucket, store=ReadOnlyStore(resources.store))
     inventory = BucketInventory(read_only, resources.catalog)
-    reader, poller = serve_inventory(process, options, inventory, inventory.is_uploaded_past, depth=FOR_WATCHING)
+    reader, poller = serve_inventory(process, options, inventory, inventory.is_uploaded_past)
     tierer = WatchTierer(
         options,
         process.clock,

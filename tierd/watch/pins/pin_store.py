@@ -288,6 +288,11 @@ class PinStore:
         pinned = self._with_closed.get(part)
         return None if pinned is None else pinned.segments
 
+    def list_first_bases(self) -> list[tuple[TopicPartition, int]]:
+        """Return the name and the lowest pinned base offset of each partition that has pins."""
+        parts = ((part, pins) for part, pins in self._parts.copy().items() if pins.log_bases)
+        return [(TopicPartition(pins.folder.parent.name, part.partition), min(pins.log_bases)) for part, pins in parts]
+
     def list_kafka_bases(self, part: PartitionId) -> Sequence[int]:
         """Return the base offsets of the segments that Kafka had when *part* was last pinned."""
         pinned = self._parts.get(part)

@@ -134,7 +134,8 @@ def test_state_that_only_the_old_catalog_has_is_preserved(capsys: pytest.Capture
         db.execute(f"INSERT INTO segments ({names}) SELECT {values} FROM segments WHERE base = 0")
         db.execute("UPDATE partitions SET copied_to = 99999, log_start = 3, delete_delay_ms = 5")
     db.close()
-    meta_query = "SELECT key, value FROM meta WHERE key NOT GLOB 'head:*' ORDER BY key"  # all heads are rewritten
+    # All heads are rewritten, and all claims are read again.
+    meta_query = "SELECT key, value FROM meta WHERE key NOT GLOB 'head:*' AND key NOT GLOB 'claim/*' ORDER BY key"
     before = rows(state_dir, meta_query)
     rebuilt(capsys, state_dir)
     assert rows(state_dir, meta_query) == before

@@ -174,3 +174,14 @@ def test_watch_mode_leaves_the_background_load_to_the_leaders(catalog, monkeypat
         assert [key for _, key in requests if str(TOPIC_ID) in key] == []
 
     asyncio.run(work())
+
+
+def test_complete_scan_stores_the_totals_of_the_offsets_that_were_unloaded(catalog, monkeypatch):
+    monkeypatch.setattr("tierd.archive.catalog.segment_totals._BLOCK_ROWS", 5)
+    log, _ = build_paged_partition(monkeypatch, 4)
+    inventory = BucketInventory(log.bucket, catalog)
+    scan(inventory)
+    inventory.damaged.add(PART)
+    scan(inventory)
+    assert catalog.is_loaded(PART)
+    assert max(block.rows for block in catalog.list_blocks(PART)) == 5

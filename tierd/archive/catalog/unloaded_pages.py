@@ -19,7 +19,7 @@ from tierd.archive.catalog.range_cache import Key, SegmentRangeCache, to_key
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, intersect, uncovered
+from tierd.base.offset_ranges import Span, intersect, subtract, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.json_document import DocumentCodec
@@ -124,6 +124,8 @@ class CatalogPages:
             return
         with self._commit() as db:
             db.execute(f"{_DELETE} AND NOT is_loaded", key)
+            for span in subtract((page.span for page in self.list_unloaded(key)), [page.span for page in pages]):
+                self._cache.mark_changing(key, span)  # so that the totals of the rows there are stored
             for page in pages:
                 db.execute(_DELETE_OVERLAPPING, (*key, page.stop, page.start))
                 values = (*key, page.start, page.stop, page.page_id.raw, _CODEC.encode(page).decode())

@@ -1,6 +1,7 @@
 """Scans only the end of a partition, so that the cost does not depend on its length. Blocking.
 
 Watch mode can add a segment to a partition every minute. Damage to its older objects is found by the daily full scan.
+The older offsets are described by an earlier complete scan (`TailScan`), or else by the head alone (`scan_end`).
 """
 
 from bisect import bisect_left
@@ -12,7 +13,7 @@ from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.head_summary import HeadSummary, parse_entry
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import intersect, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.loss_map import LossMap
 
@@ -21,6 +22,36 @@ _OVERLAP_SEGMENTS = 3
 
 _Item = bytes | Page
 """An entry that has not been parsed, or a page that two heads share and that is therefore not read."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _OlderOffsets:
+    """What is known of a partition apart from its scanned end. *start* and *size_bytes* are those of all of it."""
+
+    start: int | None
+    size_bytes: int
+    newest_ms: int
+    lost: Sequence[Span]
+    durable: Sequence[Span]
+
+    def prepend_to(self, tail: PartitionInventory, head: HeadSummary, stop: int) -> PartitionInventory:
+        """Return the result for the whole partition. *tail* is that of `_scan_from`, for the offsets from *stop* on."""
+        remote = replace(
+            tail.view.remote,
+            start=self.start,
+            log_start=head.log_start,
+            size_bytes=self.size_bytes,
+            lost=(*intersect(self.lost, head.log_start, stop), *tail.view.remote.lost),
+        )
+        tail_durable = (span for span in tail.durable_ranges if span[0] < span[1])
+        durable = merge_spans([(0, head.released_to), *intersect(self.durable, 0, stop), *tail_durable])
+        return replace(
+            tail,
+            view=replace(tail.view, remote=remote, log_start=head.log_start),
+            newest_ms=max(self.newest_ms, tail.newest_ms),
+            durable_ranges=tuple(durable),
+            head=head,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,24 +72,15 @@ class TailScan:
             catalog.mark_delete_started(*expired)
             catalog.mark_delete_finished(*(replace(row, state=CopyState.DELETE_STARTED) for row in expired))
         oldest = catalog.oldest_above(part, head.log_start)
-        lost = [(max(first, head.log_start), min(stop, start)) for first, stop in self.before.view.remote.lost]
-        remote = replace(
-            tail.view.remote,
+        older = _OlderOffsets(
             start=None if oldest is None else oldest.base,
-            log_start=head.log_start,
             size_bytes=catalog.bytes_above(part, head.log_start),
-            lost=(*(span for span in lost if span[0] < span[1]), *tail.view.remote.lost),
+            newest_ms=self.before.newest_ms,
+            lost=self.before.view.remote.lost,
+            durable=self.before.durable_ranges,
         )
-        durable = [(first, min(stop, start)) for first, stop in self.before.durable_ranges if first < start]
-        tail_durable = [span for span in tail.durable_ranges if span[0] < span[1]]
-        return replace(
-            tail,
-            view=replace(tail.view, remote=remote, log_start=head.log_start),
-            newest_ms=max(self.before.newest_ms, tail.newest_ms),
-            removed=(*(row.remote.segment_id for row in expired), *tail.removed),
-            durable_ranges=tuple(merge_spans([(0, head.released_to), *durable, *tail_durable])),
-            head=head,
-        )
+        removed = (*(row.remote.segment_id for row in expired), *tail.removed)
+        return replace(older.prepend_to(tail, head, start), removed=removed)
 
 
 def scan_end(
@@ -88,23 +110,14 @@ def scan_end(
     if any(entry.segment_id not in readable for entry in entries):
         return None
     live = [block for block in head.blocks if block.overlaps(head.log_start, tail.view.log_end)]
-    remote = replace(
-        tail.view.remote,
+    older = _OlderOffsets(
         start=min(start, next(max(at, head.log_start) for at, stop in head.spans if stop > head.log_start)),
-        log_start=head.log_start,
         size_bytes=sum(block.totals.size_bytes for block in live),  # an estimate
-        lost=(*uncovered(head.spans, head.log_start, start), *tail.view.remote.lost),
+        newest_ms=max((block.totals.append_ms or 0 for block in live), default=0),
+        lost=uncovered(head.spans, head.log_start, start),
+        durable=head.spans,
     )
-    return replace(
-        tail,
-        view=replace(tail.view, remote=remote, log_start=head.log_start),
-        newest_ms=max([tail.newest_ms, *(block.totals.append_ms or 0 for block in live)]),
-        head=head,
-        durable_ranges=tuple(
-            merge_spans([(0, head.released_to), *intersect(head.spans, 0, start), *tail.durable_ranges])
-        ),
-        listed_from=start,
-    )
+    return replace(older.prepend_to(tail, head, start), listed_from=start)
 
 
 def _scan_from(

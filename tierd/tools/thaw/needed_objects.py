@@ -5,27 +5,32 @@ command would only download, and really reads whatever decides about further rea
 needed too, and the result is provisional.
 """
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
-from itertools import takewhile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field
+from itertools import batched, chain, takewhile
+from pathlib import Path
+from tempfile import gettempdir
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.inventory.segment_table import create_block_store
+from tierd.archive.listing.packed_sequence import PackedSequence
 from tierd.base.errors import Archived
 from tierd.remote.errors import ObjectArchived
 from tierd.remote.features.glacier import ColdObject, GlacierStore
 from tierd.remote.object_keys import IndexKey, Keys, ObjectKind, SegmentObject
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.frozen_keys import find_frozen_keys
+from tierd.tools.thaw.folder_keys import FolderKeys
 
 _FOLDERS_IN_FLIGHT = 8
+_BLOCK_OBJECTS = 1_000
 
 
 @dataclass(slots=True)
 class NeededObjects:
     """The result of a rehearsal, which may add to it from any thread."""
 
-    planned: set[str] = field(default_factory=set)
+    planned: FolderKeys = field(default_factory=FolderKeys)
     """The keys that the command would read, whatever their storage class."""
     blocking: set[str] = field(default_factory=set)
     """The keys that the rehearsal itself could not read. Their contents may call for further objects."""
@@ -36,7 +41,7 @@ class NeededObjects:
 
     def add_segments(self, segments: Iterable[RemoteSegment]) -> None:
         """Add all objects of *segments*."""
-        self.planned.update([segment.stem + kind for segment in segments if segment.size_bytes for kind in ObjectKind])
+        self.planned.update(segment.stem + kind for segment in segments if segment.size_bytes for kind in ObjectKind)
 
 
 Rehearsal = Callable[[NeededObjects], object]
@@ -57,27 +62,28 @@ def run_rehearsal(bucket: Bucket, rehearse: Rehearsal) -> NeededObjects:
     needed.blocking |= find_frozen_keys(bucket.store)
     if any(isinstance(bucket.keys.parse(key), IndexKey) for key in needed.blocking):
         # Without its key index, the command has planned to scan every segment.
-        needed.planned.clear()
+        needed.planned = FolderKeys()
         needed.blocking = {key for key in needed.blocking if not key.endswith(ObjectKind.LOG)}
     return needed
 
 
-def find_cold_objects(bucket: Bucket, store: GlacierStore, needed: NeededObjects) -> list[ColdObject]:
+def find_cold_objects(bucket: Bucket, store: GlacierStore, needed: NeededObjects) -> Sequence[ColdObject]:
     """Return the needed objects that are in an archive storage class, whether restored or not."""
-    by_folder: dict[str, set[str]] = defaultdict(set)
-    for key in needed.planned | needed.blocking:
-        by_folder[key.rpartition("/")[0]].add(key)
+    needed.planned.update(needed.blocking)
+    metadata = {cold.key: cold for cold in _list_metadata(bucket.keys, store, needed)}
 
     def list_folder(keys: set[str]) -> list[ColdObject]:
         shared = takewhile(lambda pair: pair[0] == pair[1], zip(min(keys), max(keys), strict=False))
         prefix = "".join(char for char, _ in shared)
-        return [cold for cold in store.list_cold(prefix) if cold.key in keys]
+        return [cold for cold in store.list_cold(prefix) if cold.key in keys and cold.key not in metadata]
 
-    found = {cold.key: cold for cold in _list_metadata(bucket.keys, store, needed)}
+    blocks = create_block_store(Path(gettempdir()))
+    found = PackedSequence(blocks, asdict, lambda fields: ColdObject(**fields))
     with bucket.transfers.group() as group:
-        for objects in group.imap(list_folder, by_folder.values(), _FOLDERS_IN_FLIGHT):
-            found |= {cold.key: cold for cold in objects}
-    return list(found.values())
+        listed = chain.from_iterable(group.imap(list_folder, needed.planned.iter_folders(), _FOLDERS_IN_FLIGHT))
+        for block in batched(chain(metadata.values(), listed), _BLOCK_OBJECTS, strict=False):
+            found.add_block(block)
+    return found
 
 
 def _list_metadata(keys: Keys, store: GlacierStore, needed: NeededObjects) -> Iterator[ColdObject]:

@@ -25,3 +25,12 @@ def test_collector_resumes_after_a_failed_import():
     with pytest.raises(ImportError), loading.loading_modules():
         raise ImportError
     assert gc.isenabled()
+
+
+def test_threshold_returns_after_overlapping_loads_of_rows():
+    before, first, second = gc.get_threshold(), loading.loading_rows(), loading.loading_rows()
+    first.__enter__()
+    with second:
+        assert gc.get_threshold()[0] > before[0]
+        first.__exit__(None, None, None)
+    assert gc.get_threshold() == before

@@ -1,9 +1,12 @@
-"""Keeps the cycle collector away from imports, where it takes a tenth of the time and finds little garbage."""
+"""Keeps the cycle collector away from imports and long listings, where it takes much time and finds little garbage."""
 
 import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+_LISTING_THRESHOLD = 100_000
+"""More than the objects of the pages in progress, which are then freed before a collection visits them."""
 
 _may_freeze = False
 
@@ -30,3 +33,17 @@ def loading_modules() -> Iterator[None]:
             gc.freeze()
         if was_enabled:
             gc.enable()
+
+
+@contextmanager
+def loading_rows() -> Iterator[None]:
+    """Collect less often while the block turns listings into rows. It must not create cycles with large buffers."""
+    young = gc.get_threshold()[0]
+    if not 0 < young < _LISTING_THRESHOLD:  # collections are off, or another block is in progress
+        yield
+        return
+    gc.set_threshold(_LISTING_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(young)

@@ -35,6 +35,7 @@ from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.loading import loading_rows
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans
 from tierd.remote.errors import AccessRefused
 from tierd.remote.metadata.displaced_topics import is_displaced, is_displaced_from
@@ -156,7 +157,7 @@ class ArchiveContents:
                 raise CorruptFile(segments.corrupt_head, 0, "a page of the partition's segment list is corrupt")
             return part, table
 
-        with stoppable_group(self.inventory.bucket) as (_, group):
+        with loading_rows(), stoppable_group(self.inventory.bucket) as (_, group):
             try:
                 self._tables.update(group.imap_unordered(lambda item: load(*item), lazy, _TABLES_IN_FLIGHT))
             finally:

@@ -1,9 +1,8 @@
 """`tierd cost`: bucket usage by topic and operation, priced with the `prices.*` settings."""
 
-import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,7 +15,7 @@ from tierd.base.files import path_exists
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import READABLE_PATH, json_option, location_options
-from tierd.cli.common.output import money, plain_table, print_document, progress_bars, size
+from tierd.cli.common.output import counting_bar, money, plain_table, print_document, size
 from tierd.cli.common.parameter_types import MonthType
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.load import CommandLineOptions, load
@@ -124,21 +123,11 @@ def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | 
 
     disk = PosixDisk()
     save = (lambda _: None) if resume is None else partial(save_progress, disk, resume)
-    with _show_progress() as report:
-        usage = ClassLister(bucket, SystemClock(), save, report).run(saved)
+    with counting_bar("listing", shows_bytes=False) as show:
+        usage = ClassLister(bucket, SystemClock(), save, lambda done, total: show(done, total, "")).run(saved)
     if resume is not None and path_exists(resume):
         disk.unlink(resume)
     return usage
-
-
-@contextmanager
-def _show_progress() -> Iterator[Callable[[int, int], None]]:
-    if sys.stderr is None or not sys.stderr.isatty():
-        yield lambda _done, _total: None
-        return
-    with progress_bars(shows_bytes=False) as bars:
-        task = bars.add_task("listing", total=None, detail="")
-        yield lambda done, total: bars.update(task, completed=done, total=total)
 
 
 def _read_usage(path: Path, month: str) -> list[UsageRow]:

@@ -91,18 +91,25 @@ def progress_bars(*, shows_bytes: bool = True) -> Iterator[Progress]:
 
 
 @contextmanager
-def progress_bar(label: str, *, shows_bytes: bool = True) -> Iterator[Callable[[Mapping[str, Any]], None]]:
-    """Show one progress bar on a terminal, and yield a callback that takes the daemon's progress messages."""
+def counting_bar(label: str, *, shows_bytes: bool) -> Iterator[Callable[[int, int, str], None]]:
+    """Show one progress bar on a terminal, and yield a callback that takes the amount done, the total and a detail."""
     if sys.stderr is None or not sys.stderr.isatty():
-        yield lambda _: None
+        yield lambda _done, _total, _detail: None
         return
     with progress_bars(shows_bytes=shows_bytes) as bars:
-        unit = "bytes" if shows_bytes else "segments"
         task = bars.add_task(label, total=None, detail="")
+        yield lambda done, total, detail: bars.update(task, completed=done, total=total, detail=detail)
+
+
+@contextmanager
+def progress_bar(label: str, *, shows_bytes: bool = True) -> Iterator[Callable[[Mapping[str, Any]], None]]:
+    """Like `counting_bar`, with a callback that takes the daemon's progress messages."""
+    unit = "bytes" if shows_bytes else "segments"
+    with counting_bar(label, shows_bytes=shows_bytes) as show:
 
         def update(progress: Mapping[str, Any]) -> None:
             detail = f"{progress['segments_done']}/{progress['segments']} segments {progress['detail']}"
-            bars.update(task, completed=progress[f"{unit}_done"], total=progress[unit], detail=detail)
+            show(progress[f"{unit}_done"], progress[unit], detail)
 
         yield update
 

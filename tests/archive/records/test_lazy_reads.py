@@ -313,6 +313,17 @@ def test_read_loads_only_the_pages_claims_and_objects_near_its_selection(readers
     assert (pages <= 4, claims, segments <= 18) == (True, 4, True), (pages, segments)
 
 
+@pytest.mark.parametrize(("log_start", "is_lazy"), [(0, True), (10, False)])
+def test_including_deleted_records_lists_a_whole_partition_only_if_it_has_any(tmp_path, log_start, is_lazy):
+    bucket = LongBucket()
+    bucket.add_regular(63, log_start=log_start)
+    list_objects, listed = bucket.store.list, []
+    bucket.store.list = lambda *args, **kw: (listed.append(info.key) or info for info in list_objects(*args, **kw))
+    with open_reader(bucket.bucket, tmp_path, read_depth=LAZY, include_deleted=True) as archive:
+        assert [record.offset for record in read_all(archive, "t", from_offset=8, to_offset=12)[0]] == [8, 9, 10, 11]
+    assert (sum(key.endswith(".log") for key in listed) <= 18) == is_lazy
+
+
 @pytest.mark.parametrize("raw", [None, b"junk"])
 @pytest.mark.parametrize("page", [0, 3, 5])
 def test_unreadable_page_falls_back_to_a_complete_scan(readers, page, raw):

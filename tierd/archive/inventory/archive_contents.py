@@ -89,14 +89,13 @@ class ArchiveContents:
         depth: ScanDepth | None = None,
         options: ScanOptions = DEFAULT_OPTIONS,
     ) -> None:
-        """Scan the bucket, completely if deletions are included. Blocking. Raises like `BucketInventory.scan`.
+        """Scan the bucket. Included deletions are listed completely. Blocking. Raises like `BucketInventory.scan`.
 
         The scan covers deleted topics and the node reports, whatever the *options* are.
         """
         self.inventory, self.include_deleted, self._names = inventory, include_deleted, names
         options = replace(options, scans_deleted=True, reads_coverage=True)
-        depth = None if include_deleted else depth
-        topics = _scan(inventory, options, names, depth)
+        topics = _scan(inventory, options, names, depth and replace(depth, lists_deleted=include_deleted))
         if depth is FOR_TABLES and not _read_deferred(inventory):
             topics = _scan(inventory, options, names, None)
         self.live = {topic.name: topic for topic in topics.values()}

@@ -19,13 +19,16 @@ class ScanDepth:
 
     Otherwise the caller lists those offsets itself, and claims are read on demand too.
     """
+    lists_deleted: bool = False
+    """Whether a partition with deleted offsets is never long, because its head may not name all of their objects."""
 
     def find_long(
         self, heads: Mapping[PartitionId, HeadSummary], all_heads: Iterable[HeadSummary]
     ) -> dict[PartitionId, HeadSummary]:
         if sum(head.entry_count for head in all_heads) <= self.total_entries:
             return {}
-        return {part: head for part, head in heads.items() if head.entry_count > self.partition_entries}
+        long = ((part, head) for part, head in heads.items() if head.entry_count > self.partition_entries)
+        return {part: head for part, head in long if not (self.lists_deleted and head.log_start)}
 
 
 FOR_READING = ScanDepth(partition_entries=64)

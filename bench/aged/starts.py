@@ -49,7 +49,7 @@ def promote(session: Session) -> None:
     """Promote a mirror that has a new record of each partition in its write-ahead log."""
     archive = session.archive
     client.produce(session.kafka.address, archive.partitions)
-    daemon = session.launch(f"{_SERVE} {_RECOVER}")
+    daemon = session.launch(f"{_SERVE} {RECOVER}")
     session.wait(lambda: daemon.count_logged(_READY))
     session.wait(lambda: session.read_offsets("log_end") == [archive.end_offset + 1] * archive.partitions)
     session.stop()

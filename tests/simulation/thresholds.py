@@ -9,7 +9,6 @@ from dataclasses import replace
 from simulation.kernel import kernel
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory import scan_depth
-from tierd.archive.inventory.archive_contents import FOR_TABLES
 from tierd.tiering.core.owned_pages import OwnedPages
 from tierd.tiering.wal import object_uploader
 
@@ -129,7 +128,7 @@ def lower(rng):
         scan_depth.FOR_READING,
         scan_depth.FOR_LISTING,
         scan_depth.FOR_SERVING,
-        FOR_TABLES,
+        scan_depth.FOR_TABLES,
     ):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)

@@ -138,6 +138,7 @@ def test_owner_loads_the_whole_page_if_the_window_differs_from_it(tmp_path, monk
 def test_reader_waits_for_a_scan_if_the_window_has_a_lost_segment(tmp_path, monkeypatch):
     log, entries = build_partition(monkeypatch, 1)
     log.bucket.store.delete([log.key(entries[50])])
+    monkeypatch.setattr("tierd.archive.listing.page_loader._SCAN_POLLS", 1)
 
     async def work():
         async with serve_as_reader(tmp_path, log) as (reader, _, inventory):

@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -27,6 +28,7 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import page_key
 from tierd.remote.object_keys import ObjectKind
+from tierd.remote.segment.manifest import EpochStart
 
 SERVING = ScanDepth(partition_entries=5, is_serving=True)
 
@@ -88,7 +90,7 @@ def test_reads_are_right_before_the_older_segments_are_loaded(tmp_path, catalog,
     asyncio.run(work())
 
 
-def test_read_of_a_lost_segment_waits_for_a_scan_instead_of_skipping_it(tmp_path, catalog, monkeypatch):
+def test_reads_near_a_lost_segment_wait_for_a_scan_and_do_not_skip_it(tmp_path, catalog, monkeypatch):
     log, entries = build_paged_partition(monkeypatch, 4)
     log.bucket.store.delete([log.key(entries[12], kind) for kind in ObjectKind])
     inventory = BucketInventory(log.bucket, catalog)
@@ -97,12 +99,30 @@ def test_read_of_a_lost_segment_waits_for_a_scan_instead_of_skipping_it(tmp_path
     async def work():
         pages = PageLoader(inventory.catalog, inventory.bucket, inventory.older)
         async with open_remote_reader(log.bucket, catalog, pages, tmp_path / "cache") as reader:
-            with pytest.raises(RemoteUnavailable, match="wait for a scan"):
+            reader.check_lookup = inventory.check_lookup
+            look_up = partial(reader.by_time, PART, start=0, stop=entries[-1].next_base)
+            lookups = [asyncio.create_task(look_up(1000 + offset)) for offset in (24, 26)]
+            while not inventory.damaged:
+                await asyncio.sleep(0.001)
+            await asyncio.to_thread(scan, inventory)
+            with pytest.raises(RemoteUnavailable, match="24 to 25 are missing"):
+                await lookups[0]
+            assert [(await lookups[1]).offset, (await look_up(1023)).offset] == [26, 23]
+            with pytest.raises(CorruptFile, match="missing from the bucket"):
                 await read_offsets(reader, 24, committed=False)
 
     asyncio.run(work())
     assert [(gap.start, gap.stop) for gap in scan(inventory).awaited] == [(24, 26)]
     assert catalog.is_loaded(PART)
+
+
+def test_lost_page_leaves_the_head_in_force(monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 3)
+    head = read_stored_head(log)
+    log.write_head(1, entries, lineage=(EpochStart(1, 0),))
+    log.bucket.store.delete([page_key(KEYS, head, head.pages[0]), *(log.key(entries[0], kind) for kind in ObjectKind)])
+    view = scan_completely(log)
+    assert (view.log_start, [(gap.start, gap.stop) for gap in view.awaited]) == (0, [(0, 2)])
 
 
 def test_restart_drops_the_rows_that_the_head_no_longer_has(catalog, monkeypatch):

@@ -326,22 +326,23 @@ def test_including_deleted_records_lists_a_whole_partition_only_if_it_has_any(tm
 
 @pytest.mark.parametrize("raw", [None, b"junk"])
 @pytest.mark.parametrize("page", [0, 3, 5])
-def test_unreadable_page_falls_back_to_a_complete_scan(readers, page, raw):
+def test_unreadable_page_is_rebuilt(readers, page, raw):
     bucket = LongBucket()
     key = bucket.pages(bucket.add_regular(31))[page]
     bucket.put(key, raw) if raw else bucket.store.delete([key])
     lazy, complete = readers(bucket, lambda archive: observe(archive, Selection(), {}))
     assert lazy == complete
-    assert lazy[0] == [*range(31), (31, None, "corrupt")]
+    assert lazy[0] == [*range(31)]
 
 
 @pytest.mark.parametrize("log_start", [2, 10])
-def test_wrong_totals_make_the_head_corrupt(readers, log_start):
+def test_page_with_wrong_totals_is_rebuilt(readers, log_start):
     bucket = LongBucket()
     key = bucket.head_key(bucket.add_regular(31, log_start=log_start))
     bucket.put(key, bucket.store.get(key).replace(b'"segments":5', b'"segments":4', 1))
-    lazy, complete = readers(bucket, lambda archive: archive.listing())
-    assert (lazy, lazy.unreadable) == (complete, (key,))
+    lazy, complete = readers(bucket, lambda archive: archive.listing().topics[0].partitions[0])
+    assert replace(lazy, is_checked=True) == complete
+    assert (complete.start, complete.stop, complete.gaps) == (log_start, 31, ())
 
 
 def test_planned_read_survives_another_scan_and_replaced_pages(readers):

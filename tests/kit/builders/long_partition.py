@@ -34,9 +34,8 @@ def build_long_partition(monkeypatch):
 
 
 def set_long_partition_entries(monkeypatch, entries):
-    depth = ScanDepth(partition_entries=entries)
-    for module in ("archive.inventory.archive_contents", "tools.restore.plan"):
-        monkeypatch.setattr(f"tierd.{module}.FOR_TABLES", depth)
+    depth = ScanDepth(partition_entries=entries, reads_all_pages=True)
+    monkeypatch.setattr("tierd.tools.restore.plan.FOR_TABLES", depth)
 
 
 def record_selections(monkeypatch):

@@ -25,6 +25,7 @@ from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.remote.metadata.heads import HEAD, page_key
 from tierd.remote.object_keys import ObjectKind
+from tierd.remote.segment.manifest import EpochStart
 
 
 @asynccontextmanager
@@ -165,6 +166,21 @@ def test_page_that_is_lost_after_the_start_is_rebuilt_from_the_manifests(tmp_pat
 
     asyncio.run(work())
     assert list_ids(read_stored_head(log).entries) == list_ids(entries)
+
+
+def test_oldest_segments_stay_lost_although_their_page_is_lost_too(tmp_path, monkeypatch):
+    log, entries = build_paged_partition(monkeypatch, 3, lineage=(EpochStart(1, 0),))
+    head = read_stored_head(log)
+    log.bucket.store.delete([page_key(KEYS, head, head.pages[0]), *(log.key(entries[0], kind) for kind in ObjectKind)])
+
+    async def recover(host):
+        async with start(tmp_path, log, host) as context:
+            await context.pages.tick()
+            assert (context.remote(PART).log_start, context.remote(PART).lost) == (0, ((0, 2),))
+
+    for host in "bc":
+        asyncio.run(recover(host))
+        assert (read_stored_head(log).log_start, list_ids(read_stored_head(log).entries)) == (0, list_ids(entries[1:]))
 
 
 def test_pages_without_totals_are_read_but_not_listed(tmp_path, monkeypatch):

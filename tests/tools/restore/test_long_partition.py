@@ -58,7 +58,7 @@ def test_old_damage_is_found_as_by_a_complete_scan(tmp_path, monkeypatch, damage
     plan = harness.plan()
     assert damage == "page" or max(sizes) <= 2 * WINDOW
     missing = {"objects": ((0, 40),), "reupload": ((0, 6), (10, 40))}.get(damage, ())
-    assert (next(plan.partitions).missing, bool(plan.unreadable)) == (missing, damage in ("page", "claim"))
+    assert (next(plan.partitions).missing, bool(plan.unreadable)) == (missing, damage == "claim")
     set_long_partition_entries(monkeypatch, SEGMENTS)
     complete = harness.plan()
     assert (list(complete.partitions), replace(complete, topics=())) == (

@@ -6,6 +6,8 @@ from itertools import pairwise
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart
+from tierd.archive.catalog.rebuilt_pages import rebuild_page
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect
 from tierd.remote.metadata.head_pages import HeadEntry, Page
@@ -30,11 +32,22 @@ def list_needed(catalog: Catalog, head: Head, runs: Sequence[RunStart], local: S
     return [(0, deleted_to), (reused_from, ALL_OFFSETS), *gaps, *local]
 
 
-def read_head_end(bucket: Bucket, key: str, find_needed: Callable[[Head], Sequence[Span]]) -> StoredHead | None:
+def read_head_end(
+    bucket: Bucket, key: str, find_needed: Callable[[Head], Sequence[Span]], on_rebuilt: Callable[[str], None]
+) -> StoredHead | None:
     """Like `read_head`, but omit each page that has no gap, and none of the offsets that *find_needed* returns.
 
     The `omitted_pages` of the result have their totals and `listed_epoch`. A page without totals is read to get them.
+    *on_rebuilt* receives the error of each page that was replaced from the manifests.
     """
+
+    def read_or_rebuild(head: Head, page: Page) -> Sequence[HeadEntry]:
+        try:
+            return read_page(bucket.store, bucket.keys, head, page)
+        except CorruptFile as error:
+            entries = rebuild_page(bucket, head, page, error)
+            on_rebuilt(str(error))
+            return entries
 
     def read_needed(head: Head) -> Head:
         needed = find_needed(head)
@@ -43,14 +56,14 @@ def read_head_end(bucket: Bucket, key: str, find_needed: Callable[[Head], Sequen
         entries, omitted = head.entries, list[Page]()
         for page in reversed(head.pages):
             is_end = not omitted and sum(entry.size_bytes > 0 for entry in entries) < END_SEGMENTS
-            older: tuple[HeadEntry, ...] | None = None
+            older: Sequence[HeadEntry] | None = None
             if is_ordered and not is_end and not intersect(needed, page.start, page.stop):
-                totals = page.totals or PageTotals.of(older := read_page(bucket.store, bucket.keys, head, page))
+                totals = page.totals or PageTotals.of(older := read_or_rebuild(head, page))
                 if totals.offsets == page.stop - page.start:
                     listed_epoch = head.epoch if page.listed_epoch is None else page.listed_epoch
                     omitted.insert(0, replace(page, totals=totals, listed_epoch=listed_epoch))
                     continue
-            entries = (*(older or read_page(bucket.store, bucket.keys, head, page)), *entries)
+            entries = (*(older or read_or_rebuild(head, page)), *entries)
         return replace(head, entries=entries, omitted_pages=tuple(omitted))
 
     head, etag = load_head_as(bucket.store, key, read_needed)

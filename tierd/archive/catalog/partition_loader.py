@@ -126,7 +126,7 @@ class PartitionLoader:
 
         *runs* comes from all claims. *faults* are the known faults, if this catalog was the last writer. Otherwise
         *listed* must be the complete listing, except for the `omitted_pages` of *head*, which become unloaded.
-        *is_head_corrupt* means that the head cannot be parsed.
+        *is_head_corrupt* means that the head, or one of its pages, cannot be parsed.
         Raises StartRefused, before it adds a segment, if a head would change what readers of the partition see.
         """
         is_last_writer = faults is not None
@@ -337,7 +337,8 @@ class PartitionLoader:
         self.catalog.erased.advance({part: head.erased_to})
         self.catalog.never_uploaded.add(part, head.lost)
         self.catalog.purged.add(part, head.purged_spans)
-        if head.log_start:
+        starts = [*(entry.base for entry in head.entries[:1]), *(page.start for page in head.omitted_pages[:1])]
+        if head.log_start or min(starts, default=0):  # offsets before the first segment are lost, even from 0 on
             self.catalog.set_log_start(part, head.log_start)
             self.catalog.release(part, head.log_start, self.now_ms())  # the original release time is not stored
         if (expiry := self.catalog.expiries.get(part)) is not None:

@@ -5,8 +5,9 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count, islice, takewhile
+from typing import NamedTuple
 
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.epoch_history import epochs_from_manifests, missing_ranges
@@ -53,8 +54,6 @@ log = logging.getLogger(__name__)
 
 _MAX_NOTICE_LISTINGS = 4
 """A scan of more topic names lists the notices of the whole bucket."""
-FOR_TABLES = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000)
-"""For a caller of `load_tables`. Unlike other lazy scans, it finds all damaged claims and pages."""
 _TABLES_IN_FLIGHT = 16
 """Each takes about 4 MB while its partition is listed."""
 
@@ -71,6 +70,11 @@ class PartitionContents:
 
     After a lazy scan, use `ArchiveContents.deleted_segments` instead.
     """
+
+
+class _CompletePartition(NamedTuple):
+    segments: SegmentList
+    deleted: DeletedSegments
 
 
 class ArchiveContents:
@@ -96,7 +100,7 @@ class ArchiveContents:
         self.inventory, self.include_deleted, self._names = inventory, include_deleted, names
         options = replace(options, scans_deleted=True, reads_coverage=True)
         topics = _scan(inventory, options, names, depth and replace(depth, lists_deleted=include_deleted))
-        if depth is FOR_TABLES and not _read_deferred(inventory):
+        if depth is not None and depth.reads_all_pages and not _read_deferred(inventory):
             topics = _scan(inventory, options, names, None)
         self.live = {topic.name: topic for topic in topics.values()}
         self._live_ids = frozenset(topics)
@@ -265,12 +269,14 @@ class ArchiveContents:
     ) -> DeletedSegments:
         """Return `partition(topic, number).deleted`, or a part of it that has the *wanted* segments in *offsets*."""
         part, log_start = PartitionId(topic.topic_id, number), topic.partitions[number].log_start
-        if self.inventory.listed_from(part):
+        if listed_from := self.inventory.listed_from(part):
             head, segments = self.inventory.heads[part], self.segment_list(topic, number)
             rows = list(segments.rows(max(offsets[0], head.spans[0][0]), min(offsets[1], log_start), wanted))
-            with suppress(CorruptFile):  # a corrupt head has no deleted records
-                return self._find_deleted(topic, number, _without_unlisted(rows, head, log_start), head)
-        elif log_start or topic.topic_id in self.tombstones:
+            if segments.tail.start >= listed_from:  # otherwise a page was unreadable
+                with suppress(CorruptFile):
+                    return self._find_deleted(topic, number, _without_unlisted(rows, head, log_start), head)
+            return self._complete[part].deleted if part in self._complete else DeletedSegments(number)
+        if log_start or topic.topic_id in self.tombstones:
             return self.partition(topic, number).deleted
         return DeletedSegments(number)
 
@@ -308,16 +314,21 @@ class ArchiveContents:
             corrupt = (key for key in inventory.unreadable if _is_head_of(keys.parse(key), part))
             return SegmentList(tail, next(corrupt, None))
         older = OlderSegments(PartitionScanner(inventory.bucket, inventory.catalog), head, inventory.runs_of(part))
-        self._lists[part] = SegmentList(tail, None, older, lambda: self._complete_lists.get(part))
+        self._lists[part] = SegmentList(tail, None, older, partial(self._get_complete_list, part))
         return self._lists[part]
 
+    def _get_complete_list(self, part: PartitionId) -> SegmentList | None:
+        return self._complete[part].segments if part in self._complete else None
+
     @cached_property
-    def _complete_lists(self) -> dict[PartitionId, SegmentList]:
+    def _complete(self) -> dict[PartitionId, _CompletePartition]:
         """The result of a complete scan. It uses an inventory of its own, because a read may be in progress."""
         with closing(Catalog.open(IN_MEMORY)) as catalog:
             complete = ArchiveContents(BucketInventory(self.inventory.bucket, catalog), self._names)
             return {
-                PartitionId(topic.topic_id, number): complete.segment_list(topic, number)
+                PartitionId(topic.topic_id, number): _CompletePartition(
+                    complete.segment_list(topic, number), complete.deleted_segments(topic, number)
+                )
                 for topic in complete.live.values()
                 for number in range(len(topic.partitions))
             }

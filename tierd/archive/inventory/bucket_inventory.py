@@ -32,7 +32,7 @@ from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, covers, subtract, uncovered
+from tierd.base.offset_ranges import Span, covers, intersect, subtract, uncovered
 from tierd.base.text import counted
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -144,7 +144,7 @@ class BucketInventory:
         page, it is repeated without deferring pages.
         Raises WrongBucket, RemoteUnavailable, DiskFull, OSError; the previous results then remain valid.
         """
-        self._metadata.begin_scan(depth, rebuilds_pages=options.rebuilds_pages)
+        self._metadata.begin_scan(depth)
         self._options, self._depth = options, depth
         while True:
             try:
@@ -356,6 +356,21 @@ class BucketInventory:
         given_up = subtract(view.remote.lost, [(gap.start, gap.stop) for gap in view.awaited])
         return covers([(0, view.log_start), *given_up], start, stop)
 
+    def check_lookup(self, part: PartitionId, timestamp_ms: int, searched: Span) -> None:
+        """Raise RemoteUnavailable if a lookup by time has *searched* past a gap that may have its result.
+
+        That is a gap at which consumers wait. Thread-safe. Blocking.
+        """
+        if (entry := self._partitions.get(part)) is None:
+            return
+        head, awaited = entry.inventory.head, ((gap.start, gap.stop) for gap in entry.inventory.view.awaited)
+        for start, stop in intersect(awaited, *searched):
+            lost = [] if head is None else list(head.read_between(start, stop))
+            is_dated = covers([(item.base, item.next_base) for item in lost], start, stop)
+            is_before_result = stop == searched[1] and not is_dated
+            if is_before_result or any((item.largest_timestamp_ms or 0) >= timestamp_ms for item in lost):
+                raise RemoteUnavailable(f"offsets {start} to {stop - 1} are missing, and may have the requested time")
+
     @property
     def topics_with_file(self) -> set[Uuid]:
         return self._metadata.topics_with_file
@@ -491,10 +506,11 @@ class BucketInventory:
             segments = _without_replaced(segments, head)
         scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self._options.reads_history)
         found = scanner.scan(part, segments, None if head is None else head.read_head(), self.runs_of(part))
-        self.older.forget(part)
         inventory = replace(found, head=head)
         topic = listed.topic if listed else head.topic if head else ""
-        return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._claims.known, runs))
+        self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._claims.known, runs))
+        self.older.forget(part)  # reads that waited for this scan now find its gaps
+        return inventory
 
     def _scan_tail(self, bucket: Bucket, part: PartitionId, tail: TailScan) -> PartitionInventory:
         runs = self._runs(part)

@@ -9,13 +9,12 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from tierd.archive.inventory.rebuilt_pages import rebuild_page
+from tierd.archive.catalog.rebuilt_pages import rebuild_page
 from tierd.archive.inventory.spill_file import Spilled, SpillFile
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
 from tierd.remote.metadata.heads import Head, HeadFields, download_page, load_head_as, page_key, read_page
-from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
@@ -150,7 +149,6 @@ def load_summary(
     before: HeadSummary | None,
     *,
     is_lazy: bool = False,
-    rebuilds_pages: bool = False,
 ) -> HeadSummary | None:
     """Read a head like `load_head`, one page at a time. The pages of its earlier version *before* are not read.
 
@@ -170,13 +168,11 @@ def load_summary(
         try:
             return load_page(head, page)
         except CorruptFile as error:
-            if isinstance(error, NewerFormat) or (entries := rebuild_page(bucket, head, page)) is None:
-                raise
-            log.warning("using the manifests in place of an unreadable page: %s", error)
+            entries = rebuild_page(bucket, head, page, error)
         # Offsets without a manifest count as listed, so that they are missing objects and not a gap of the head.
         return replace(EntryBlock.of(page, entries, spill), spans=((page.start, page.stop),))
 
-    summarize = partial(_summarize, load_or_rebuild if rebuilds_pages else load_page, spill)
+    summarize = partial(_summarize, load_or_rebuild, spill)
     return load_head_as(bucket.store, key, summarize)[0]
 
 

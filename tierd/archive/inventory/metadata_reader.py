@@ -45,16 +45,15 @@ class MetadataReader:
         self._files = DocumentCache(lambda key: TOPIC.get(bucket.store, key)[0])
         self._heads = DocumentCache(partial(self._read_head, spill))
         self._depth: ScanDepth | None = None
-        self._rebuilds_pages = False
         self._suspect_heads: set[str] = set()
         """The keys of the heads in which a page was found corrupt. They are read with all pages."""
         self.unscanned_displaced: frozenset[str] = frozenset()
         """The names that the last scan has left out, although they keep displaced records of its topics."""
 
-    def begin_scan(self, depth: ScanDepth | None, *, rebuilds_pages: bool) -> None:
+    def begin_scan(self, depth: ScanDepth | None) -> None:
         if self._depth is not None and depth is None:
             self._heads = DocumentCache(self._heads.read)  # their pages have not been checked
-        self._depth, self._rebuilds_pages = depth, rebuilds_pages
+        self._depth = depth
 
     def get_etag(self, head: HeadSummary) -> str | None:
         return self._heads.etag(self._bucket.keys.head(head.topic, head.topic_id, head.partition))
@@ -107,7 +106,6 @@ class MetadataReader:
             spill,
             before,
             is_lazy=depth is not None and not is_followed and key not in self._suspect_heads,
-            rebuilds_pages=self._rebuilds_pages,
         )
 
     def _check_archive(self, found: Archive | None) -> None:

@@ -14,7 +14,8 @@ from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.archive.inventory.tail_scan import scan_end
 from tierd.archive.listing.intact_rows import has_offsets_of, load_intact_rows
-from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.archive.listing.page_loader import ScanNeeded
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import uncovered
 from tierd.remote.metadata.head_pages import HeadEntry, Page
@@ -66,7 +67,7 @@ class OlderRanges:
         return () if head is None else [*head.read_between(page.start, page.stop)]
 
     def load_page(self, part: PartitionId, page: Page) -> None:
-        """Raise RemoteUnavailable if the bucket differs from the head, because consumers must wait at a new gap."""
+        """Raise ScanNeeded if the bucket differs from the head, because consumers must wait at a new gap."""
         catalog, rows = self._catalog, None
         with suppress(CorruptFile):
             if (row := catalog.partition(part)) and has_offsets_of(entries := self.read_entries(row, page), page):
@@ -75,7 +76,7 @@ class OlderRanges:
             catalog.store_page(part, page, rows, catalog.segments_to_reload(part, page.start, page.stop))
         elif page in catalog.pages.snapshot(part).pages:
             self._request_scan(part)
-            raise RemoteUnavailable(f"offsets {page.start} to {page.stop - 1} of {part} wait for a scan of the bucket")
+            raise ScanNeeded(f"offsets {page.start} to {page.stop - 1} of {part} wait for a scan of the bucket")
 
 
 def may_defer(head: HeadSummary) -> bool:

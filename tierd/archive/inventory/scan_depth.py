@@ -21,6 +21,8 @@ class ScanDepth:
     """
     lists_deleted: bool = False
     """Whether a partition with deleted offsets is never long, because its head may not name all of their objects."""
+    reads_all_pages: bool = False
+    """Whether `ArchiveContents` reads all claims and pages at once, so that it finds the damaged ones."""
 
     def find_long(
         self, heads: Mapping[PartitionId, HeadSummary], all_heads: Iterable[HeadSummary]
@@ -33,4 +35,5 @@ class ScanDepth:
 
 FOR_READING = ScanDepth(partition_entries=64)
 FOR_LISTING = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000)
+FOR_TABLES = ScanDepth(partition_entries=PAGE_SEGMENTS, total_entries=3_000, reads_all_pages=True)
 FOR_SERVING = ScanDepth(partition_entries=64, total_entries=3_000, is_serving=True)

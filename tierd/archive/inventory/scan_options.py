@@ -13,8 +13,6 @@ class ScanOptions:
     """Whether it also loads the segments of deleted topics into the catalog, and sets `deleted_topics`."""
     reads_coverage: bool = False
     """Whether it sets `coverage`, and includes the partitions that only the node reports show."""
-    rebuilds_pages: bool = False
-    """Whether a complete scan replaces a head's unreadable page from the manifests."""
 
 
 DEFAULT_OPTIONS = ScanOptions()

@@ -15,7 +15,7 @@ from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.archive.catalog.schema import CatalogPartition
 from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.archive.listing.intact_rows import has_offsets_of, load_intact_rows
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.futures import consume_exception
 from tierd.base.ids import PartitionId
 from tierd.remote.metadata.head_pages import HeadEntry, Page
@@ -24,6 +24,11 @@ from tierd.remote.transfer.priority import Priority
 
 LOADS_AT_ONCE = 6
 """Of each priority. A page needs about 5 MB while it is loaded, and more loads would only wait for the CPU."""
+_SCAN_POLL_S, _SCAN_POLLS = 0.1, 300
+
+
+class ScanNeeded(RemoteUnavailable):
+    """A `PageSource` has requested a scan of the bucket, which will load the page."""
 
 
 class PageSource(Protocol):
@@ -74,7 +79,18 @@ class PageLoader:
             try:
                 return await work()
             except NotLoaded as needed:
-                await self._load_once(needed.part, needed.page, Priority.CONSUMER, partial(self._load_window, needed))
+                await self._load_for_client(needed)
+
+    async def _load_for_client(self, needed: NotLoaded) -> None:
+        """Wait for a scan if one is needed, because some clients do not repeat a lookup that has failed."""
+        try:
+            await self._load_once(needed.part, needed.page, Priority.CONSUMER, partial(self._load_window, needed))
+        except ScanNeeded:
+            for _ in range(_SCAN_POLLS):
+                if needed.page not in self._catalog.pages.snapshot(needed.part).pages:
+                    return
+                await asyncio.sleep(_SCAN_POLL_S)
+            raise
 
     async def query[T](self, query: Callable[[], T]) -> T:
         """Like `read`, for the event loop. *query* runs in a thread."""

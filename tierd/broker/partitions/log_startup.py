@@ -193,7 +193,7 @@ def _list_remote_starts(remote: RemotePartition | None) -> list[int]:
     if remote is None:
         return []
     starts = [start for start, _ in (*remote.never_uploaded, *remote.lost)]
-    return starts if remote.start is None else [remote.start, *starts]
+    return starts if remote.start is None else [remote.start if remote.log_start is None else remote.log_start, *starts]
 
 
 def check_tiering_not_disabled(partitions: Iterable[Partition], remotes: Mapping[PartitionId, RemotePartition]) -> None:

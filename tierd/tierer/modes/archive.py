@@ -27,7 +27,8 @@ async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) 
     process.cleanup.callback(wal.close)
     inventory = BucketInventory(wal.bucket, resources.catalog)
     # The catalog shows a new gap before the broker knows that consumers must wait there.
-    _, poller = serve_inventory(process, options, inventory, inventory.is_skippable, skip_gaps=False, wal=wal)
+    reader, poller = serve_inventory(process, options, inventory, inventory.is_skippable, skip_gaps=False, wal=wal)
+    reader.check_lookup = inventory.check_lookup
     process.cleanup.callback(resources.store.close)
     call_after_outages(resources, poller.retry_failed_scan)
     register_archive_handlers(process, poller)

@@ -102,6 +102,8 @@ class RemoteReader:
         self._catalog = catalog.for_reads
         self.pages: PageLoader | None = None
         """Loads the pages that a request needs. Set it if the catalog can have unloaded ones."""
+        self.check_lookup: Callable[[PartitionId, int, Span], None] | None = None
+        """Like `BucketInventory.check_lookup`. Set it if the catalog has no rows for lost segments."""
         self._clock = clock
         self._downloads = DownloadQueue(transfers or TransferScheduler(), options.threads, clock)
         self._cache = DiskCache(directory, options.cache_bytes, options.open_files)
@@ -174,7 +176,11 @@ class RemoteReader:
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
-        return await self._with_pages(partial(self._times.first_at, part, timestamp_ms, start, stop))
+        found = await self._with_pages(partial(self._times.first_at, part, timestamp_ms, start, stop))
+        if self.check_lookup is not None:
+            searched = start, stop if found is None else found.offset
+            await asyncio.to_thread(self.check_lookup, part, timestamp_ms, searched)
+        return found
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the earliest record with the largest timestamp in [start, stop)."""

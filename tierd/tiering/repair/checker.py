@@ -10,6 +10,7 @@ first one of a run also lists all segments of as many partitions as `_STARTUP_SE
 
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -17,7 +18,7 @@ from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.lost_segments import Fault, FaultKind, find_faults
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_scans import iter_live_ids
-from tierd.base.errors import TierdError
+from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.config.topic_settings import DAY_MS
@@ -58,7 +59,7 @@ class IntegrityChecker:
         self._startup_segments = _STARTUP_SEGMENTS
         """How many more segments the first checks of this run may list."""
         self._seen: set[PartitionId] = set()
-        context.pages.on_loaded.append(self._make_due)
+        context.pages.on_loaded.append(self._on_loaded)
         self.on_attention: Callable[[PartitionId], None] = lambda part: None
         """Receives each partition that has a new suspect, or in which a check has found or cleared a loss."""
 
@@ -88,6 +89,11 @@ class IntegrityChecker:
         """Have the next partition check list the segments with these base offsets, and make it due."""
         self._to_list.setdefault(part, set()).add(bases)
         self._make_due(part)
+
+    def _on_loaded(self, part: PartitionId) -> None:
+        self._make_due(part)
+        with suppress(DiskFull):  # the partition check tries again
+            record_remote_holes(self._context, part)
 
     def _make_due(self, part: PartitionId) -> None:
         self._checked_ms.pop(part, None)

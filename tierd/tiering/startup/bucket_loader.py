@@ -7,6 +7,7 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 
 from tierd.archive.catalog.catalog import Catalog
@@ -51,7 +52,7 @@ class BucketLoader:
     on_progress: Callable[[int, int], None] = lambda done, total: None
     corrected_heads: dict[PartitionId, StoredHead] = field(default_factory=dict)
     corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
-    """The parse error of each corrupt head. These partitions are loaded from their manifests alone."""
+    """The parse error of each corrupt head or page. The manifests are used in its place."""
 
     def load_new(self, tiered: Mapping[PartitionId, str], changed: Iterable[HeadKey]) -> list[LoadedPartition]:
         """Load incrementally: this catalog was the last writer, so only look at each partition's last segments.
@@ -145,6 +146,7 @@ class BucketLoader:
         Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data.
         """
         part, keys = key.part, self.bucket.keys
+        report = partial(self.corrupt_heads.__setitem__, part)
 
         def find_needed(head: Head) -> list[Span]:
             if self.local is None:
@@ -156,12 +158,12 @@ class BucketLoader:
             return list_needed(self.catalog, head, runs, [*self.local.get(part, ()), *suspect])
 
         try:
-            stored = read_head_end(self.bucket, keys.head(key.topic, key.topic_id, key.partition), find_needed)
+            stored = read_head_end(self.bucket, keys.head(key.topic, key.topic_id, key.partition), find_needed, report)
         except NewerFormat:
             raise
         except CorruptFile as error:
             log.error("a head is corrupt; loading its partition from the manifests: %s", error)
-            self.corrupt_heads[part] = str(error)
+            report(str(error))
             return None
         if stored is None:
             return None

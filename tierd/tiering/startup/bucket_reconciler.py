@@ -97,7 +97,7 @@ class Reconciliation:
     repairs: tuple[Repair, ...] = ()
     faulty: tuple[FaultySegment, ...] = ()
     corrupt_heads: Mapping[PartitionId, str] = field(default_factory=dict)
-    """The parse error of each corrupt head. These partitions were loaded from their manifests alone."""
+    """The parse error of each corrupt head or page. The manifests were used in its place."""
     heads: HeadPlan = field(default_factory=HeadPlan)
     partition_counts: Mapping[Uuid, int] = field(default_factory=dict)
     """According to the topic files."""

@@ -21,10 +21,11 @@ partition does not continue, and the cut is reported as not guaranteed.
 
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from tierd.archive.inventory.archive_contents import FOR_TABLES, ArchiveContents
+from tierd.archive.inventory.archive_contents import ArchiveContents
+from tierd.archive.inventory.scan_depth import FOR_TABLES
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import UNREADABLE, MissingRecords
 from tierd.archive.records.partition_log import PartitionCut, PartitionLog, load_partition_log
@@ -113,7 +114,7 @@ class ReplayCut:
         self.archive = ArchiveReader(
             archive.inventory,
             include_deleted=archive.include_deleted,
-            scan_options=replace(archive.scan_options, rebuilds_pages=True),
+            scan_options=archive.scan_options,
             read_depth=FOR_TABLES,
             cuts=self._cuts,
         )

@@ -8,9 +8,9 @@ from itertools import pairwise
 from tierd.archive.catalog.epoch_history import epochs_from_manifests
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.inventory.archive_contents import FOR_TABLES, ArchiveContents
+from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_options import ScanOptions
+from tierd.archive.inventory.scan_depth import FOR_TABLES
 from tierd.archive.inventory.segment_table import BlockSummary, SegmentTable
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered
 from tierd.archive.records.selection import Selection
@@ -308,8 +308,7 @@ def make_plan(
 
 
 def scan_archive(inventory: BucketInventory, request: RestoreRequest) -> ArchiveContents:
-    options = ScanOptions(rebuilds_pages=request.consistent)
-    return ArchiveContents(inventory, include_deleted=request.include_deleted, depth=FOR_TABLES, options=options)
+    return ArchiveContents(inventory, include_deleted=request.include_deleted, depth=FOR_TABLES)
 
 
 def plan_topics(

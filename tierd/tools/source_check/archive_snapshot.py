@@ -8,9 +8,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
 
-from tierd.archive.inventory.archive_contents import FOR_TABLES, ArchiveContents
+from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.open_notices import read_unverified_ranges
+from tierd.archive.inventory.scan_depth import FOR_TABLES
 from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.listing.commit_history import StoredHistory
 from tierd.archive.records.archive_reader import ArchiveReader

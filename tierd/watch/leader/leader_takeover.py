@@ -155,16 +155,19 @@ class LeaderTakeover:
         return list_outside(store, keys, folder, () if head is None else head.omitted_pages)
 
     def _read_head(self, name: TopicPartition, part: PartitionId, local_start: int) -> tuple[StoredHead | None, bool]:
-        """Return the head, and whether it is corrupt. If it is, the manifests are used instead."""
+        """Return the head, and whether it or a page is corrupt. The manifests are used in place of that."""
         key, local = self.bucket.keys.head(name.topic, part.topic_id, part.partition), [(local_start, ALL_OFFSETS)]
+        errors: list[str] = []
         try:
-            stored = read_head_end(self.bucket, key, lambda head: list_needed(self.catalog, head, (), local))
+            stored = read_head_end(
+                self.bucket, key, lambda head: list_needed(self.catalog, head, (), local), errors.append
+            )
         except NewerFormat:
             raise
         except CorruptFile as error:
             log.error("cannot parse the partition's head; using its manifests instead: %s", error)
             return None, True
-        return stored, False
+        return stored, bool(errors)
 
     def _load_segments(
         self,

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.recovery_reader import include_wal
 from tierd.archive.inventory.recovery_time import MAX_LAG_MS
-from tierd.archive.inventory.scan_options import ScanOptions
 from tierd.archive.inventory.snapshot_counts import SnapshotCounts
 from tierd.base.clock import END_OF_TIME_MS
 from tierd.base.errors import StartRefused, WrongStartOptions
@@ -93,7 +92,7 @@ class _Topics:
     def __init__(self, inventory: BucketInventory, views: Sequence[PartitionView], since_ms: int) -> None:
         self._request = _build_request(inventory)
         local_starts = {view.id: view.local_start for view in views}
-        self._contents = contents = scan_recent(inventory, ScanOptions(rebuilds_pages=True), since_ms, local_starts)
+        self._contents = contents = scan_recent(inventory, since_ms, local_starts)
         untiered = {view.id.topic_id for view in views if not view.settings.remote_storage_enable}
         self.all = [
             topic

@@ -7,11 +7,10 @@ lost, as after any recovery. Their pages stay in the head as they are.
 from collections.abc import Mapping
 from itertools import islice
 
-from tierd.archive.inventory.archive_contents import FOR_TABLES, ArchiveContents
+from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.head_summary import HeadSummary
-from tierd.archive.inventory.scan_depth import FOR_READING
-from tierd.archive.inventory.scan_options import ScanOptions
+from tierd.archive.inventory.scan_depth import FOR_READING, FOR_TABLES
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 
@@ -19,9 +18,7 @@ _CONTEXT_SEGMENTS = 3
 """This many earlier segments are listed too, because their producer snapshots give the state at the start."""
 
 
-def scan_recent(
-    inventory: BucketInventory, options: ScanOptions, since_ms: int, offsets: Mapping[PartitionId, int]
-) -> ArchiveContents:
+def scan_recent(inventory: BucketInventory, since_ms: int, offsets: Mapping[PartitionId, int]) -> ArchiveContents:
     """Return a scan whose tables have at least the segments that were appended from *since_ms* on, and those from each
     partition's offset in *offsets* on. If a page of these is corrupt, the tables are complete.
     """
@@ -30,10 +27,10 @@ def scan_recent(
         return _find_start(head, since_ms, offsets.get(PartitionId(head.topic_id, head.partition), head.end_offset))
 
     try:
-        contents = ArchiveContents(inventory, depth=FOR_READING, options=options)
+        contents = ArchiveContents(inventory, depth=FOR_READING)
         contents.load_tables(contents.live.values(), find_start=find_start)
     except CorruptFile:
-        return ArchiveContents(inventory, depth=FOR_TABLES, options=options)
+        return ArchiveContents(inventory, depth=FOR_TABLES)
     return contents
 
 

@@ -14,7 +14,6 @@ from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.overlap_resolution import find_unique_offsets
 from tierd.archive.catalog.segment_loader import ListedSegment, list_segments, load_row, to_head_entry
 from tierd.archive.inventory.bucket_inventory import BucketInventory
-from tierd.archive.inventory.scan_options import DEFAULT_OPTIONS
 from tierd.archive.inventory.segment_table import SegmentTable
 from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.claims import TopicStart
@@ -45,7 +44,7 @@ def truncate_logs(uploader: SliceUploader, record: CutRecord) -> None:
     with closing(Catalog.open(IN_MEMORY)) as catalog:
         ends = {item.part: item.end for item in record.truncated}
         since_ms = record.time_ms - LOOK_BACK_MS
-        contents = scan_recent(BucketInventory(bucket, catalog), DEFAULT_OPTIONS, since_ms, ends)
+        contents = scan_recent(BucketInventory(bucket, catalog), since_ms, ends)
         views = {view.remote.id: view for topic in contents.live.values() for view in topic.partitions}
         tables = contents.load_tables(contents.live.values())
     found = [(item, views[item.part], tables[item.part]) for item in record.truncated if item.part in views]

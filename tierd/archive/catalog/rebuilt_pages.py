@@ -1,9 +1,11 @@
 """Replaces an unreadable page of a head from the manifests. Blocking.
 
-A copy of a live prefix can have a head that is newer than its listing of the pages. Either the head's totals prove that
-the segments are exactly those of the page, or its leader epochs prove that they have the same records.
+The rest of the head then stays in force, so its log start offset still shows which records are deleted, and which are
+lost. Either the head's totals prove that the segments are exactly those of the page, or its leader epochs prove that
+they have the same records.
 """
 
+import logging
 from collections.abc import Sequence
 from itertools import takewhile
 
@@ -14,6 +16,7 @@ from tierd.base.offset_ranges import covers
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_keys import ObjectKind
@@ -21,9 +24,18 @@ from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.segment.user_metadata import from_metadata
 from tierd.remote.store_factory import Bucket
 
+log = logging.getLogger(__name__)
 
-def rebuild_page(bucket: Bucket, head: Head, page: Page) -> Sequence[HeadEntry] | None:
-    """Return entries for the remaining segments in the page's range, or None if they may be the wrong ones."""
+
+def rebuild_page(bucket: Bucket, head: Head, page: Page, error: CorruptFile) -> Sequence[HeadEntry]:
+    """Return entries for the remaining segments in the page's range. Raise its *error* if they may be wrong."""
+    if isinstance(error, NewerFormat) or (entries := _choose_entries(bucket, head, page)) is None:
+        raise error
+    log.warning("using the manifests in place of an unreadable page: %s", error)
+    return entries
+
+
+def _choose_entries(bucket: Bucket, head: Head, page: Page) -> Sequence[HeadEntry] | None:
     try:
         entries = _read_manifests(bucket, head, page)
     except NotFound, CorruptFile:

@@ -175,6 +175,22 @@ def test_interrupted_command_continues_within_a_day(tmp_path, monkeypatch, pause
     run_with_tierer(tmp_path, work)
 
 
+@pytest.mark.parametrize("dry", [False, True], ids=["same", "other"])
+def test_repeated_command_joins_the_same_one_in_progress(tmp_path, monkeypatch, dry):
+    async def work(harness):
+        (part,) = await open_aged(harness, SEGMENTS)
+        add_orphan(harness, part, SEGMENTS - 2)
+        harness.clock.advance(DAY_MS)
+        listed, has_begun, progress = record_listed(harness.store, monkeypatch), asyncio.Event(), []
+        first = asyncio.create_task(harness.tierer.sweeper.run(dry=dry, report=lambda _: has_begun.set()))
+        await has_begun.wait()
+        second = await harness.tierer.sweeper.run(dry=False, report=progress.append)
+        assert ((await first).gone, second.gone, bool(progress)) == (1, 1, True)
+        assert listed.count(min(listed)) == 1 + dry
+
+    run_with_tierer(tmp_path, work)
+
+
 def test_continued_command_still_reports_an_early_unexplained_object(tmp_path):
     async def work(harness):
         (part,) = await open_aged(harness, SEGMENTS)

@@ -30,8 +30,8 @@ def sweep(options: CommandLineOptions, purge_versions: bool, dry_run: bool, as_j
     Only recognized objects that are at least a day old are deleted; the others are listed. Deletes that the bucket
     refused earlier are retried immediately. The daemon also sweeps once a day.
 
-    The daemon completes the sweep even if this command is interrupted. After a restart of the daemon or an error of the
-    bucket, the command continues where it stopped, if it is repeated within a day.
+    The daemon completes the sweep even if this command is interrupted, and a repeated command joins it. After a restart
+    of the daemon or an error of the bucket, a command that is repeated within a day continues where it stopped.
 
     Exits with 1 if the bucket refuses a delete, and with 5 if the bucket is not claimed.
     """

@@ -103,6 +103,21 @@ class _Run:
     purge: bool = False
 
 
+@dataclass(slots=True, kw_only=True)
+class _Command:
+    """A `tierd sweep` in progress. Those with the same options are equal."""
+
+    dry: bool
+    purge: bool
+    retry: bool
+    reports: list[ProgressCallback] = field(compare=False)
+    result: SweepResult | None = field(default=None, compare=False)
+
+    def report(self, progress: CommandProgress) -> None:
+        for report in self.reports:
+            report(progress)
+
+
 class Sweeper:
     """Deletes orphaned objects and abandoned multipart uploads from the bucket, and drives the full check.
 
@@ -122,6 +137,7 @@ class Sweeper:
         self._retry_refused = retry_refused
         self._schedule = PassSchedule(context.catalog)
         self._scheduled: _Run | None = None
+        self._command: _Command | None = None
         self._has_failed = False
         """Whether a bucket error is reported, which the next progress clears."""
         self._lock = asyncio.Lock()
@@ -189,16 +205,28 @@ class Sweeper:
     ) -> SweepResult:
         """Make a whole pass now, at full speed, or the rest of an interrupted one. A *dry* one omits the full check.
 
-        *purge* also deletes noncurrent versions, and *retry* repeats the refused deletes of segments.
+        *purge* also deletes noncurrent versions, and *retry* repeats the refused deletes of segments. A call
+        shares the success of an equal one in progress, whose client may have been interrupted.
         """
         if not await self._context.ownership.verify():
             return self._not_owned(SweepTally().result())
         if (reason := self._blocking_reason()) is not None:
             return SweepResult(outcome=CommandOutcome.FAILED, detail=reason)
+        command = _Command(dry=dry, purge=purge, retry=retry, reports=[report])
+        if shared := self._command if self._command == command else None:
+            shared.reports.append(report)
         async with self._lock:
+            if shared and shared.result and shared.result.outcome is CommandOutcome.DONE:
+                return shared.result
             now_ms = self._context.now_ms()
             position = ArchivePass(started_ms=now_ms, is_sweep=True) if dry else self._schedule.begin_requested(now_ms)
-            return await self._run(_Run(position=position, dry=dry, purge=purge), report, retry=retry and not dry)
+            self._command = command
+            try:
+                run = _Run(position=position, dry=dry, purge=purge)
+                command.result = await self._run(run, command.report, retry=retry and not dry)
+                return command.result
+            finally:
+                self._command = None
 
     async def _run(self, run: _Run, report: ProgressCallback, *, retry: bool) -> SweepResult:
         context = self._context

@@ -78,6 +78,8 @@ class RemotePartition:
     corrupt_segment: CorruptSegment | None = None
     purged: tuple[tuple[int, int], ...] = ()
     """The parts of `accepted` that an application had consumed and purged. They are no loss."""
+    is_loading: bool = False
+    """Whether its writer has yet to load older segments, of which some may turn out to be lost."""
 
 
 class WaitReason(StrEnum):

@@ -47,6 +47,26 @@ def test_progress_comes_before_the_result(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+def test_slow_request_gets_each_new_note_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("tierd.web.control_socket._NOTE_INTERVAL_S", 0)
+    notes = ["2 left", "2 left", "1 left", None]
+
+    async def wait(request: Request, progress: Progress) -> Response:
+        while notes:
+            await asyncio.sleep(0)
+        return Response(None)
+
+    async def run() -> list[dict[str, Any]]:
+        server = ControlServer(tmp_path / "c.sock", {"wait": wait}, lambda: notes.pop(0) if notes else None)
+        await server.start()
+        try:
+            return await send(tmp_path / "c.sock", b'{"do":"wait"}\n')
+        finally:
+            await server.stop()
+
+    assert asyncio.run(run()) == [{"note": "2 left"}, {"note": "1 left"}, {"result": None, "exit": 0}]
+
+
 @pytest.mark.parametrize(("error", "code"), [(RemoteUnavailable("away"), 5), (StartRefused("locked"), 4)])
 def test_error_becomes_a_response_with_its_exit_code(tmp_path: Path, error: Exception, code: int) -> None:
     async def fail(_request: Request, _progress: Progress) -> Response:

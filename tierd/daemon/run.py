@@ -5,6 +5,7 @@ import logging
 import os
 import signal
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from tierd.base.clock import SystemClock
@@ -37,6 +38,7 @@ from tierd.daemon.startup.flags import StartFlags
 from tierd.daemon.startup.listen_addresses import require_free_addresses
 from tierd.daemon.startup.progress import StartupProgress
 from tierd.daemon.startup.recovery import Recovery
+from tierd.daemon.status.document import describe_loading
 from tierd.daemon.status.excluded_topics import find_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.page import SnapshotSource
@@ -185,7 +187,7 @@ class _Daemon:
         erase = EraseCommand(broker, tierer, self._storage.disk)
         commands = create_handlers(broker, tierer, self._settings.state_dir, erase, self._mirroring)
         commands = with_auditing({**commands, "reload": reloader.handle_request}, broker.components.audit)
-        control = ControlServer(self._settings.control_socket, commands)
+        control = ControlServer(self._settings.control_socket, commands, partial(describe_loading, broker))
         http = self._http_server(monitor, SnapshotSource(broker, tierer, erase.list_warnings))
         clock_monitor = ClockMonitor(broker, tierer, self._storage.disk)
         guard = ListenerGuard(broker, tierer)

@@ -1,7 +1,8 @@
 """Server of the control socket, `<state>/control.sock`. Each connection carries one JSON request.
 
-The request is `{"do": NAME, ...}`. The response is a series of JSON lines: any number of `{"progress": {...}}`, then
-one `{"result": ..., "exit": N}` or `{"error": "...", "exit": N}`. Only the owner of the state directory may connect.
+The request is `{"do": NAME, ...}`. The response is a series of JSON lines: any number of `{"progress": {...}}` and
+`{"note": "..."}`, then one `{"result": ..., "exit": N}` or `{"error": "...", "exit": N}`. Only the owner of the state
+directory may connect.
 """
 
 import asyncio
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 MAX_REQUEST_BYTES = 64 * 1024
 _MAX_BUFFERED_BYTES = 256 * 1024
 """Progress messages are dropped above this buffer size, so that a client that does not read cannot use up memory."""
+_NOTE_INTERVAL_S = 3.0
 
 Request = Mapping[str, Any]
 Progress = Callable[[Mapping[str, object]], None]
@@ -44,10 +46,14 @@ Handler = Callable[[Request, Progress], Awaitable[Response]]
 class ControlServer:
     """The Unix socket server through which `tierd` commands reach the running daemon. Event loop thread only.
 
-    `start` replaces a stale socket, so the caller must hold the state directory's lock.
+    `start` replaces a stale socket, so the caller must hold the state directory's lock. *describe_wait* returns
+    what a slow request may be waiting for, and the client gets each new text as a note.
     """
 
-    def __init__(self, path: Path, handlers: Mapping[str, Handler]) -> None:
+    def __init__(
+        self, path: Path, handlers: Mapping[str, Handler], describe_wait: Callable[[], str | None] = lambda: None
+    ) -> None:
+        self._describe_wait = describe_wait
         self._path = path
         self._handlers = handlers
         self._server: asyncio.Server | None = None
@@ -97,7 +103,18 @@ class ControlServer:
             if writer.transport.get_write_buffer_size() < _MAX_BUFFERED_BYTES:
                 _write(writer, {"progress": fields})
 
-        return await _run_handler(handler(request, progress), reader)
+        notes = asyncio.create_task(self._send_notes(writer))
+        try:
+            return await _run_handler(handler(request, progress), reader)
+        finally:
+            notes.cancel()
+
+    async def _send_notes(self, writer: asyncio.StreamWriter) -> None:
+        sent = None
+        while True:
+            await asyncio.sleep(_NOTE_INTERVAL_S)
+            if (note := self._describe_wait()) not in (None, sent):
+                _write(writer, {"note": (sent := note)})
 
 
 async def _run_handler(work: Awaitable[Response], reader: asyncio.StreamReader) -> dict[str, object] | None:

@@ -53,7 +53,7 @@ def test_recovery_and_restart_cost_the_same_at_any_age(tmp_path, monkeypatch):
                 async with start(tmp_path, log, f"host{pages}", recover=recover) as context:
                     assert len(context.catalog.query("SELECT 1 FROM segments")) == END_ENTRIES
                     remote = context.remote(PART)
-            assert (remote.start, remote.copied_to) == (0, entries[-1].next_base)
+            assert (remote.start, remote.copied_to, remote.is_loading) == (0, entries[-1].next_base, True)
             assert remote.size_bytes == sum(entry.size_bytes for entry in entries)
             counts.append(len(requests))
         assert list_ids(read_stored_head(log).entries) == list_ids(entries)

@@ -50,6 +50,7 @@ def read_uploaded_partition(catalog: Catalog, losses: LostSegments, part: Partit
         accepted=list_accepted_gaps(catalog, part),
         purged=catalog.purged.spans(part),
         never_uploaded=tuple(span for span in catalog.never_uploaded.spans(part) if span[1] > (remote.log_start or 0)),
+        is_loading=not catalog.is_loaded(part),
     )
 
 

@@ -2,6 +2,7 @@
 
 import json
 import socket
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,6 +63,8 @@ def send_request(
                 response = json.loads(line)
                 if "progress" in response:
                     on_progress(response["progress"])
+                elif "note" in response:
+                    sys.stderr.write(f"note: {response['note']}\n")
                 elif "error" in response:
                     raise RequestFailed(response["error"], response["exit"])
                 else:

@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 
+from tierd.base.text import counted
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
@@ -90,7 +91,7 @@ async def collect_status(
         "tierer_error": None if tierer is None else tierer.unavailable_reason,
         "warnings": [
             *warnings,
-            *filter(None, [clock_note]),
+            *filter(None, [clock_note, describe_loading(broker)]),
             *broker.partitions.repair_log.list_notes(broker.partitions.clock.now_ms()),
         ],
         "lost_command": _format_lost_command(broker),
@@ -106,6 +107,12 @@ async def _build_rows[Item, Built](items: Sequence[Item], build: Callable[[Item]
 def _format_lost_command(broker: Broker) -> str | None:
     words = [word for data_dir in broker.partitions.data_dirs.offline for word in ("--lost", str(data_dir.path))]
     return shlex.join(["tierd", "serve", *broker.serve_options, *words]) if words else None
+
+
+def describe_loading(broker: Broker) -> str | None:
+    count = sum(partition.remote is not None and partition.remote.is_loading for partition in broker.partitions)
+    consequence = "until then, their losses are unknown, their records do not expire, and commands that need them wait"
+    return f"loading the older segments of {counted(count, 'partition')}; {consequence}" if count else None
 
 
 def _describe_trouble(broker: Broker, tierer: TiererClient | None, warnings: Sequence[str]) -> str | None:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Collection
 
 from bench.aged import client
-from bench.aged.results import IDLE, REQUEST, UNLIMITED, WHOLE_ARCHIVE
+from bench.aged.results import IDLE, REQUEST, WHOLE_ARCHIVE
 from bench.aged.session import Session, check
 
 
@@ -14,15 +14,15 @@ def measure_reads(session: Session, rows: Collection[str], *, is_loaded: bool) -
     archive = session.archive
     partitions = range(is_loaded, archive.partitions, 2)
     when = "when idle" if is_loaded else "right after the start"
-    target = REQUEST if is_loaded else UNLIMITED
-    lookups = {"two hours ago": archive.hours - 2, "in the middle": archive.hours // 2} if "lookup" in rows else {}
+    middle = archive.hours * 55 // 100  # inside a page at both sizes
+    lookups = {"two hours ago": archive.hours - 2, "in the middle": middle} if "lookup" in rows else {}
     for name, hour in lookups.items():
-        with session.step(f"Lookup by time, {name}, {when}", target, settles=is_loaded) as result:
+        with session.step(f"Lookup by time, {name}, {when}", REQUEST, settles=is_loaded) as result:
             result.partitions = len(partitions)
             found = client.list_offsets(session, result, partitions, archive.time_at(hour))
             check("offsets", set(found), {archive.offset_at(hour)})
     if "fetch" in rows:
-        with session.step(f"First old `read_committed` fetch, {when}", target, settles=is_loaded) as result:
+        with session.step(f"First old `read_committed` fetch, {when}", REQUEST, settles=is_loaded) as result:
             result.partitions, offset = len(partitions), archive.offset_at(archive.hours // 10)
             check("offsets", set(client.fetch(session, result, partitions, offset, client.READ_COMMITTED)), {offset})
 

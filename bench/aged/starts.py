@@ -96,7 +96,9 @@ def measure_until_idle(session: Session, name: str, load_delay_s: float) -> floa
         if loaded is not None:
             with session.report(f"{name}, until older segments are loaded", UNLIMITED) as result:
                 result.used = loaded
-                result.note = f"catalog of {_measure_catalog(session) / session.archive.segments:.0f} bytes per segment"
+                if session.mode != "watch":  # there, the file is the readers' catalog, which is loaded on demand
+                    size_bytes = _measure_catalog(session) / session.archive.segments
+                    result.note = f"catalog of {size_bytes:.0f} bytes per segment"
     return idle.used.seconds
 
 
@@ -109,11 +111,11 @@ def _measure_catalog(session: Session) -> int:
 def _wait_until_idle(session: Session, load_delay_s: float) -> tuple[Measurement | None, Measurement]:
     """Return the usage from the launch to the end of the last load, and to the end of all work.
 
-    The daemon may be idle for *load_delay_s* before it loads. Watch mode loads as a leader, and also for readers.
+    The daemon may be idle for *load_delay_s* before it loads.
     """
     daemon, started_s, loads, loaded = session.daemon, time.monotonic(), 0, None
     assert daemon is not None
-    expected_loads = 0 if session.archive.hours < _PAGED_HOURS else 2 if session.mode == "watch" else 1
+    expected_loads = int(session.archive.hours >= _PAGED_HOURS)
     busy, busy_s = _measure_since_launch(session), started_s
 
     def is_idle() -> bool:

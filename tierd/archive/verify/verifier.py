@@ -91,7 +91,7 @@ class VerifyReport:
 class VerifyProgress:
     segments_done: int
     segments: int
-    """The number of segments in the partitions listed so far."""
+    """The number in all partitions. Until all are listed, it is extrapolated from those that are."""
     bytes_done: int
     detail: str
 
@@ -196,7 +196,7 @@ class Verifier:
         """The estimated cost of the `_running` checks among the steps."""
         self._admitted = 0
         self._wal = WalFindings(cursor=checkpoint.wal)
-        self._done = self._total = 0
+        self._done = self._listed = self._total = 0
 
     def run(self) -> VerifyReport:
         """Verify the partitions until all are done or the budget runs out, and return the report.
@@ -247,7 +247,7 @@ class Verifier:
         """Verify the partitions from the cursor on. Return False if the budget ran out."""
         resumed = self._position
         keys = [key for key in self._listing.partitions if resumed is None or key >= resumed.key]
-        for key, listed in self._list_ahead(group, keys):
+        for number, (key, listed) in enumerate(self._list_ahead(group, keys), 1):
             if not self._fits(Cost(1)):
                 self._position = _PartitionProgress(key)
                 return False
@@ -257,6 +257,7 @@ class Verifier:
                 self._record_all()
                 raise
             progress = resumed if resumed is not None and resumed.key == key else _PartitionProgress(key)
+            self._total = (self._listed + check.authoritative.count_from(progress.offset)) * len(keys) // number
             if not self._start_partition(group, progress, check):
                 self._record_all()
                 return False
@@ -335,7 +336,8 @@ class Verifier:
         file = listing.files.get(key.topic_id)
         evidence = LossEvidence.of(check.head, {} if file is None else file.config)
         transactions = TransactionCheck.of(check, evidence) if deep else None
-        self._total += check.authoritative.count_from(progress.offset)
+        self._listed += check.authoritative.count_from(progress.offset)
+        self._total = max(self._listed, self._total)
         is_sampled = self._choose_sample(check, forced_turn)
         is_complete = True
         for segment in check.authoritative.read_from(progress.offset):

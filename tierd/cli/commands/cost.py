@@ -124,7 +124,8 @@ def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | 
     disk = PosixDisk()
     save = (lambda _: None) if resume is None else partial(save_progress, disk, resume)
     with counting_bar("listing", shows_bytes=False) as show:
-        usage = ClassLister(bucket, SystemClock(), save, lambda done, total: show(done, total, "")).run(saved)
+        lister = ClassLister(bucket, SystemClock(), save, lambda done, of: show(done, of, f"{done}/{of} folders"))
+        usage = lister.run(saved)
     if resume is not None and path_exists(resume):
         disk.unlink(resume)
     return usage

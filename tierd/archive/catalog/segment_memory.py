@@ -9,6 +9,6 @@ _SEGMENT_BYTES = 4096
 """The approximate memory for one segment's catalog row, head entry and listed objects."""
 
 
-def reserve_for_segments(bucket: Bucket, catalog: Catalog, part: PartitionId) -> Reservation:
-    """Reserve memory for the metadata of all the partition's segments. Blocks until it is available."""
-    return bucket.transfers.memory.reserve(_SEGMENT_BYTES * catalog.count_segments(part))
+def reserve_for_segments(bucket: Bucket, catalog: Catalog, *parts: PartitionId) -> Reservation:
+    """Reserve memory for the metadata of all segments of *parts*. Blocks until it is available."""
+    return bucket.transfers.memory.reserve(_SEGMENT_BYTES * sum(map(catalog.count_segments, parts)))

@@ -17,6 +17,7 @@ from pathlib import Path
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_memory import reserve_for_segments
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.request_plan import ListingGroup
 from tierd.base.clock import Clock
@@ -327,10 +328,11 @@ class _Importer:
         self, partition: SourcePartition, part: PartitionId, root: Path, *, deep: bool
     ) -> tuple[SourceLog, Workspace, PartitionImportPlan]:
         """Read the source, plan its uploads and record the log start offset. Blocking."""
-        archived = replace(read_archived_log(self._catalog, part), damaged=self._damaged)
         log = read_log(partition, deep_from=0 if deep else None)
         workspace = Workspace(root, self._disk, log)
-        plan = plan_partition(partition, log, archived, workspace)
+        with reserve_for_segments(self._context.bucket, self._catalog, part):
+            archived = replace(read_archived_log(self._catalog, part), damaged=self._damaged)
+            plan = plan_partition(partition, log, archived, workspace)
         if plan.log_start < archived.log_start:
             self._catalog.lower_log_start(part, plan.log_start)
         else:

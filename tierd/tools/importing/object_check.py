@@ -6,6 +6,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import find_faults
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_memory import reserve_for_segments
 from tierd.archive.listing.known_segments import list_intact, list_pages
 from tierd.archive.listing.request_plan import ListingGroup, plan_listings
 from tierd.base.ids import PartitionId
@@ -24,6 +25,11 @@ def find_damaged(bucket: Bucket, catalog: Catalog, group: ListingGroup) -> list[
 
     Raises RemoteUnavailable.
     """
+    with reserve_for_segments(bucket, catalog, *group.parts):
+        return _compare_with_listing(bucket, catalog, group)
+
+
+def _compare_with_listing(bucket: Bucket, catalog: Catalog, group: ListingGroup) -> list[CatalogSegment]:
     rows = {part: catalog.segments(part, CopyState.COPY_FINISHED) for part in group.parts}
     intact = {} if group.digits is None else list_intact(bucket, group.digits, rows)
     damaged: list[CatalogSegment] = []

@@ -188,6 +188,30 @@ def test_idle_leader_adds_totals_to_the_pages_of_an_earlier_release(tmp_path: Pa
     asyncio.run(run())
 
 
+def test_new_leader_replaces_a_lost_page_and_keeps_the_log_start(tmp_path: Path) -> None:
+    async def run() -> None:
+        long = LongPartition(tmp_path)
+        try:
+            await long.start()
+        finally:
+            await long.close()
+        before, folder = long.head, KEYS.partition_folder("orders", long.part.topic_id, 0)
+        first_objects = [info.key for info in long.store.list(f"{folder}{0:020}")]
+        long.store.delete([page_key(KEYS, before, before.pages[0]), *first_objects])
+        again = WatchTiererHarness(tmp_path, long.store, tmp_path / "data", 1, "127.0.0.1:1", "*")
+        again.tierer.pipeline.poller.cluster = long.cluster  # type: ignore[assignment]
+        try:
+            await again.tierer.join_archive()
+            await again.run_cycle()
+            await again.tierer.context.pages.tick()
+            assert await again.tierer.publisher.flush() is None
+        finally:
+            await again.close()
+        assert (long.head.log_start, long.head.entries) == (0, before.entries[1:])
+
+    asyncio.run(run())
+
+
 def test_changed_pages_are_rebuilt_and_another_writer_is_noticed(tmp_path: Path) -> None:
     async def run() -> None:
         long = LongPartition(tmp_path)

@@ -7,8 +7,6 @@ import hashlib
 import os
 import random
 import shutil
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -19,6 +17,8 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from crc32c import crc32c
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from bench.aged.archive import KEYS, AgedArchive
 from bench.aged.documents import write_documents
@@ -37,6 +37,8 @@ from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 DEFAULT_CACHE = Path.home() / ".cache" / "tierd-tests" / "aged-archives"
 KEY_FILE = "old.pem"
 """In the directory of an encrypted archive."""
+_KEY_BITS = 2048
+"""With a key of `tierd keys add`, the rotation of the larger archive would exceed the time limit."""
 _MAX_AGE_MS = 6 * HOUR_MS
 _BENCH = Path(__file__).parents[1]
 _SOURCES = ("aged/archive.py", "aged/documents.py", "aged/generate.py", "reading/generate.py", "reading/topic.py")
@@ -88,7 +90,9 @@ def _generate(archive: AgedArchive, packs: Path) -> None:
 
 
 def _create_key(file: Path) -> KeyRing:
-    subprocess.run([sys.executable, "-m", "tierd", "keys", "add", file], check=True, capture_output=True)
+    key = rsa.generate_private_key(public_exponent=65537, key_size=_KEY_BITS)
+    file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    file.chmod(0o600)
     return load_key_ring([file], file.stem)
 
 

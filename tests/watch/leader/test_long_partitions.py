@@ -24,6 +24,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import HEAD, Gap, Head, page_key, read_head
 from tierd.tiering.metadata.replaced_pages import REPLACED_PAGE_DELAY_MS
 from tierd.tiering.retention.remote_deleter import delete_segments
+from tierd.watch.leader import leadership
 
 NAME = TopicPartition("orders", 0)
 SEGMENTS, PAGE_ENTRIES = 30, 4
@@ -210,6 +211,38 @@ def test_new_leader_replaces_a_lost_page_and_keeps_the_log_start(tmp_path: Path)
         assert (long.head.log_start, long.head.entries) == (0, before.entries[1:])
 
     asyncio.run(run())
+
+
+def test_few_partitions_with_pages_are_taken_over_at_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(leadership, "_MAX_PAGED_TAKEOVERS", 2)
+    store, cluster = MemoryStore(SystemClock()), FakeClusterClient()
+    take_over, running, counts = leadership.LeadershipManager._take_over, set(), []
+    for name in (TopicPartition("orders", number) for number in range(4)):
+        write_partition(tmp_path / "data", str(name), (*range(0, 13, 2), 12))
+        cluster.lead(name, 12)
+
+    async def count(manager, takeover, replica, *arguments, **options):
+        running.add(replica.name)
+        counts.append(len(running))
+        try:
+            return await take_over(manager, takeover, replica, *arguments, **options)
+        finally:
+            running.remove(replica.name)
+
+    async def run() -> int:
+        node = WatchTiererHarness(tmp_path, store, tmp_path / "data", 1, "127.0.0.1:1", "*")
+        node.tierer.pipeline.poller.cluster = cluster
+        counts.clear()
+        try:
+            await node.tierer.join_archive()
+            node.inventory.scan()
+            await node.run_cycle()
+        finally:
+            await node.close()
+        return max(counts)
+
+    monkeypatch.setattr(leadership.LeadershipManager, "_take_over", count)
+    assert [asyncio.run(run()), asyncio.run(run())] == [4, 2]
 
 
 def test_changed_pages_are_rebuilt_and_another_writer_is_noticed(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Keeps a partition's metadata object (its head) during scans: offset ranges in memory, and segments on disk."""
 
 import logging
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache, partial
@@ -14,7 +15,7 @@ from tierd.archive.inventory.spill_file import Spilled, SpillFile
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
-from tierd.remote.metadata.heads import Head, HeadFields, download_page, load_head_as, page_key, read_page
+from tierd.remote.metadata.heads import Head, HeadFields, download_page, load_head_as, page_key
 from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
@@ -22,6 +23,8 @@ from tierd.remote.store_factory import Bucket
 log = logging.getLogger(__name__)
 
 _ENTRY = TypeAdapter(HeadEntry)
+_PARSING = threading.Lock()
+"""Many heads are read at once, and a parsed page takes 2 MB. Parsing holds the GIL, so taking turns costs no time."""
 
 
 def parse_entry(line: bytes) -> HeadEntry:
@@ -159,9 +162,12 @@ def load_summary(
     def load_page(head: Head, page: Page) -> EntryBlock:
         if page in known:
             return known[page]
+        key = page_key(bucket.keys, head, page)
         if not is_lazy or page.totals is None or page.totals.offsets != page.stop - page.start:
-            return EntryBlock.of(page, read_page(bucket.store, bucket.keys, head, page), spill)
-        deferred = DeferredPage(bucket.store, page_key(bucket.keys, head, page), page, spill)
+            raw = download_page(bucket.store, key)
+            with _PARSING:
+                return EntryBlock.of(page, parse_page(raw, page, key), spill)
+        deferred = DeferredPage(bucket.store, key, page, spill)
         return EntryBlock(page, page.entries, (page.span,), page.totals, 0, deferred)
 
     def load_or_rebuild(head: Head, page: Page) -> EntryBlock:

@@ -7,7 +7,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -56,6 +56,8 @@ _PARTITIONS_PER_PROBE = 20
 _MAX_SLICING = 2
 """Slicing is limited by the CPU, so more threads would only slow down the uploads."""
 _SLICING_RETRY_MS = 15_000
+_MAX_PAGED_TAKEOVERS = 16
+"""The takeover of a partition whose head has pages may load a whole page, which takes about 5 MB."""
 _CLOCK_JITTER_MS = 100
 
 
@@ -315,9 +317,12 @@ class LeadershipManager:
         takeover = LeaderTakeover(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
         vacant = await self._find_vacant(takeover, due)
         points_ms = await self._read_recovery_points(due)
+        paged_slots = asyncio.Semaphore(_MAX_PAGED_TAKEOVERS)
 
         async def acquire(replica: Replica) -> None:
-            await self._acquire(takeover, replica.id, points_ms.get(replica.id), is_vacant=replica.id in vacant)
+            head = self.inventory.heads.get(replica.id)
+            async with paged_slots if head is not None and head.pages else nullcontext():
+                await self._acquire(takeover, replica.id, points_ms.get(replica.id), is_vacant=replica.id in vacant)
 
         await context.bucket.transfers.for_each(due, acquire)
 

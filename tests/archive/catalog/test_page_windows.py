@@ -104,6 +104,18 @@ def test_reads_are_right_in_any_order_and_seldom_parse_a_page(tmp_path, monkeypa
     asyncio.run(work())
 
 
+@in_both_roles
+def test_read_past_its_window_loads_the_whole_page(tmp_path, monkeypatch, serve):
+    log, _ = build_partition(monkeypatch, 1)
+
+    async def work():
+        async with serve(tmp_path, log) as (reader, catalog, _):
+            assert len(await read_offsets(reader, 100, 100 + 2 * WINDOW_SEGMENTS)) == 2 * WINDOW_SEGMENTS
+            assert catalog.is_loaded(PART, 0, 400)
+
+    asyncio.run(work())
+
+
 def test_owner_keeps_the_page_unlisted_and_later_finds_a_loss_in_its_window(tmp_path, monkeypatch):
     log, entries = build_partition(monkeypatch, 1)
 

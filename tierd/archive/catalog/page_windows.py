@@ -40,8 +40,11 @@ class PageWindows:
 
     @property
     def next_size(self) -> int:
-        """Each window is as large as the earlier ones together, so that a long read seldom parses the page."""
+        """Each window is as large as the earlier ones together, so that many reads seldom parse the page."""
         return max(WINDOW_SEGMENTS, self.layout.segments)
+
+    def has_end_at(self, offset: int) -> bool:
+        return any(stop == offset for _, stop in self.layout.windows)
 
     def choose(self, entries: Sequence[HeadEntry], needed: NotLoaded) -> Sequence[HeadEntry]:
         """Return the next window among all *entries* of the page."""

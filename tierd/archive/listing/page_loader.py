@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.archive.catalog.schema import CatalogPartition
@@ -47,6 +47,14 @@ class BlockingRead(Protocol):
     def __call__[T](self, query: Callable[[], T], /) -> T: ...
 
 
+class _LoadKey(NamedTuple):
+    part: PartitionId
+    page: Page
+    priority: Priority
+    is_lookup: bool = False
+    """A lookup has a deadline, so it keeps to windows, and does not share a fetch's load of the whole page."""
+
+
 class PageLoader:
     """Runs queries of the catalog, and loads the pages that they need. The methods raise the bucket's errors."""
 
@@ -54,7 +62,7 @@ class PageLoader:
         self._catalog = catalog
         self._bucket = bucket
         self._source = source
-        self._loading: dict[tuple[PartitionId, Page, Priority], asyncio.Task[None]] = {}
+        self._loading: dict[_LoadKey, asyncio.Task[None]] = {}
         self._slots = defaultdict[Priority, asyncio.Semaphore](partial(asyncio.Semaphore, LOADS_AT_ONCE))
 
     def read[T](self, query: Callable[[], T]) -> T:
@@ -73,18 +81,19 @@ class PageLoader:
             except NotLoaded as needed:
                 await self._load_page(needed.part, needed.page, Priority.METADATA)
 
-    async def retry_client_read[T](self, work: Callable[[], Awaitable[T]]) -> T:
+    async def retry_client_read[T](self, work: Callable[[], Awaitable[T]], *, is_lookup: bool = False) -> T:
         """Like `retry`, for *work* that queries `Catalog.for_reads`."""
         while True:
             try:
                 return await work()
             except NotLoaded as needed:
-                await self._load_for_client(needed)
+                await self._load_for_client(needed, is_lookup)
 
-    async def _load_for_client(self, needed: NotLoaded) -> None:
+    async def _load_for_client(self, needed: NotLoaded, is_lookup: bool) -> None:
         """Wait for a scan if one is needed, because some clients do not repeat a lookup that has failed."""
+        key = _LoadKey(needed.part, needed.page, Priority.CONSUMER, is_lookup)
         try:
-            await self._load_once(needed.part, needed.page, Priority.CONSUMER, partial(self._load_window, needed))
+            await self._load_once(key, partial(self._load_window, needed, is_lookup))
         except ScanNeeded:
             for _ in range(_SCAN_POLLS):
                 if needed.page not in self._catalog.pages.snapshot(needed.part).pages:
@@ -111,16 +120,15 @@ class PageLoader:
 
     def _list_urgent(self) -> list[asyncio.Task[None]]:
         loads = self._loading.items()
-        return [task for (_, _, priority), task in loads if priority is not Priority.BACKGROUND and not task.done()]
+        return [task for key, task in loads if key.priority is not Priority.BACKGROUND and not task.done()]
 
     async def _load_page(self, part: PartitionId, page: Page, priority: Priority) -> None:
-        await self._load_once(part, page, priority, partial(self._source.load_page, part, page))
+        await self._load_once(_LoadKey(part, page, priority), partial(self._source.load_page, part, page))
 
-    async def _load_once(self, part: PartitionId, page: Page, priority: Priority, load: Callable[[], None]) -> None:
+    async def _load_once(self, key: _LoadKey, load: Callable[[], None]) -> None:
         """Share a load among its callers, and complete it if they are cancelled, because a client will ask again."""
-        key = part, page, priority
         if (task := self._loading.get(key)) is None:
-            task = self._loading[key] = asyncio.create_task(self._run_load(load, priority))
+            task = self._loading[key] = asyncio.create_task(self._run_load(load, key.priority))
             task.add_done_callback(lambda _: self._loading.pop(key))
             task.add_done_callback(consume_exception)
         await asyncio.shield(task)
@@ -129,18 +137,19 @@ class PageLoader:
         async with self._slots[priority]:
             await self._bucket.transfers.run(load, priority)
 
-    def _load_window(self, needed: NotLoaded) -> None:
+    def _load_window(self, needed: NotLoaded, is_lookup: bool) -> None:
         if needed.page in self._catalog.pages.snapshot(needed.part).pages:
             with suppress(CorruptFile):  # the load of the whole page deals with it
-                if self._store_window(needed):
+                if self._store_window(needed, is_lookup):
                     return
             self._source.load_page(needed.part, needed.page)
 
-    def _store_window(self, needed: NotLoaded) -> bool:
+    def _store_window(self, needed: NotLoaded, is_lookup: bool) -> bool:
         """Return False if the whole page must be loaded instead."""
         catalog, part, page = self._catalog, needed.part, needed.page
         windows = catalog.for_reads.get_windows(part, page)
-        if page.entries <= windows.next_size or (row := catalog.partition(part)) is None:
+        is_sequential = not is_lookup and windows.has_end_at(needed.offset)  # the whole page takes fewer requests
+        if page.entries <= windows.next_size or is_sequential or (row := catalog.partition(part)) is None:
             return False
         if not has_offsets_of(entries := self._source.read_entries(row, page), page):
             return False

@@ -132,8 +132,8 @@ class RemoteReader:
         )
         return await self._with_pages(read)
 
-    def _with_pages[T](self, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        return work() if self.pages is None else self.pages.retry_client_read(work)
+    def _with_pages[T](self, work: Callable[[], Awaitable[T]], *, is_lookup: bool = False) -> Awaitable[T]:
+        return work() if self.pages is None else self.pages.retry_client_read(work, is_lookup=is_lookup)
 
     async def _read(
         self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool, following: bool
@@ -176,7 +176,7 @@ class RemoteReader:
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
-        found = await self._with_pages(partial(self._times.first_at, part, timestamp_ms, start, stop))
+        found = await self._with_pages(partial(self._times.first_at, part, timestamp_ms, start, stop), is_lookup=True)
         if self.check_lookup is not None:
             searched = start, stop if found is None else found.offset
             await asyncio.to_thread(self.check_lookup, part, timestamp_ms, searched)
@@ -184,7 +184,7 @@ class RemoteReader:
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the earliest record with the largest timestamp in [start, stop)."""
-        return await self._with_pages(partial(self._times.largest, part, start, stop))
+        return await self._with_pages(partial(self._times.largest, part, start, stop), is_lookup=True)
 
     def forget(self, segment_id: Uuid) -> None:
         """Drop the cached data of a segment that is being deleted. Files in use stay readable."""

@@ -36,6 +36,10 @@ _IDENTITIES = (
 )
 
 
+class ScanNeeded(RemoteUnavailable):
+    """Only a scan of the bucket can load the page, and one has been requested."""
+
+
 class NotLoaded(RemoteUnavailable):
     """A query needs the segments of *page*. Load it, and repeat the query.
 

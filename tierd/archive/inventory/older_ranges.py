@@ -10,11 +10,11 @@ from dataclasses import replace
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogPartition
+from tierd.archive.catalog.unloaded_pages import ScanNeeded
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.archive.inventory.tail_scan import scan_end
 from tierd.archive.listing.intact_rows import has_offsets_of, load_intact_rows
-from tierd.archive.listing.page_loader import ScanNeeded
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import uncovered

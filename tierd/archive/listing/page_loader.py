@@ -13,9 +13,9 @@ from typing import NamedTuple, Protocol
 
 from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.archive.catalog.schema import CatalogPartition
-from tierd.archive.catalog.unloaded_pages import NotLoaded
+from tierd.archive.catalog.unloaded_pages import NotLoaded, ScanNeeded
 from tierd.archive.listing.intact_rows import has_offsets_of, load_intact_rows
-from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.errors import CorruptFile
 from tierd.base.futures import consume_exception
 from tierd.base.ids import PartitionId
 from tierd.remote.metadata.head_pages import HeadEntry, Page
@@ -25,10 +25,6 @@ from tierd.remote.transfer.priority import Priority
 LOADS_AT_ONCE = 6
 """Of each priority. A page needs about 5 MB while it is loaded, and more loads would only wait for the CPU."""
 _SCAN_POLL_S, _SCAN_POLLS = 0.1, 300
-
-
-class ScanNeeded(RemoteUnavailable):
-    """A `PageSource` has requested a scan of the bucket, which will load the page."""
 
 
 class PageSource(Protocol):

@@ -1,6 +1,7 @@
 """The registry persists its contents, and rejects files that it cannot read."""
 
 import sqlite3
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -102,3 +103,13 @@ def test_files_are_not_readable_by_other_users(path: Path) -> None:
     opened.put("a", "c")
     assert modes() == {0o640}, "group access may be intentional"
     opened.close()
+
+
+def test_threads_may_run_the_same_query_at_once(path: Path) -> None:
+    registry = Registry.open(path)
+    for key in "ab":
+        registry.put(key, key)
+    with ThreadPoolExecutor(4) as threads:
+        results = list(threads.map(lambda key: {registry.get(key) for _ in range(300)}, "abab"))
+    registry.close()
+    assert results == [{"a"}, {"b"}] * 2

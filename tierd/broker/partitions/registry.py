@@ -156,6 +156,8 @@ class Registry:
         self._db = db
         self._path = path
         self._write = threading.Lock()
+        self._reading = threading.Lock()
+        """The connection has one prepared statement for each query, which two threads must not run at once."""
         self.access_changes = 0
         """The number of changes to ACLs, quotas or credentials since the registry was opened."""
 
@@ -382,7 +384,7 @@ class Registry:
             self._db.executemany("INSERT OR REPLACE INTO passwords VALUES (?, ?, ?, ?, ?, ?)", upserts)
 
     def _read(self, query: str, values: Sequence[object] = ()) -> list[Any]:
-        with translate_errors(self._path):
+        with self._reading, translate_errors(self._path):
             return self._db.execute(query, values).fetchall()
 
     def _rows(self, query: str) -> list[TopicRow]:

@@ -63,7 +63,7 @@ def read_head_end(
                     listed_epoch = head.epoch if page.listed_epoch is None else page.listed_epoch
                     omitted.insert(0, replace(page, totals=totals, listed_epoch=listed_epoch))
                     continue
-            entries = (*(older or read_or_rebuild(head, page)), *entries)
+            entries = (*(read_or_rebuild(head, page) if older is None else older), *entries)
         return replace(head, entries=entries, omitted_pages=tuple(omitted))
 
     head, etag = load_head_as(bucket.store, key, read_needed)

@@ -66,5 +66,4 @@ def _read_manifests(bucket: Bucket, head: Head, page: Page) -> list[HeadEntry]:
     start, stop = (bucket.keys.at_base(*name, offset) for offset in (page.start, page.stop))
     listed = (info.key for info in bucket.store.list(bucket.keys.partition_folder(*name), start_after=start))
     manifests = [key for key in takewhile(lambda key: key < stop, listed) if key.endswith(ObjectKind.MANIFEST)]
-    with bucket.transfers.group() as group:
-        return list(group.imap(read, manifests))
+    return bucket.transfers.map(read, manifests)

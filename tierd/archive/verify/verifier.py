@@ -7,6 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from fractions import Fraction
 from itertools import islice
 
 from tierd.archive.listing.folders import PartitionKey
@@ -196,7 +197,9 @@ class Verifier:
         """The estimated cost of the `_running` checks among the steps."""
         self._admitted = 0
         self._wal = WalFindings(cursor=checkpoint.wal)
-        self._done = self._listed = self._total = 0
+        self._done = self._listed = 0
+        self._listed_share = Fraction(1)
+        """The share of the partitions whose segments `_listed` counts."""
 
     def run(self) -> VerifyReport:
         """Verify the partitions until all are done or the budget runs out, and return the report.
@@ -235,6 +238,10 @@ class Verifier:
         problems = (*listing.problems, *self._wal.problems)
         return VerifyReport(checkpoint, problems, archive_id, warnings, unverified, listing.unreadable_topics)
 
+    @property
+    def _total(self) -> int:
+        return self._listed // self._listed_share
+
     def _list_bucket(self) -> BucketListing:
         return list_bucket(
             self._bucket,
@@ -257,7 +264,7 @@ class Verifier:
                 self._record_all()
                 raise
             progress = resumed if resumed is not None and resumed.key == key else _PartitionProgress(key)
-            self._total = (self._listed + check.authoritative.count_from(progress.offset)) * len(keys) // number
+            self._listed_share = Fraction(number, len(keys))
             if not self._start_partition(group, progress, check):
                 self._record_all()
                 return False
@@ -337,7 +344,6 @@ class Verifier:
         evidence = LossEvidence.of(check.head, {} if file is None else file.config)
         transactions = TransactionCheck.of(check, evidence) if deep else None
         self._listed += check.authoritative.count_from(progress.offset)
-        self._total = max(self._listed, self._total)
         is_sampled = self._choose_sample(check, forced_turn)
         is_complete = True
         for segment in check.authoritative.read_from(progress.offset):

@@ -72,8 +72,7 @@ class InPlaceCut:
         """Return False if the archive has no topic to cut. Raises TierdError and OSError."""
         store, keys = self.bucket.store, self.bucket.keys
         epochs = claims.list_claimed_epochs(store, keys)
-        with self.bucket.transfers.group() as group:
-            made = list(filter(None, group.imap(partial(read_intact_claim, self.bucket), epochs)))
+        made = list(filter(None, self.bucket.transfers.map(partial(read_intact_claim, self.bucket), epochs)))
         archive = read_archive(store, keys)
         if archive is not None:
             check_archive(archive, self.request.archive_id, self.bucket.url)

@@ -7,15 +7,13 @@ lost, as after any recovery. Their pages stay in the head as they are.
 from collections.abc import Mapping
 from itertools import islice
 
+from tierd.archive.catalog.head_end import END_SEGMENTS
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.scan_depth import FOR_READING, FOR_TABLES
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
-
-_CONTEXT_SEGMENTS = 3
-"""This many earlier segments are listed too, because their producer snapshots give the state at the start."""
 
 
 def scan_recent(inventory: BucketInventory, since_ms: int, offsets: Mapping[PartitionId, int]) -> ArchiveContents:
@@ -35,6 +33,8 @@ def scan_recent(inventory: BucketInventory, since_ms: int, offsets: Mapping[Part
 
 
 def _find_start(head: HeadSummary, since_ms: int, offset: int) -> int:
+    """Include some earlier segments, because their producer snapshots give the state at the start."""
+
     def is_recent(append_ms: int | None) -> bool:
         return append_ms is None or append_ms >= since_ms
 
@@ -44,4 +44,4 @@ def _find_start(head: HeadSummary, since_ms: int, offset: int) -> int:
     recent = next((entry.base for entry in entries if entry.size_bytes and is_recent(entry.append_ms)), offset)
     start = min(recent, offset)
     earlier = (entry.base for entry in head.read_backwards(start) if entry.size_bytes and entry.next_base <= start)
-    return next(islice(earlier, _CONTEXT_SEGMENTS - 1, None), 0)
+    return next(islice(earlier, END_SEGMENTS - 1, None), 0)

@@ -115,16 +115,16 @@ def _end_head(head: Head, live: list[HeadEntry], end: int) -> Head:
 
 def _delete_kept_segments(bucket: Bucket, item: TruncatedLog, from_base: int) -> None:
     """Manifests go first, so that no committed segment is left incomplete. A refused delete only leaves a duplicate."""
-    folder = bucket.keys.partition_folder(item.topic, item.topic_id, item.partition)
-    listed = list_segments(bucket.store, bucket.keys, folder, start_after=f"{folder}{from_base:020}")
+    keys, name = bucket.keys, (item.topic, item.topic_id, item.partition)
+    listed = list_segments(bucket.store, keys, keys.partition_folder(*name), start_after=keys.at_base(*name, from_base))
     kept_ids = set(item.kept_segments)
     kept = [found for found in listed if found.name.segment_id in kept_ids]
     later = [found for found in listed if found.name.base >= item.end and found.name.segment_id not in kept_ids]
     objects = [entry for found in (*_select_duplicates(bucket, later, kept), *kept) for entry in found.objects.items()]
     manifests = [info.key for kind, info in objects if kind is ObjectKind.MANIFEST]
     others = [info.key for kind, info in objects if kind is not ObjectKind.MANIFEST]
-    for keys in filter(None, (manifests, others)):
-        if refused := [outcome for outcome in bucket.store.delete(keys) if outcome.refused is not None]:
+    for batch in filter(None, (manifests, others)):
+        if refused := [outcome for outcome in bucket.store.delete(batch) if outcome.refused is not None]:
             log.warning(
                 "the bucket refused to delete %s, which is after the cut: %s", refused[0].key, refused[0].refused
             )

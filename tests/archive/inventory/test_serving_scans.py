@@ -101,9 +101,10 @@ def test_reads_near_a_lost_segment_wait_for_a_scan_and_do_not_skip_it(tmp_path, 
         async with open_remote_reader(log.bucket, catalog, pages, tmp_path / "cache") as reader:
             reader.check_lookup = inventory.check_lookup
             look_up = partial(reader.by_time, PART, start=0, stop=entries[-1].next_base)
+            is_damaged = asyncio.Event()
+            inventory.on_damaged = partial(asyncio.get_running_loop().call_soon_threadsafe, is_damaged.set)
             lookups = [asyncio.create_task(look_up(1000 + offset)) for offset in (24, 26)]
-            while not inventory.damaged:
-                await asyncio.sleep(0.001)
+            await is_damaged.wait()
             await asyncio.to_thread(scan, inventory)
             with pytest.raises(RemoteUnavailable, match="24 to 25 are missing"):
                 await lookups[0]
@@ -178,16 +179,17 @@ def test_scan_that_fails_on_a_corrupt_object_keeps_the_damaged_partitions(catalo
 
 def test_watch_mode_leaves_the_background_load_to_the_leaders(catalog, monkeypatch):
     log, _ = build_paged_partition(monkeypatch, 4, node=1)
-    inventory, scanned = BucketInventory(log.bucket, catalog), []
-    inventory.on_heads_read = scanned.append
+    inventory = BucketInventory(log.bucket, catalog)
 
     async def work():
+        scanned = asyncio.Queue()
+        inventory.on_heads_read = partial(asyncio.get_running_loop().call_soon_threadsafe, scanned.put_nowait)
         poller = BucketPoller(inventory, 1, forget=lambda _: None, depth=SERVING)
         await poller.open()
         with record_requests(log.bucket.store) as requests:
             running = asyncio.create_task(poller.run(relies_on_leaders=True))
-            while len(scanned) < 4:
-                await asyncio.sleep(0.001)
+            for _ in range(4):
+                await scanned.get()
             async with poller._scanning:
                 running.cancel()
                 await asyncio.gather(running, return_exceptions=True)

@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -87,6 +87,28 @@ class LongPartition(WatchTiererHarness):
         assert self.head.entries == tuple(map(to_head_entry, rows))
 
 
+async def archive_and_stop(root: Path) -> LongPartition:
+    long = LongPartition(root)
+    try:
+        await long.start()
+    finally:
+        await long.close()
+    return long
+
+
+@asynccontextmanager
+async def restart(root: Path, long: LongPartition):
+    """Yield a new tierer that has taken over the partition of the stopped one."""
+    again = WatchTiererHarness(root, long.store, root / "data", 1, "127.0.0.1:1", "*")
+    again.tierer.pipeline.poller.cluster = long.cluster
+    try:
+        await again.tierer.join_archive()
+        await again.run_cycle()
+        yield again
+    finally:
+        await again.close()
+
+
 @pytest.fixture(autouse=True)
 def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", PAGE_ENTRIES)
@@ -169,21 +191,12 @@ def test_incremental_heads_and_scans_equal_complete_ones(tmp_path: Path, seed: i
 
 def test_idle_leader_adds_totals_to_the_pages_of_an_earlier_release(tmp_path: Path) -> None:
     async def run() -> None:
-        long = LongPartition(tmp_path)
-        try:
-            await long.start()
-        finally:
-            await long.close()
+        long = await archive_and_stop(tmp_path)
         key, before = KEYS.head("orders", long.part.topic_id, 0), long.head
         stored = HEAD.get(long.store, key)[0]
         HEAD.put(long.store, key, replace(stored, pages=tuple(replace(page, totals=None) for page in stored.pages)))
-        again = WatchTiererHarness(tmp_path, long.store, tmp_path / "data", 1, "127.0.0.1:1", "*")
-        again.tierer.pipeline.poller.cluster = long.cluster  # type: ignore[assignment]
-        try:
-            await again.tierer.join_archive()
-            await again.run_cycle()
-        finally:
-            await again.close()
+        async with restart(tmp_path, long):
+            pass
         assert [(page, page.totals) for page in long.head.pages] == [(page, page.totals) for page in before.pages]
 
     asyncio.run(run())
@@ -191,23 +204,13 @@ def test_idle_leader_adds_totals_to_the_pages_of_an_earlier_release(tmp_path: Pa
 
 def test_new_leader_replaces_a_lost_page_and_keeps_the_log_start(tmp_path: Path) -> None:
     async def run() -> None:
-        long = LongPartition(tmp_path)
-        try:
-            await long.start()
-        finally:
-            await long.close()
+        long = await archive_and_stop(tmp_path)
         before, folder = long.head, KEYS.partition_folder("orders", long.part.topic_id, 0)
         first_objects = [info.key for info in long.store.list(f"{folder}{0:020}")]
         long.store.delete([page_key(KEYS, before, before.pages[0]), *first_objects])
-        again = WatchTiererHarness(tmp_path, long.store, tmp_path / "data", 1, "127.0.0.1:1", "*")
-        again.tierer.pipeline.poller.cluster = long.cluster  # type: ignore[assignment]
-        try:
-            await again.tierer.join_archive()
-            await again.run_cycle()
+        async with restart(tmp_path, long) as again:
             await again.tierer.context.pages.tick()
             assert await again.tierer.publisher.flush() is None
-        finally:
-            await again.close()
         assert (long.head.log_start, long.head.entries) == (0, before.entries[1:])
 
     asyncio.run(run())

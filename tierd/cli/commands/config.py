@@ -40,7 +40,8 @@ def check(options: CommandLineOptions, as_json: bool) -> int:
     Settings that are valid but probably unintended are reported as cautions and do not affect the exit code. Exits with
     2 if a setting is invalid or unsafe. `tierd doctor` also tests the bucket and write access.
 
-    If a retention limit is lower than in the daemon's last run, a caution says how much it would expire.
+    If a retention limit is lower than in the daemon's last run, a caution says how much it would expire. That
+    reads the bucket if the daemon has not loaded the metadata of its older segments yet.
     """
     from tierd.daemon.offline.limit_changes import LimitReport, find_limit_changes  # slow to import
     from tierd.daemon.startup.settings_check import check_settings

@@ -111,8 +111,12 @@ def _format_lost_command(broker: Broker) -> str | None:
 
 def describe_loading(broker: Broker) -> str | None:
     count = sum(partition.remote is not None and partition.remote.is_loading for partition in broker.partitions)
-    consequence = "until then, their losses are unknown, their records do not expire, and commands that need them wait"
-    return f"loading the older segments of {counted(count, 'partition')}; {consequence}" if count else None
+    if not count:
+        return None
+    return (
+        f"loading the metadata of older segments in {counted(count, 'partition')}; until that is done, lost segments "
+        "there are not reported, their records do not expire, and commands that need the metadata wait"
+    )
 
 
 def _describe_trouble(broker: Broker, tierer: TiererClient | None, warnings: Sequence[str]) -> str | None:

@@ -91,6 +91,8 @@ class PeriodicJobs:
 
     def stop(self) -> None:
         if self._scheduler is not None:
+            # The shutdown is only queued. APScheduler logs an error for a job that it cancels before its first step.
+            self._scheduler.pause()
             self._scheduler.shutdown(wait=False)
 
     def _wrap(self, job: Job) -> Job:

@@ -1,6 +1,7 @@
-"""Steps of the wall clock do not stop periodic jobs."""
+"""Periodic jobs across steps of the wall clock, errors and a stop."""
 
 import asyncio
+import logging
 from datetime import datetime, timedelta
 
 import pytest
@@ -62,3 +63,18 @@ def test_bucket_error_in_a_job_is_reported_and_not_fatal():
         assert [failure.error for failure in failures.current()] == ["key: MissingContentMD5: refused"]
 
     asyncio.run(work())
+
+
+def test_job_that_becomes_due_during_the_stop_logs_no_error(caplog):
+    async def work():
+        async def job():
+            pass
+
+        jobs = PeriodicJobs(lambda: True, None, FailureTracker())
+        jobs.start((job, DAY_MS), first_delays_ms={job: 0})
+        jobs.stop()
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    asyncio.run(work())
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []

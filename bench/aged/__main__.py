@@ -27,7 +27,7 @@ _MIN_HOURS = 10 * SIZE_RATIO
 @click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(ROWS))
 @click.option("--mode", "modes", multiple=True, type=click.Choice(MODES), help="May be repeated. Default: all.")
 @archive_options
-@click.option("--limit-s", default=300.0, help="Time after which a step is given up.")
+@click.option("--limit-s", default=900.0, help="Time after which a step is given up.")
 @click.option("--idle-s", default=120.0, help="How long the idle daemon is observed.")
 @click.option("--python", default=sys.executable, show_default=False, help="The interpreter whose tierd is measured.")
 @click.option("--place", type=click.Path(exists=True, file_okay=False, path_type=Path), help="For temporary files.")

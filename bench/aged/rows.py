@@ -14,9 +14,12 @@ def measure_reads(session: Session, rows: Collection[str], *, is_loaded: bool) -
     archive = session.archive
     partitions = range(is_loaded, archive.partitions, 2)
     when = "when idle" if is_loaded else "right after the start"
-    middle = archive.hours * 55 // 100  # inside a page at both sizes
-    lookups = {"two hours ago": archive.hours - 2, "in the middle": middle} if "lookup" in rows else {}
-    for name, hour in lookups.items():
+    hours = {
+        "two hours ago": archive.hours - 2,
+        "in the middle": archive.hours * 55 // 100,
+        "between two pages": archive.hours * 3 // 10,  # by default, the smaller archive has only one page
+    }
+    for name, hour in hours.items() if "lookup" in rows else ():
         with session.step(f"Lookup by time, {name}, {when}", REQUEST, settles=is_loaded) as result:
             result.partitions = len(partitions)
             found = client.list_offsets(session, result, partitions, archive.time_at(hour))

@@ -59,7 +59,13 @@ class PageLoader:
         self._bucket = bucket
         self._source = source
         self._loading: dict[_LoadKey, asyncio.Task[None]] = {}
+        self._awaited: set[asyncio.Task[None]] = set()
+        """The loads that a caller waits for."""
         self._slots = defaultdict[Priority, asyncio.Semaphore](partial(asyncio.Semaphore, LOADS_AT_ONCE))
+
+    def share_priority(self, other: PageLoader) -> None:
+        """Let background loads also wait for *other*, which loads another catalog. Call this before any load."""
+        self._awaited = other._awaited
 
     def read[T](self, query: Callable[[], T]) -> T:
         """Repeat *query* until it has all its pages. Blocking."""
@@ -108,15 +114,11 @@ class PageLoader:
 
     async def load_next_in_background(self, part: PartitionId) -> bool:
         """Load one page, or return False if none is left. Loads that a caller waits for get the interpreter first."""
-        while urgent := self._list_urgent():
-            await asyncio.wait(urgent)
+        while self._awaited:
+            await asyncio.wait(self._awaited)
         if (page := self._catalog.pages.find_unloaded(part)) is not None:
             await self._load_page(part, page, Priority.BACKGROUND)
         return page is not None
-
-    def _list_urgent(self) -> list[asyncio.Task[None]]:
-        loads = self._loading.items()
-        return [task for key, task in loads if key.priority is not Priority.BACKGROUND and not task.done()]
 
     async def _load_page(self, part: PartitionId, page: Page, priority: Priority) -> None:
         await self._load_once(_LoadKey(part, page, priority), partial(self._source.load_page, part, page))
@@ -127,6 +129,9 @@ class PageLoader:
             task = self._loading[key] = asyncio.create_task(self._run_load(load, key.priority))
             task.add_done_callback(lambda _: self._loading.pop(key))
             task.add_done_callback(consume_exception)
+            if key.priority is not Priority.BACKGROUND:
+                self._awaited.add(task)
+                task.add_done_callback(self._awaited.remove)
         await asyncio.shield(task)
 
     async def _run_load(self, load: Callable[[], None], priority: Priority) -> None:

@@ -51,6 +51,8 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
         drop_cached=reader.forget,
         fatal=process.fatal,
     )
+    assert reader.pages is not None
+    tierer.context.pages.share_priority(reader.pages)
     _start_leaderless_retention(process, tierer, inventory, includes_deleted=options.watch.deleted_topics_retention)
     process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
     register_uploader_handlers(process, tierer, partial(list_from_scan, inventory))

@@ -310,3 +310,31 @@ def test_start_downloads_only_the_pages_that_pinning_compares(tmp_path: Path) ->
             await again.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("leads_again_at_once", [False, True])
+def test_loss_of_leadership_deletes_the_rows_off_the_event_loop(tmp_path: Path, leads_again_at_once) -> None:
+    async def run() -> None:
+        long = LongPartition(tmp_path)
+        try:
+            await long.start()
+            catalog, part, leader = long.catalog, long.part, long.tierer.leadership
+            first, second, *rest = catalog.segments(part)
+            catalog.mark_delete_started(first)
+            catalog.release(part, second.remote.next_base, 0)
+            leader.ownership.mark_fenced(part, "another broker leads it")
+            leader.release_lost()
+            assert (catalog.partition(part), catalog.segments(part)) == (None, rest)
+            if leads_again_at_once:
+                await long.append()
+                await long.tierer.context.pages.load_all()
+                assert catalog.list_spans(part) == [(0, long.end)]
+                long.require_head_matches_catalog()
+            else:
+                await asyncio.sleep(0)
+                await leader.released.withdraw(part)
+                assert catalog.segments(part) == []
+        finally:
+            await long.close()
+
+    asyncio.run(run())

@@ -568,16 +568,30 @@ class Catalog(SegmentQueries):
     def reset_partition(self, part: PartitionId) -> None:
         """Remove the partition so that it can be reloaded. The rows of unresolved uploads are kept."""
         self.pages.set_unloaded(part, ())  # first, so that a load in progress adds nothing
+        self.discard_segments(part)
+        self.drop_partition(part)
+
+    def abandon_partition(self, part: PartitionId) -> None:
+        """Like `reset_partition`, but leave the segments that await no deletion to `discard_segments`."""
+        self.pages.set_unloaded(part, ())
+        released = "INDEXED BY segments_released WHERE released_ms IS NOT NULL AND state <> ? "
+        with self._commit() as db:
+            for where, state in ((UNFINISHED, CopyState.DELETE_STARTED), (released, CopyState.COPY_STARTED)):
+                query = f"DELETE FROM segments {where} AND topic_id = ? AND partition = ?"  # noqa: S608
+                db.execute(query, (int(state), *to_key(part)))
+        self.drop_partition(part)
+
+    def discard_segments(self, part: PartitionId) -> None:
+        """Delete the partition's rows, except those of unresolved uploads. The time depends on their number."""
         with self._commit(rows=self.count_segments(part)) as db:
             db.execute(f"DELETE FROM segments {OF} AND state <> {int(CopyState.COPY_STARTED)}", to_key(part))  # noqa: S608
-        self.drop_partition(part)
 
     def reset_all(self) -> None:
         """Like `reset_partition` for every partition, without the work for each row."""
         parts = [row.part for row in self.partitions()]
         for part in parts:
             self.pages.set_unloaded(part, ())
-        if parts:
+        if parts or self._rows("SELECT 1 FROM segments LIMIT 1"):
             with self._commit(rows=_BULK_ROWS) as db:
                 truncate_segments(db)
                 for part in parts:

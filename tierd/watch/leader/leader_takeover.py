@@ -112,7 +112,7 @@ class LeaderTakeover:
         _require_no_later_leader(name, stored, epoch)
         if not is_vacant and (head is None or head.node is None):
             self._unclaimed.require(self.bucket)  # `serve --recover` may have claimed the bucket since startup
-        if self.catalog.partition(part) is not None or self.catalog.segments(part):
+        if self.catalog.partition(part) is not None or self.catalog.segments_between(part, 0, limit=1):
             self.catalog.reset_partition(part)
         listed = [] if is_vacant else self._list(name, part, head)
         if (compared := self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)) is None:

@@ -40,6 +40,7 @@ from tierd.watch.leader.displaced_copies import DisplacedCopies
 from tierd.watch.leader.due_uploads import UploadViewBuilder, uploadable_prefix
 from tierd.watch.leader.leader_ownership import LeaderOwnership, Term, head_version
 from tierd.watch.leader.leader_takeover import LeaderTakeover, TakeoverResult
+from tierd.watch.leader.released_partitions import ReleasedPartitions
 from tierd.watch.leader.upload_checks import UploadChecks
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
@@ -103,6 +104,7 @@ class LeadershipManager:
     rearranged: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when a partition gets a gap or is truncated. Status and consumers learn of both from a scan of the bucket."""
     displaced: DisplacedCopies = field(init=False)
+    released: ReleasedPartitions = field(init=False)
     _view_builders: dict[PartitionId, UploadViewBuilder] = field(default_factory=dict)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     _blocked: GracePeriods[PartitionId] = field(init=False)
@@ -130,6 +132,7 @@ class LeadershipManager:
         self._blocked = GracePeriods(self.context.clock)
         self._changes = self.broker.changes.subscribe()
         self.displaced = DisplacedCopies(self.context, self.spawn)
+        self.released = ReleasedPartitions(self.context.catalog, self.spawn)
         self.ownership.on_fenced = self.broker.changes.mark
 
     def partitions_to_poll(self) -> set[PartitionId]:
@@ -407,6 +410,7 @@ class LeadershipManager:
             start = min([replica.bases[0], *(segment.base for segment in (pinned.closed if pinned else ()))])
             return epochs, takeover.load(name, part, epoch, epochs, is_vacant=is_vacant, local_start=start)
 
+        await self.released.withdraw(part)
         await self.publisher.forget(part)
         epochs, result = await context.blocking(load)
         if result.head is None:
@@ -504,7 +508,7 @@ class LeadershipManager:
         self._slice_again_ms.pop(part, None)
         self.scheduler.forget(part)
         self.broker.changes.mark(part)
-        self.context.catalog.reset_partition(part)
+        self.released.add(part)
 
     def _update_topic(self, part: PartitionId) -> None:
         """Update the topic file if this broker leads partition 0."""

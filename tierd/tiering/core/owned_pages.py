@@ -17,11 +17,12 @@ from tierd.archive.listing.known_segments import list_bases
 from tierd.archive.listing.page_loader import LOADS_AT_ONCE, PageLoader
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import KeyMissing
-from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
+from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
 from tierd.remote.metadata.heads import download_page
 from tierd.remote.status.failures import Operation
 from tierd.remote.transfer.priority import Priority
+from tierd.tiering.startup.stored_claims import read_claims
 
 if TYPE_CHECKING:
     from tierd.tiering.core.context import TiererContext
@@ -103,12 +104,9 @@ class OwnedPages(PageLoader):
 
     def _read_claims(self) -> Sequence[OwnerClaim]:
         """A read can need a page while the claim is pending. Watch mode has no claims."""
-        if self.claims is not None or not self._context.owns_logs:
-            return self.claims or ()
-        store, keys = self._context.bucket.store, self._context.bucket.keys
-        found = self._bucket.transfers.map(partial(read_claim, store, keys), list_claimed_epochs(store, keys))
-        self.claims = list(filter(None, found))
-        return self.claims
+        if self.claims is None and self._context.owns_logs:
+            self.claims = read_claims(self._bucket, self._catalog)
+        return self.claims or ()
 
     async def _record_results(self) -> None:
         context = self._context

@@ -1,5 +1,6 @@
 """The daemon's data disk fills up, and space is freed again."""
 
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -20,12 +21,15 @@ pytestmark = pytest.mark.e2e
 def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, reserve: str) -> None:
     options = sets(segment_bytes="1MiB", tierd_disk_reserve_bytes=reserve, file_delete_delay_ms="0")
     options += sets(tierd_disk_evict_bytes="0", local_retention_ms="-1")  # only the command may evict
-    with (
-        mounts.small_disk(tmp_path / "disk", 24 * MIB) as disk,
-        tierd(disk / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=options) as daemon,
-        connect(daemon) as client,
-    ):
-        client.create("t")
+    with ExitStack() as stack:
+        disk = stack.enter_context(mounts.small_disk(tmp_path / "disk", 24 * MIB))
+        daemon = stack.enter_context(
+            tierd(disk / "data", state=tmp_path / "state", remote=tmp_path / "bucket", extra=options)
+        )
+        with connect(daemon) as client:
+            client.create("t")
+        assert daemon.stop() == 0  # writes the checkpoint that an eviction needs: these options keep no space for it
+        client = stack.enter_context(connect(daemon.start()))
         records = batch(50, size=2000)
         end = _produce_until_refused(client, records)
         assert end * 2000 > 15 * MIB

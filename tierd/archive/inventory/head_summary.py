@@ -166,7 +166,8 @@ def load_summary(
         if not is_lazy or page.totals is None or page.totals.offsets != page.stop - page.start:
             raw = download_page(bucket.store, key)
             with _PARSING:
-                return EntryBlock.of(page, parse_page(raw, page, key), spill)
+                entries = parse_page(raw, page, key)
+            return EntryBlock.of(page, entries, spill)
         deferred = DeferredPage(bucket.store, key, page, spill)
         return EntryBlock(page, page.entries, (page.span,), page.totals, 0, deferred)
 

@@ -41,3 +41,10 @@ def test_interrupted_listing_resumes(tmp_path, monkeypatch):
     for progress, folders in ((saved, 2), (outdated, 5), (replace(saved, url="file:other"), 5)):
         requests = RequestLog(store)
         assert (count_objects(store, progress), requests.lists) == (15, 3 + folders)
+
+
+def test_progress_is_reported_before_a_folder_is_finished(monkeypatch):
+    monkeypatch.setattr("tierd.tiering.admin.cost_listing._OBJECTS_PER_REPORT", 10)
+    reports, bucket = [], Bucket(small_partitions(5), KEYS, "memory:")
+    ClassLister(bucket, FakeClock(), lambda _: None, lambda *counts: reports.append(counts)).run(None)
+    assert reports == [(0, 1, 10), (1, 1, 15)]

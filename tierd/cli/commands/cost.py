@@ -60,7 +60,8 @@ def cost(
     whole, such as ownership checks, and the write-ahead log. --json always has the operations.
 
     The bucket is listed to find the storage class of each object, which takes one request per 1,000 objects. With
-    --resume, an interrupted listing continues if the command is repeated within a day. A complete one deletes FILE.
+    --resume, a command that is repeated within a day lists only the partitions that were not finished. A complete
+    listing deletes FILE.
     """
     settings = load(options)
     try:
@@ -124,8 +125,11 @@ def _list_classes(bucket: Bucket, resume: Path | None, saved: ListingProgress | 
     disk = PosixDisk()
     save = (lambda _: None) if resume is None else partial(save_progress, disk, resume)
     with counting_bar("listing", shows_bytes=False) as show:
-        lister = ClassLister(bucket, SystemClock(), save, lambda done, of: show(done, of, f"{done}/{of} folders"))
-        usage = lister.run(saved)
+
+        def report(done: int, folders: int, objects: int) -> None:
+            show(done, folders, f"{done}/{folders} folders, {counted(objects, 'object')}")
+
+        usage = ClassLister(bucket, SystemClock(), save, report).run(saved)
     if resume is not None and path_exists(resume):
         disk.unlink(resume)
     return usage

@@ -3,9 +3,9 @@
 A partition's folder is the unit of work: folders are listed in parallel, and a finished one can be saved.
 """
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from itertools import islice, takewhile
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import count, islice, takewhile
 from pathlib import Path
 
 from tierd.archive.listing.folders import list_topics
@@ -15,6 +15,7 @@ from tierd.base.disk import Disk, write_atomically
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.json_document import DocumentCodec
 from tierd.remote.object_limits import MAX_PROGRESS_BYTES
+from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.admin.class_costs import ClassUsage, sum_by_class
 
@@ -22,6 +23,7 @@ _MAX_SHARED_OBJECTS = 3_000
 """A topic with more objects is listed folder by folder."""
 _FOLDERS_IN_FLIGHT = 16
 _SAVE_INTERVAL_MS = 5_000
+_OBJECTS_PER_REPORT = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,9 +54,12 @@ class ClassLister:
     bucket: Bucket
     clock: Clock
     save: Callable[[ListingProgress], None]
-    report: Callable[[int, int], None]
-    """Receives the number of folders that are listed, and of those that are known so far."""
+    report: Callable[[int, int, int], None]
+    """Receives, in any thread, the number of finished folders, of known folders, and of the objects of this run."""
     _is_stopped: bool = False
+    _folder_counts: tuple[int, int] = (0, 0)
+    _objects: Iterator[int] = field(default_factory=lambda: count(1))
+    _last_object: int = 0
 
     def run(self, saved: ListingProgress | None) -> list[ClassUsage]:
         """List what *saved* lacks, or everything if that is of another bucket or over a day old. Call it once.
@@ -71,6 +76,7 @@ class ClassLister:
             try:
                 while unlisted := [item for item in folders.items() if item[0] not in usage]:
                     done = len(folders) - len(unlisted)
+                    self._folder_counts = done, len(folders)
                     results = group.imap_unordered(
                         lambda item: self._list(*item, item[0] in topics), unlisted, _FOLDERS_IN_FLIGHT
                     )
@@ -79,7 +85,8 @@ class ClassLister:
                             folders |= dict.fromkeys(found, folders.pop(folder))
                             continue
                         usage[folder], done = found, done + 1
-                        self.report(done, len(folders))
+                        self._folder_counts = done, len(folders)
+                        self.report(*self._folder_counts, self._last_object)
                         if self.clock.monotonic_ms() - saved_ms >= _SAVE_INTERVAL_MS:
                             self.save(replace(saved, usage_by_folder=usage))
                             saved_ms = self.clock.monotonic_ms()
@@ -91,8 +98,15 @@ class ClassLister:
 
     def _list(self, folder: str, topic: str, is_topic: bool) -> tuple[str, tuple[ClassUsage, ...] | list[str]]:
         """Return the folder with its usage, or with its subfolders if it is that of a large topic."""
-        objects = takewhile(lambda _: not self._is_stopped, self.bucket.store.list(folder))
+        objects = takewhile(self._count_object, self.bucket.store.list(folder))
         usage = tuple(sum_by_class(topic, islice(objects, _MAX_SHARED_OBJECTS if is_topic else None)))
         if is_topic and sum(row.objects for row in usage) == _MAX_SHARED_OBJECTS:
             return folder, list(self.bucket.store.list_folders(folder))
         return folder, usage
+
+    def _count_object(self, _: ObjectInfo) -> bool:
+        """Return whether the listing continues."""
+        self._last_object = number = next(self._objects)
+        if number % _OBJECTS_PER_REPORT == 0:
+            self.report(*self._folder_counts, number)
+        return not self._is_stopped

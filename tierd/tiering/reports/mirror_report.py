@@ -34,7 +34,6 @@ class MirrorReportWriter(NodeReportWriter):
         self._published_points: tuple[RecoveryPoint, ...] = ()
         self._history = HighWatermarkHistory(lambda part: find_archived_end(context.catalog, part))
         self._recovery_points = RecoveryPointTracker(context, self._history)
-        self._started_ms = context.clock.now_ms()
 
     def record(self, source: SourceState) -> None:
         clock, self.source = self.context.clock, source
@@ -93,7 +92,7 @@ class MirrorReportWriter(NodeReportWriter):
             unarchived_since_ms=min(self._iter_unarchived_since(times), default=None),
             recovery_points=points,
             partition_counts=self._recovery_points.list_counts(),
-            waits=list_waits(followed, (*points, *logged), views, self._explain_wait, now_ms),
+            waits=list_waits(followed, (*points, *logged), views, self._explain_wait, self._started_ms, now_ms),
             mirror=True,
             wal=None if wal is None else replace(wal, written_ms=now_ms),
             stopped_topics=tuple(

@@ -24,6 +24,7 @@ class NodeReportWriter(ABC):
 
     def __init__(self, context: TiererContext) -> None:
         self.context = context
+        self._started_ms = context.clock.now_ms()
         self.commits = CommitArchiver(context)
         self.written: NodeReport | None = None
         """The last report that this process has stored."""

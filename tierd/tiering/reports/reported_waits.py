@@ -16,7 +16,7 @@ _MAX_PARTITIONS = 10
 _MAX_DETAIL_CHARS = 400
 _CURRENT_MS = 30_000
 _UNCONFIRMED = Waiting(WaitReason.SOURCE, "Kafka has not confirmed its end; check that all brokers are reachable")
-"""The cause of a point that is not current although nothing waits for upload."""
+"""The cause of a point that is not current although nothing waits for upload, unless the node has just started."""
 
 
 def list_waits(
@@ -24,6 +24,7 @@ def list_waits(
     points: Iterable[RecoveryPoint],
     views: Mapping[PartitionId, PartitionView],
     explain: Callable[[PartitionId], Waiting | None],
+    started_ms: int,
     now_ms: int,
 ) -> tuple[ReportedWait, ...]:
     """Explain the oldest points and the first missing ones, given the topic name of each partition of this node."""
@@ -36,8 +37,8 @@ def list_waits(
     oldest = nsmallest(_MAX_PARTITIONS, (part for part in topics if part in times), key=rank)
     waits = []
     for part in (*without_point, *oldest):
-        is_current = now_ms - times.get(part, 0) < _CURRENT_MS
-        waiting = explain(part) or (None if is_current else _UNCONFIRMED)
+        is_overdue = now_ms - max(times.get(part, 0), started_ms) >= _CURRENT_MS
+        waiting = explain(part) or (_UNCONFIRMED if is_overdue else None)
         reason, detail = _describe(waiting, views.get(part))
         waits.append(ReportedWait(topic_id=part.topic_id, partition=part.partition, reason=str(reason), detail=detail))
     return tuple(waits)

@@ -117,7 +117,7 @@ class NodeReporter(NodeReportWriter):
             return self.scheduler.waiting(part) if part in views else unacquired.get(part)
 
         led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led()}
-        return list_waits(led, self._points, views, explain, self.context.clock.now_ms())
+        return list_waits(led, self._points, views, explain, self._started_ms, self.context.clock.now_ms())
 
     async def _limit_to_partition_counts(self, times_ms: Mapping[PartitionId, int]) -> dict[PartitionId, int]:
         """Limit the time of each topic's first partition to one at which the topic file had all partitions, or omit it.

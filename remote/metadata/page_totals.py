@@ -38,7 +38,8 @@ class PageTotals:
     """The sum of the segments' tags, by which the key index recognizes them."""
 
     @classmethod
-    def of(cls, entries: Sequence[SegmentFields]) -> Self:
+    def of(cls, entries: Sequence[SegmentFields], *, with_tag: bool = True) -> Self:
+        """The tag takes most of the time. Without it, the result cannot be stored or compared."""
         segments = [entry for entry in entries if entry.size_bytes]
         smallest = [at for entry in segments if (at := entry.smallest_timestamp_ms) is not None and at >= 0]
         largest = [at for entry in segments if (at := entry.largest_timestamp_ms) is not None and at >= 0]
@@ -51,5 +52,5 @@ class PageTotals:
             smallest_timestamp_ms=min(smallest + largest, default=None),
             largest_timestamp_ms=max(smallest + largest, default=None),
             append_ms=max((entry.append_ms or 0 for entry in entries), default=0) if is_dated else None,
-            segments_tag=sum(map(segment_tag, segments)) % TAG_MODULUS,
+            segments_tag=sum(map(segment_tag, segments)) % TAG_MODULUS if with_tag else 0,
         )

@@ -54,7 +54,7 @@ def check_json_nesting(raw: bytes, where: str) -> None:
     """Raise LimitExceeded if the UTF-8 JSON text *raw* is nested deeper than MAX_NESTING. Takes linear time."""
     if raw.count(b"[") + raw.count(b"{") <= MAX_NESTING:
         return
-    unescaped = raw.replace(b"\\\\", b"").replace(b'\\"', b"")
+    unescaped = raw.replace(b"\\\\", b"").replace(b'\\"', b"") if b"\\" in raw else raw
     # Dropping two adjacent quotes leaves every bracket on its side, and leaves only the strings that have brackets.
     structure = unescaped.translate(_DEPTH_STEPS, _NOT_STRUCTURAL).replace(b'""', b"")
     depth = quotes = 0

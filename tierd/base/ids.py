@@ -29,7 +29,7 @@ class Uuid:
         if len(text) != ID_CHARS:
             raise ValueError(f"an id must have {ID_CHARS} characters, got {text!r}")
         try:
-            return cls(base64.b64decode(text + "==", altchars=b"-_", ignorechars=b""))
+            return cls(binascii.a2b_base64(text + "==", alphabet=binascii.URLSAFE_BASE64_ALPHABET, strict_mode=True))
         except binascii.Error as error:
             raise ValueError(f"invalid id {text!r}: {error}") from error
 

@@ -102,7 +102,8 @@ class Block(NamedTuple):
         """Like `of_page`, for some of a page's entries."""
         undated = (entry for entry in entries if entry.size_bytes and not entry.largest_timestamp_ms)
         append_ms = max((entry.append_ms or END_OF_TIME_MS for entry in undated), default=None)
-        return cls._of_totals((entries[0].base, entries[-1].next_base), len(entries), PageTotals.of(entries), append_ms)
+        span = entries[0].base, entries[-1].next_base
+        return cls._of_totals(span, len(entries), PageTotals.of(entries, with_tag=False), append_ms)
 
     @classmethod
     def _of_totals(cls, span: Span, entries: int, totals: PageTotals, undated_append_ms: int | None) -> Self:

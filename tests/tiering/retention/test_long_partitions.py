@@ -251,8 +251,11 @@ def test_plans_from_block_totals_equal_those_from_all_rows(seed):
             assert preview_stored_change(catalog, log, **options) == preview_change(log, remote, **options)
 
 
-def test_few_heads_with_pages_are_built_at_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("tierd.tiering.metadata.publisher._PAGED_WRITES", 2)
+@pytest.mark.parametrize("knows_pages", [True, False])
+def test_few_heads_with_pages_are_built_at_once(tmp_path, monkeypatch, knows_pages):
+    if knows_pages:
+        monkeypatch.setattr("tierd.tiering.metadata.publisher._PAGED_WRITES", 2)
+    monkeypatch.setattr("tierd.tiering.metadata.head_writer.MAX_PAGE_ENTRIES", 4)
     run_write, running, counts = MetadataPublisher._run_write, set(), []
 
     async def count_write(publisher, work, part, on_error):
@@ -264,6 +267,9 @@ def test_few_heads_with_pages_are_built_at_once(tmp_path, monkeypatch):
 
     async def work(harness):
         parts = await open_aged(harness, 20, partitions=8)
+        if not knows_pages:
+            await harness.tierer.context.pages.load_all()
+            monkeypatch.setattr(harness.tierer.context.catalog.pages, "list_recorded_ids", lambda _: set())
         monkeypatch.setattr(MetadataPublisher, "_run_write", count_write)
         assert await harness.tierer.publisher.write_heads(parts)
 

@@ -20,7 +20,7 @@ from tierd.remote.errors import ClaimLost, RequestRefused
 from tierd.remote.key_length_limit import is_limit_error
 from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
 from tierd.remote.metadata.expiry import Expiry
-from tierd.remote.metadata.head_pages import Page, find_extended_page, group_by_page
+from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES, Page, find_extended_page, group_by_page
 from tierd.remote.metadata.heads import (
     ALL_OFFSETS,
     Gap,
@@ -63,6 +63,11 @@ class HeadWriter:
 
     def forget(self, part: PartitionId) -> None:
         self._known.pop(part, None)
+
+    def rebuilds_many_pages(self, part: PartitionId) -> bool:
+        """Return whether the next write reads and builds all pages, as the first one of an import does."""
+        catalog = self._context.catalog
+        return catalog.count_segments(part) > 2 * MAX_PAGE_ENTRIES and not catalog.pages.list_recorded_ids(part)
 
     def has_pages(self, part: PartitionId) -> bool:
         stored = self._known.get(part)

@@ -7,7 +7,7 @@ compare-and-swap.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 _SHUTDOWN_TIMEOUT_S = 2
 _PAGED_WRITES = 12
 """The most heads with pages that are written at once. Rebuilding a page takes about 2 MB."""
+_COMPLETE_WRITES = 2
+"""Of the long heads that are built from all their segments, which takes 5 MB for every thousand."""
 _NOTICES = "notices"
 """The subject of a failure to store the unverified ranges."""
 
@@ -52,6 +54,7 @@ class MetadataPublisher:
         self._locks: WeakValueDictionary[PartitionId | Uuid, asyncio.Lock] = WeakValueDictionary()
         """Serializes the writes and the delete of each object, so that a write in flight cannot re-create it."""
         self._paged_writes = asyncio.Semaphore(_PAGED_WRITES)
+        self._complete_writes = asyncio.Semaphore(_COMPLETE_WRITES)
         self._stamping = asyncio.Lock()
         self._stamps = 0
         """How many times `_next_updated_ms` has begun to record a value."""
@@ -219,7 +222,7 @@ class MetadataPublisher:
             head = self._writer.write(part, max(updated_ms, self._recorded[1]), accepted)
             gaps.extend(head.gaps if head else ())
 
-        async with self._lock(part), self._paged_writes if self._writer.has_pages(part) else nullcontext():
+        async with self._lock(part), self._limit_memory(part):
             was_corrupt = part in context.corrupt_heads
             if only_dirty and not context.stopping and context.ownership.owns(part) and not self._is_dirty(part):
                 return True
@@ -234,6 +237,11 @@ class MetadataPublisher:
         if gaps:
             self.on_gaps(part, gaps)
         return True
+
+    def _limit_memory(self, part: PartitionId) -> AbstractAsyncContextManager[None]:
+        if self._writer.rebuilds_many_pages(part):
+            return self._complete_writes
+        return self._paged_writes if self._writer.has_pages(part) else nullcontext()
 
     # --- topic files -------------------------------------------------------------------------------------------------
     async def rewrite_topic(self, topic_id: Uuid) -> None:

@@ -55,6 +55,15 @@ class NotLoaded(RemoteUnavailable):
         self.since_ms = since_ms
 
 
+def read_with_pages[T](query: Callable[[], T], load_page: Callable[[PartitionId, Page], None]) -> T:
+    """Repeat *query* until it has all its pages. Blocking."""
+    while True:
+        try:
+            return query()
+        except NotLoaded as needed:
+            load_page(needed.part, needed.page)
+
+
 class UnloadedPages(NamedTuple):
     """The unloaded pages of a partition at one time, ascending."""
 

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 
 from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.archive.catalog.schema import CatalogPartition
-from tierd.archive.catalog.unloaded_pages import NotLoaded, ScanNeeded
+from tierd.archive.catalog.unloaded_pages import NotLoaded, ScanNeeded, read_with_pages
 from tierd.archive.listing.intact_rows import has_offsets_of, load_intact_rows
 from tierd.base.errors import CorruptFile
 from tierd.base.futures import consume_exception
@@ -69,11 +69,7 @@ class PageLoader:
 
     def read[T](self, query: Callable[[], T]) -> T:
         """Repeat *query* until it has all its pages. Blocking."""
-        while True:
-            try:
-                return query()
-            except NotLoaded as needed:
-                self._source.load_page(needed.part, needed.page)
+        return read_with_pages(query, self._source.load_page)
 
     async def retry[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Repeat *work* until it has all its pages. Event loop only."""

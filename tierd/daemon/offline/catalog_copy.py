@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_loader import rows_from_head
-from tierd.archive.catalog.unloaded_pages import NotLoaded
+from tierd.archive.catalog.unloaded_pages import read_with_pages
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import PartitionId
@@ -49,11 +49,7 @@ class CatalogCopy:
 
     def read[T](self, query: Callable[[], T]) -> T:
         """Repeat *query* until it has all its pages. The bucket is opened for the first one. Raises TierdError."""
-        while True:
-            try:
-                return query()
-            except NotLoaded as needed:
-                self._load_page(needed.part, needed.page)
+        return read_with_pages(query, self._load_page)
 
     @cached_property
     def _bucket(self) -> Bucket:

@@ -3,9 +3,9 @@
 A partition's folder is the unit of work: folders are listed in parallel, and a finished one can be saved.
 """
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from itertools import count, islice, takewhile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from itertools import islice, takewhile
 from pathlib import Path
 
 from tierd.archive.listing.folders import list_topics
@@ -58,8 +58,8 @@ class ClassLister:
     """Receives, in any thread, the number of finished folders, of known folders, and of the objects of this run."""
     _is_stopped: bool = False
     _folder_counts: tuple[int, int] = (0, 0)
-    _objects: Iterator[int] = field(default_factory=lambda: count(1))
-    _last_object: int = 0
+    _objects: int = 0
+    """Only for the progress, so the threads share it without a lock."""
 
     def run(self, saved: ListingProgress | None) -> list[ClassUsage]:
         """List what *saved* lacks, or everything if that is of another bucket or over a day old. Call it once.
@@ -86,7 +86,7 @@ class ClassLister:
                             continue
                         usage[folder], done = found, done + 1
                         self._folder_counts = done, len(folders)
-                        self.report(*self._folder_counts, self._last_object)
+                        self.report(*self._folder_counts, self._objects)
                         if self.clock.monotonic_ms() - saved_ms >= _SAVE_INTERVAL_MS:
                             self.save(replace(saved, usage_by_folder=usage))
                             saved_ms = self.clock.monotonic_ms()
@@ -106,7 +106,7 @@ class ClassLister:
 
     def _count_object(self, _: ObjectInfo) -> bool:
         """Return whether the listing continues."""
-        self._last_object = number = next(self._objects)
-        if number % _OBJECTS_PER_REPORT == 0:
-            self.report(*self._folder_counts, number)
+        self._objects += 1
+        if self._objects % _OBJECTS_PER_REPORT == 0:
+            self.report(*self._folder_counts, self._objects)
         return not self._is_stopped

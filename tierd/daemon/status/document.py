@@ -4,6 +4,7 @@ import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
+from typing import TypedDict
 
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
@@ -22,6 +23,15 @@ from tierd.status.document import BucketRow, FleetStatus, Row, StatusDocument
 from tierd.status.outage import build_failure_row
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
+
+
+class _ConditionKeys(TypedDict):
+    """The keys of `StatusDocument` that only the uploading tierer knows. None means that they are unknown."""
+
+    bucket: BucketRow | None
+    deleted_topics: Sequence[Row] | None
+    deleted_records: Sequence[Row] | None
+    unverified: Sequence[Row] | None
 
 
 async def collect_status(
@@ -58,15 +68,7 @@ async def collect_status(
     await add_logged_offsets(broker, of_broker["partitions"])
     failure_rows = await _build_rows(failures, lambda failure: build_failure_row(failure, outage))
     excluded_rows = None if excluded is None else await _build_rows(excluded, lambda topic: topic.row())
-    bucket: BucketRow | None = None
-    deleted_topics: list[Row] | None = [] if uploader is None else None
-    deleted_records: list[Row] | None = None
-    unverified: list[Row] | None = None
-    if conditions is not None:
-        unverified = [item.row() for item in conditions.unverified]
-        bucket = {"notes": list(conditions.notes), "delete_refused": list(map(asdict, conditions.refused))}
-        deleted_topics = list(map(asdict, conditions.deleted_topics))
-        deleted_records = await _build_rows(conditions.deleted_records, asdict)
+    condition_keys = await _build_condition_keys(conditions, has_uploader=uploader is not None)
     health = monitor.health(await scan_problems(broker.partitions))
     failing, degraded = monitor.list_conditions()
     clock_note = describe_clock_note(broker.components.clock_guard.check())
@@ -78,10 +80,7 @@ async def collect_status(
         **fleet_keys,
         "failures": failure_rows,
         "excluded_topics": excluded_rows,
-        "bucket": bucket,
-        "deleted_topics": deleted_topics,
-        "deleted_records": deleted_records,
-        "unverified": unverified,
+        **condition_keys,
         "outage": None if outage is None else str(outage),
         "starting": False,
         "pause": None if pause is None else pause.row(),
@@ -97,6 +96,18 @@ async def collect_status(
         "lost_command": _format_lost_command(broker),
         "trouble": _describe_trouble(broker, tierer, warnings),
         "pin_space": [] if tierer is None else [space.row() for space in tierer.heartbeat.health.pin_space],
+    }
+
+
+async def _build_condition_keys(conditions: m.Conditions | None, *, has_uploader: bool) -> _ConditionKeys:
+    if conditions is None:
+        deleted_topics: list[Row] | None = None if has_uploader else []
+        return {"bucket": None, "deleted_topics": deleted_topics, "deleted_records": None, "unverified": None}
+    return {
+        "bucket": {"notes": list(conditions.notes), "delete_refused": list(map(asdict, conditions.refused))},
+        "deleted_topics": list(map(asdict, conditions.deleted_topics)),
+        "deleted_records": await _build_rows(conditions.deleted_records, asdict),
+        "unverified": [item.row() for item in conditions.unverified],
     }
 
 

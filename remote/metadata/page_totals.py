@@ -39,7 +39,7 @@ class PageTotals:
 
     @classmethod
     def of(cls, entries: Sequence[SegmentFields], *, with_tag: bool = True) -> Self:
-        """The tag takes most of the time. Without it, the result cannot be stored or compared."""
+        """Without *with_tag*, this is much faster, but `segments_tag` is 0, so do not store or compare the result."""
         segments = [entry for entry in entries if entry.size_bytes]
         smallest = [at for entry in segments if (at := entry.smallest_timestamp_ms) is not None and at >= 0]
         largest = [at for entry in segments if (at := entry.largest_timestamp_ms) is not None and at >= 0]

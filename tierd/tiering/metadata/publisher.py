@@ -33,7 +33,7 @@ _SHUTDOWN_TIMEOUT_S = 2
 _PAGED_WRITES = 12
 """The most heads with pages that are written at once. Rebuilding a page takes about 2 MB."""
 _COMPLETE_WRITES = 2
-"""Of the long heads that are built from all their segments, which takes 5 MB for every thousand."""
+"""The most heads that are rebuilt with all their pages at once. Each holds all its segments in memory."""
 _NOTICES = "notices"
 """The subject of a failure to store the unverified ranges."""
 

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from itertools import batched
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from tierd.archive.catalog import expiry_records, segment_lifecycle
 from tierd.archive.catalog.erased_offsets import ErasedOffsets
@@ -240,11 +240,9 @@ class Catalog(SegmentQueries):
         for batch in batched((segment_id.raw for segment_id in segment_ids), _MAX_VARIABLES, strict=False):
             yield from self._segments(f"WHERE segment_id IN ({', '.join('?' * len(batch))}) {READABLE}", batch)
 
-    def in_state(self, state: CopyState) -> list[CatalogSegment]:
-        if state is CopyState.COPY_FINISHED:
-            self.pages.require_all_loaded()
-        where = "WHERE state = ? " if state is CopyState.COPY_FINISHED else UNFINISHED
-        return self._segments(where + "ORDER BY topic_id, partition, base", (int(state),))
+    def in_state(self, state: Literal[CopyState.COPY_STARTED, CopyState.DELETE_STARTED]) -> list[CatalogSegment]:
+        """Return the rows of all unfinished uploads or deletes. Committed segments are too many to be read at once."""
+        return self._segments(UNFINISHED + "ORDER BY topic_id, partition, base", (int(state),))
 
     def list_key_ids(self) -> list[str]:
         """Return the key ids of `key_uses`, without reading all rows."""

@@ -23,8 +23,6 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 
-_MAX_LISTED_DIFFERENCES = 1000
-
 
 @click.command("rebuild", epilog="Example: tierd rebuild --data data --dry-run")
 @location_options
@@ -87,8 +85,8 @@ def _rebuild_catalog(
         "partitions": rebuilt.partitions,
         "segments": rebuilt.segments,
         "bytes": rebuilt.bytes,
-        "different": len(rebuilt.differences),
-        "differences": [asdict(difference) for difference in rebuilt.differences[:_MAX_LISTED_DIFFERENCES]],
+        "different": rebuilt.different,
+        "differences": [asdict(difference) for difference in rebuilt.differences],
     }
 
 

@@ -1,6 +1,6 @@
 """Rebuilds the catalog from the bucket (`tierd rebuild`) while the daemon is stopped. Blocking."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,7 +20,10 @@ from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.tiering.startup import stored_claims
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler
 
-Key = tuple[PartitionId, Uuid]
+_MAX_LISTED_DIFFERENCES = 1_000
+
+type _Rows = Mapping[Uuid, CatalogSegment]
+"""Segments of one partition, by id. The rows of all partitions may not fit into memory together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,9 @@ class RebuildResult:
     """The size of the committed segments before compression."""
     old: str
     """The state of the old catalog: `used`, `damaged` or `missing`."""
+    different: int
     differences: tuple[Difference, ...]
+    """The first ones."""
 
 
 def rebuild_catalog(
@@ -62,15 +67,19 @@ def rebuild_catalog(
         reconciler = BucketReconciler(bucket, catalog, clock, settle_ms=0, on_progress=on_progress, is_read_only=True)
         reconciler.load_all(archive_id, _read_written_heads(old))
         old_catalog, old_state = _open_old(old)
-        differences: tuple[Difference, ...] = ()
+        different, differences = 0, list[Difference]()
         if old_catalog is not None:
             with closing(old_catalog):
-                differences = tuple(_differences(old_catalog, catalog))
-                _clear_unchecked_etags(old_catalog, catalog)
+                for part in sorted({row.part for item in (old_catalog, catalog) for row in item.partitions()}):
+                    before, after = _read_committed(old_catalog, part), _read_committed(catalog, part)
+                    found = list(_differences(old_catalog, part, before, after))
+                    different += len(found)
+                    differences += found[: _MAX_LISTED_DIFFERENCES - len(differences)]
+                    _clear_unchecked_etags(catalog, before, after)
                 _carry_over(old_catalog, catalog)
-        rows = catalog.in_state(CopyState.COPY_FINISHED)
-        size_bytes = sum(row.remote.size_bytes for row in rows)
-        return RebuildResult(len(catalog.partitions()), len(rows), size_bytes, old_state, differences)
+        parts = [row.part for row in catalog.partitions()]
+        segments, size_bytes = sum(map(catalog.count_segments, parts)), sum(catalog.bytes_above(p, 0) for p in parts)
+        return RebuildResult(len(parts), segments, size_bytes, old_state, different, tuple(differences))
 
 
 def _open_old(old: Path) -> tuple[Catalog | None, str]:
@@ -90,13 +99,13 @@ def _read_written_heads(old: Path) -> dict[PartitionId, StoredHead]:
     return {}
 
 
-def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:
-    before, after = _rows_by_key(old, CopyState.COPY_FINISHED), _rows_by_key(new, CopyState.COPY_FINISHED)
-    in_progress = {*_rows_by_key(old, CopyState.COPY_STARTED), *_rows_by_key(old, CopyState.DELETE_STARTED)}
-    for key, row in sorted({**after, **before}.items(), key=lambda item: (item[0][0], item[1].remote.base)):
+def _differences(old: Catalog, part: PartitionId, before: _Rows, after: _Rows) -> Iterator[Difference]:
+    unfinished = (*old.segments(part, CopyState.COPY_STARTED), *old.segments(part, CopyState.DELETE_STARTED))
+    in_progress = {row.remote.segment_id for row in unfinished}
+    for key, row in sorted({**after, **before}.items(), key=lambda item: item[1].remote.base):
         if key not in after:
             yield _difference(row, "not in the bucket")
-        elif key not in before and key not in in_progress and old.is_loaded(key[0], *_span(row)):
+        elif key not in before and key not in in_progress and old.is_loaded(part, *_span(row)):
             yield _difference(row, "not in the catalog")
         elif key in before and _compared_fields(before[key]) != _compared_fields(after[key]):
             yield _difference(after[key], "other sizes, offsets or keys in the catalog")
@@ -118,14 +127,13 @@ def _differ(old: object, new: object) -> bool:
     return old is not None and new is not None and old != new
 
 
-def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
+def _clear_unchecked_etags(new: Catalog, before: _Rows, after: _Rows) -> None:
     """Keep only the listed ETags that the old catalog confirms.
 
     A listing does not prove that an object with a new ETag has the same content. Without an ETag, the next read checks.
     """
-    before = _rows_by_key(old, CopyState.COPY_FINISHED)
     changed = []
-    for key, row in _rows_by_key(new, CopyState.COPY_FINISHED).items():
+    for key, row in after.items():
         listed, known = row.remote, before.get(key, row).remote
         confirmed = replace(
             listed,
@@ -137,13 +145,10 @@ def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
     new.mark_copy_finished(*changed)
 
 
-def _rows_by_key(catalog: Catalog, state: CopyState) -> dict[Key, CatalogSegment]:
+def _read_committed(catalog: Catalog, part: PartitionId) -> _Rows:
     """The old catalog may have unloaded pages, whose segments are left out."""
-    if state is CopyState.COPY_FINISHED:
-        rows = [row for item in catalog.partitions() for row in catalog.segments_to_reload(item.part, 0, MAX_OFFSET)]
-    else:
-        rows = catalog.in_state(state)
-    return {(row.remote.part, row.remote.segment_id): row for row in rows if row.state is state}
+    rows = catalog.segments_to_reload(part, 0, MAX_OFFSET)
+    return {row.remote.segment_id: row for row in rows if row.state is CopyState.COPY_FINISHED}
 
 
 def _span(row: CatalogSegment) -> tuple[int, int]:
@@ -172,9 +177,9 @@ def _carry_over(old: Catalog, new: Catalog) -> None:
         _carry_over_partition(old, new, row)
     for topic in old.topics(dirty=True):
         new.set_topic(topic)
-    committed = _rows_by_key(new, CopyState.COPY_FINISHED)
-    for segment_key, segment in _rows_by_key(old, CopyState.COPY_STARTED).items():
-        if segment_key not in committed:
+    for segment in old.in_state(CopyState.COPY_STARTED):
+        loaded = new.segment(segment.remote.part, segment.remote.base, segment.remote.segment_id)
+        if loaded is None or loaded.state is not CopyState.COPY_FINISHED:
             new.mark_copy_started(segment)
     for segment in old.in_state(CopyState.DELETE_STARTED):
         new.mark_delete_started(segment, due_ms=segment.due_ms)

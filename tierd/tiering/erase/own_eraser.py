@@ -9,8 +9,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_memory import count_partitions_at_once
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import Head, update_head, with_erased_to
@@ -82,7 +84,8 @@ class OwnEraser:
                     found.append(_describe_logged_records(EraseTarget(topic, part.topic_id)))
             planned[part] = erased, found
 
-        await context.bucket.transfers.for_each(parts, plan)
+        at_once = count_partitions_at_once(context.bucket, map(context.catalog.count_segments, parts))
+        await context.bucket.transfers.for_each(parts, plan, at_once)
         results = [planned[part] for part in sorted(parts)]
         remainders = [*objects.remainders, *(remainder for _, found in results for remainder in found)]
         remainders += await self.wal.plan([erased for erased, _ in results])
@@ -160,7 +163,8 @@ class OwnEraser:
             progress.add(erased)
 
         await self._require_claim()
-        await context.bucket.transfers.for_each(erasure.partitions, erase)
+        at_once = count_partitions_at_once(context.bucket, (erased.segments for erased in erasure.partitions))
+        await context.bucket.transfers.for_each(erasure.partitions, erase, at_once)
         await self.purge_cache()
         in_wal = await self._erase_wal(erasure)
         await context.blocking(objects.remove_temporary_files)
@@ -178,7 +182,8 @@ class OwnEraser:
 
     async def _erase_partition(self, objects: TopicObjects, erasure: Erasure, erased: ErasedPartition) -> EraseResult:
         context, part, now_ms = self.context, erased.part, self.context.now_ms()
-        rows = await context.pages.query(partial(context.catalog.segments, part))
+        bases_stop = MAX_OFFSET if erased.strays else erased.stop
+        rows = await context.pages.query(partial(context.catalog.segments_between, part, 0, bases_stop))
         kept = [r.remote for r in rows if r.state is not CopyState.DELETE_STARTED and r.remote.next_base > erased.stop]
         kept_ids, strays = {segment.segment_id for segment in kept}, set(erased.strays)
         selected = [row for row in rows if row.remote.base < erased.stop or row.remote.segment_id in strays]

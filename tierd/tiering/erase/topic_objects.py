@@ -1,8 +1,9 @@
 """Finds and deletes a topic's segment objects by listing them, so that outdated metadata cannot hide one. Blocking."""
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import batched, chain, groupby
 
 from tierd.archive.catalog.refused_deletes import BatchRefusal
 from tierd.base.errors import CorruptFile
@@ -12,10 +13,20 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.backends import backend_of
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced_from
+from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES
 from tierd.remote.metadata.notices import list_notices
 from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.object_keys import HeadKey, IndexKey, NoticeKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
-from tierd.remote.store import DeleteOutcome, UploadInfo
+from tierd.remote.object_keys import (
+    HeadKey,
+    IndexKey,
+    NoticeKey,
+    ObjectKind,
+    PageKey,
+    SegmentName,
+    SegmentObject,
+    TopicFileKey,
+)
+from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.erase.erasable_objects import ErasableObjects, select_all_versions
 from tierd.tiering.model.erasure import EraseTarget, Remainder, RemainderKind
@@ -24,6 +35,8 @@ from tierd.tiering.sweep.old_versions import OldVersions, purge_versions
 _MAX_PASSES = 3
 """An upload of another node may add objects while they are being deleted."""
 _MAX_REPORTED_KEYS = 6
+_BATCH_SIZE = 1_000
+"""The number of segments, or of keys with versions, that are deleted together."""
 
 
 @dataclass(slots=True)
@@ -34,9 +47,8 @@ class ListedObjects:
     """The size of each object."""
     versions: dict[str, OldVersions] = field(default_factory=dict)
     """All versions and delete markers of each key, including the current ones."""
-    uploads: list[UploadInfo] = field(default_factory=list)
     names: dict[str, SegmentName] = field(default_factory=dict)
-    """The segment of each of these keys."""
+    """The segment of each of these keys, and of each key with a multipart upload."""
     unknown: list[str] = field(default_factory=list)
     """The keys that belong to no segment."""
 
@@ -65,6 +77,14 @@ def find_partitions(bucket: Bucket, topic: str) -> set[PartitionId]:
             numbers = (child[len(folder) : -1] for child in store.list_folders(folder))
             found.update(PartitionId(named[1], int(n)) for n in numbers if n.isascii() and n.isdigit() and len(n) < 10)
     return found
+
+
+def estimate_lengths(bucket: Bucket, topic: str) -> list[int]:
+    """Return an upper bound for the segments in the pages of each partition that has pages."""
+    keys = bucket.keys
+    listed = (keys.parse(info.key) for info in bucket.store.list(keys.name_prefix(keys.partitions_folder, topic)))
+    pages = Counter((key.topic_id, key.partition) for key in listed if isinstance(key, PageKey) and key.topic == topic)
+    return [count * MAX_PAGE_ENTRIES for count in pages.values()]
 
 
 def find_displaced_topics(bucket: Bucket, target: EraseTarget) -> tuple[EraseTarget, ...]:
@@ -103,12 +123,13 @@ class TopicObjects(ErasableObjects):
     def scan(self, part: PartitionId, is_selected: Callable[[SegmentName], bool] = lambda _: True) -> ListedObjects:
         """List the partition's folder, and return the objects of the selected segments."""
         keys, found = self._bucket.keys, ListedObjects()
-        folder = keys.partition_folder(self._topic, part.topic_id, part.partition)
+        folder = self._folder(part)
+        names: dict[SegmentName, SegmentName] = {}  # a segment's objects share one
 
         def select(key: str) -> bool:
             parsed = keys.parse(key)
             if isinstance(parsed, SegmentObject) and is_selected(parsed.name):
-                found.names[key] = parsed.name
+                found.names[key] = names.setdefault(parsed.name, parsed.name)
             return key in found.names
 
         for info in self._bucket.store.list(folder):
@@ -117,7 +138,8 @@ class TopicObjects(ErasableObjects):
             elif keys.parse(info.key) is None and info.size:
                 found.unknown.append(info.key)
         found.versions = {old.key: old for old in self._list_versions(folder) if select(old.key)}
-        found.uploads = [upload for upload in self._uploads.get(folder, ()) if select(upload.key)]
+        for upload in self._uploads.get(folder, ()):
+            select(upload.key)
         return found
 
     def erase(self, part: PartitionId, stop: int, strays: Collection[Uuid], kept: Collection[Uuid]) -> list[Remainder]:
@@ -129,18 +151,14 @@ class TopicObjects(ErasableObjects):
         def is_selected(name: SegmentName) -> bool:
             return name.segment_id not in kept and (name.base < stop or name.segment_id in strays)
 
+        def is_selected_key(key: str) -> bool:
+            return isinstance(parsed := self._bucket.keys.parse(key), SegmentObject) and is_selected(parsed.name)
+
         refused: dict[str, DeleteOutcome] = {}
-        found = self.scan(part, is_selected)
-        for _ in range(_MAX_PASSES):
-            if found.names.keys() <= refused.keys():
-                break
-            refused |= self._delete(part, found, refused.keys())
-            found = self.scan(part, is_selected)
+        is_done = any(not self._delete(self._folder(part), is_selected_key, refused) for _ in range(_MAX_PASSES))
+        found = ListedObjects() if is_done and not refused else self.scan(part, is_selected)
         remainders = self._erase_index(part, None if strays else stop)
-        remainders += self._describe_retained(
-            self._folder(part),
-            lambda key: isinstance(parsed := self._bucket.keys.parse(key), SegmentObject) and is_selected(parsed.name),
-        )
+        remainders += self._describe_retained(self._folder(part), is_selected_key)
         if not found.names:
             return remainders
         refusal = BatchRefusal.of(refused[key] for key in found.names if key in refused)
@@ -215,21 +233,33 @@ class TopicObjects(ErasableObjects):
     def _folder(self, part: PartitionId) -> str:
         return self._bucket.keys.partition_folder(self._topic, part.topic_id, part.partition)
 
-    def _delete(self, part: PartitionId, found: ListedObjects, skipped: Collection[str]) -> dict[str, DeleteOutcome]:
-        """Delete the objects, manifests first, and then their versions. Return the refusals by key.
+    def _delete(self, folder: str, is_selected: Callable[[str], bool], refused: dict[str, DeleteOutcome]) -> bool:
+        """Delete the selected objects as they are listed, manifests first, and then their versions.
 
-        A locked version so ends up behind a delete marker, where no reader finds it.
+        A locked version so ends up behind a delete marker, where no reader finds it. Skip the keys in *refused*, and
+        add the new refusals to it. Return whether there was anything to delete.
         """
-        store, refused = self._bucket.store, self._abort_uploads(found.uploads)
-        keys = [key for key in found.current if key not in skipped]
-        outcomes = store.delete([key for key in keys if key.endswith(ObjectKind.MANIFEST)])
-        outcomes += store.delete([key for key in keys if not key.endswith(ObjectKind.MANIFEST)])
-        refused |= {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+        store, skipped = self._bucket.store, set(refused)
+
+        def is_due(key: str) -> bool:
+            return key not in skipped and is_selected(key)
+
+        uploads = [upload for upload in self._uploads.get(folder, ()) if is_due(upload.key)]
+        refused |= self._abort_uploads(uploads)
+        has_found = bool(uploads)
+        listed = filter(is_due, (info.key for info in store.list(folder)))
+        segments = (list(keys) for _, keys in groupby(listed, lambda key: key.rpartition(".")[0]))
+        for batch in batched(segments, _BATCH_SIZE, strict=False):
+            has_found, keys = True, list(chain.from_iterable(batch))
+            outcomes = store.delete([key for key in keys if key.endswith(ObjectKind.MANIFEST)])
+            outcomes += store.delete([key for key in keys if not key.endswith(ObjectKind.MANIFEST)])
+            refused |= {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
         if self._versioned is not None:
-            listed = self._list_versions(self._folder(part))  # again, for the new delete markers
-            versions = [old for old in listed if old.key in found.names and old.key not in skipped]
-            refused |= purge_versions(self._versioned, versions)
-        return refused
+            versions = (old for old in self._list_versions(folder) if is_due(old.key))
+            for due in batched(versions, _BATCH_SIZE, strict=False):
+                has_found = True
+                refused |= purge_versions(self._versioned, due)
+        return has_found
 
     def _list_versions(self, folder: str) -> Iterator[OldVersions]:
         return map(select_all_versions, self._list_histories(folder))

@@ -14,14 +14,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from tierd.archive.catalog.head_end import read_head_end
+from tierd.archive.catalog.segment_memory import count_partitions_at_once
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import CUTS
-from tierd.remote.metadata.heads import Head, HeadFields, read_head, update_head
+from tierd.remote.metadata.heads import Head, HeadFields, update_head
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import parse_segment_file
 from tierd.tiering.erase.progress import EraseProgress
-from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics
+from tierd.tiering.erase.topic_objects import TopicObjects, estimate_lengths, find_displaced_topics
 from tierd.tiering.model.command_results import ProgressCallback
 from tierd.tiering.model.erasure import (
     ErasedPartition,
@@ -74,9 +76,11 @@ class WatchEraser:
         context = self.tierer.context
         self._require_open()
         await context.blocking(partial(require_unclaimed, context.bucket))
+        lengths = await context.blocking(partial(estimate_lengths, context.bucket, erasure.topic))
         await context.bucket.transfers.for_each(
             (erased for erased in erasure.partitions if _must_record(erasure, erased)),
             lambda erased: context.blocking(partial(self._write_head, erasure, erased)),
+            count_partitions_at_once(context.bucket, lengths),
         )
 
     def _write_head(self, erasure: Erasure, erased: ErasedPartition) -> None:
@@ -173,8 +177,9 @@ class WatchEraser:
         found: dict[PartitionId, list[Remainder]] = {}
 
         async def read(erased: ErasedPartition) -> None:
-            name = erasure.topic, erased.topic_id, erased.partition
-            if stored := await context.blocking(partial(read_head, bucket.store, bucket.keys, *name)):
+            key = bucket.keys.head(erasure.topic, erased.topic_id, erased.partition)
+            work = partial(read_head_end, bucket, key, lambda head: [(0, head.erased_end)], lambda why: None)
+            if stored := await context.blocking(work):
                 stop = stored.head.erased_end
                 straddling = tuple(entry for entry in stored.head.entries if entry.base < stop < entry.next_base)
                 heads[erased.part] = replace(stored.head, entries=straddling)

@@ -1,12 +1,14 @@
 """Chooses the offsets that `tierd erase` erases in watch mode, also for partitions of other brokers. Blocking."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import batched
 from pathlib import Path
 
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.segment_loader import to_segment_view
+from tierd.archive.catalog.segment_memory import count_partitions_at_once
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.base.text import printable
 from tierd.kafka_client.admin import ClusterUnavailable
@@ -20,7 +22,13 @@ from tierd.storage.format.file_names import log_file
 from tierd.storage.view import SegmentView
 from tierd.tiering.erase.batch_times import has_only_older_batches
 from tierd.tiering.erase.expired_segments import read_expired_segments
-from tierd.tiering.erase.topic_objects import ListedObjects, TopicObjects, find_displaced_topics, find_partitions
+from tierd.tiering.erase.topic_objects import (
+    ListedObjects,
+    TopicObjects,
+    estimate_lengths,
+    find_displaced_topics,
+    find_partitions,
+)
 from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
@@ -86,18 +94,23 @@ class ErasurePlanner:
         parts = [part for part in parts if self.target.covers(part.topic_id)]
         if not parts:
             return ErasePlan((), (), topics)
-        # The objects are listed before the end offsets are read. One above the end is then from a truncated history.
-        with self.bucket.transfers.group() as group:
-            listed = dict(zip(parts, group.imap(objects.scan, parts), strict=True))
-            ends = self._query_ends(cluster)
-            planned = list(
-                group.imap(lambda p: self._plan_partition(p, cluster, ends.get(p), objects, listed[p]), parts)
-            )
+        at_once = count_partitions_at_once(self.bucket, estimate_lengths(self.bucket, self.topic))
+        batches = batched(parts, at_once, strict=False)
+        planned = [item for batch in batches for item in self._plan_batch(batch, cluster, objects)]
         remainders = [remainder for _, found in planned for remainder in found]
         remainders = [*self._remainders, *objects.remainders, *remainders]
         remainders += self._describe_other_copies(cluster, {topics[part.topic_id] for part in parts})
         displaced = find_displaced_topics(self.bucket, self.target)
         return ErasePlan(tuple(erased for erased, _ in planned), tuple(remainders), topics, displaced)
+
+    def _plan_batch(
+        self, parts: Sequence[PartitionId], cluster: _ClusterState, objects: TopicObjects
+    ) -> list[tuple[ErasedPartition, list[Remainder]]]:
+        # The objects are listed before the end offsets are read. One above the end is then from a truncated history.
+        transfers = self.bucket.transfers
+        listed = dict(zip(parts, transfers.map(objects.scan, parts), strict=True))
+        ends = self._query_ends(parts, cluster)
+        return transfers.map(lambda p: self._plan_partition(p, cluster, ends.get(p), objects, listed[p]), parts)
 
     def _query_cluster(self) -> _ClusterState:
         assigned, _ = read_topic_ids(self.bucket.store, self.bucket.keys, self.topic)
@@ -141,11 +154,12 @@ class ErasurePlanner:
             parts |= {PartitionId(cluster.topic_id, number) for number in range(cluster.partitions)}
         return parts
 
-    def _query_ends(self, cluster: _ClusterState) -> Mapping[PartitionId, EndOffsets]:
-        """Return the end offsets of Kafka's current topic, if it is erased."""
-        if cluster.topic_id is None or not self.target.covers(cluster.topic_id):
+    def _query_ends(self, parts: Iterable[PartitionId], cluster: _ClusterState) -> Mapping[PartitionId, EndOffsets]:
+        """Return the end offsets of those *parts* that Kafka's current topic has."""
+        numbers = (part.partition for part in parts if part.topic_id == cluster.topic_id)
+        names = [TopicPartition(self.topic, number) for number in numbers if number < cluster.partitions]
+        if cluster.topic_id is None or not names:
             return {}
-        names = [TopicPartition(self.topic, number) for number in range(cluster.partitions)]
         ends = self.pipeline.poller.cluster.ends(names)
         for name in (name for name in names if name not in ends):
             self._record_unknown_end(str(name), "its leader did not report the end offset")

@@ -4,6 +4,7 @@ import os
 import platform
 import statistics
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -57,6 +58,25 @@ class BackgroundLoad:
         took = (time.perf_counter() - self._started_s) * len(os.sched_getaffinity(0))
         own_s = tree_cpu_seconds(os.getpid()) - self._own
         return max(0.0, 100 * (_busy_s() - self._busy - own_s) / took)
+
+
+class SpeedProbe:
+    """Repeats fixed work in a thread. On a virtual machine, its CPU time varies with the load of the host."""
+
+    def __init__(self) -> None:
+        self._samples: list[tuple[float, float]] = []
+        threading.Thread(target=self._run, daemon=True).start()
+
+    def _run(self) -> None:
+        while True:
+            started_s = time.thread_time()
+            sorted({number: str(number) for number in range(10_000)}.values())
+            self._samples.append((time.perf_counter(), time.thread_time() - started_s))
+            time.sleep(0.2)
+
+    def read_mean_s(self, since_s: float) -> float:
+        """Return the mean CPU time of the work from a second before *since_s*, which is a value of `perf_counter`."""
+        return statistics.fmean([cpu_s for at_s, cpu_s in self._samples if at_s >= since_s - 1] or [0])
 
 
 def _busy_s() -> float:

@@ -54,11 +54,14 @@ class Result:
     def __str__(self) -> str:
         used = self.used
         figures = f"{used.seconds:.2f} s, {used.cpu_s:.2f} CPU s, {used.peak_mib:.0f} MiB"
+        figures += f", probe {used.probe_s * 1000:.1f} ms"
         details = filter(None, (self.failure or figures, format_requests(used.traffic), self.note))
         return f"{self.mode}, {self.segments:,} segments, {self.step}: {'; '.join(details)}"
 
 
-_COLUMNS = ("Step", "Mode", "Segments", "Seconds", "CPU s", "MiB", "Requests", "Growth of time, CPU", "Target", "Notes")
+_COLUMNS = (
+    "Step", "Mode", "Segments", "Seconds", "CPU s", "MiB", "Requests", "Growth of time, CPU", "Slowdown", "Target", "Notes"
+)  # fmt: skip
 
 
 def format_tables(results: Iterable[Result]) -> str:
@@ -74,11 +77,20 @@ def format_tables(results: Iterable[Result]) -> str:
 
 
 def _compute_growth(sizes: Sequence[Result]) -> tuple[float, ...]:
-    """Return the ratios of the elapsed time and of the CPU time, or nothing unless both sizes have a result."""
+    """Return the ratios of the elapsed time and of the CPU time, or nothing unless both sizes have a result.
+
+    The second is corrected for a change in the machine's speed.
+    """
     if len(sizes) != 2 or any(result.failure for result in sizes):
         return ()
     small, large = (result.used for result in sizes)
-    return large.seconds / small.seconds, large.cpu_s / max(small.cpu_s, 0.001)
+    return large.seconds / small.seconds, large.cpu_s / max(small.cpu_s, 0.001) / _compute_slowdown(sizes)
+
+
+def _compute_slowdown(sizes: Sequence[Result]) -> float:
+    """Return how many times slower the machine was for the larger archive."""
+    small_s, large_s = sizes[0].used.probe_s, sizes[-1].used.probe_s
+    return large_s / small_s if small_s and large_s else 1
 
 
 def _rank_growth(sizes: Sequence[Result]) -> float:
@@ -94,7 +106,7 @@ def _format_step(sizes: Sequence[Result]) -> str:
     growth = ", ".join(mark_miss(f"{ratio:.1f}", ratio, target.growth) for ratio in _compute_growth(sizes))
     failures = (f"**{result.failure}** with {result.segments:,}" for result in sizes if result.failure)
     notes = "; ".join(filter(None, [*failures, _format_rate(last, target), last.note]))
-    return format_row([last.step, last.mode, *cells, growth, str(target), notes])
+    return format_row([last.step, last.mode, *cells, growth, f"{_compute_slowdown(sizes):.2f}", str(target), notes])
 
 
 def _format_figures(result: Result, target: Target) -> list[str]:

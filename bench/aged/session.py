@@ -26,6 +26,7 @@ from bench.archive.proxy import Network, Traffic
 from bench.archive.results import Measurement
 from bench.archive.testbed import CommandRunner, RunOptions
 from bench.archive.workload import TOPIC
+from bench.measure import SpeedProbe
 from bench.reading.bucket_server import BucketServer
 from kit.ports import free_ports
 from kit.servers.kafka import Kafka
@@ -51,6 +52,7 @@ class Setup:
     limit_s: float
     """The time after which a step is given up."""
     results: list[Result] = field(default_factory=list)
+    probe: SpeedProbe = field(default_factory=SpeedProbe)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +80,7 @@ class Session(CommandRunner):
         self.key_file = server.packs / KEY_FILE
         """It exists if the archive is encrypted."""
         self._results, self._stack, self._requests = setup.results, stack, Counter[str]()
-        self._ended_cpu_s = 0.0
+        self._ended_cpu_s, self._probe = 0.0, setup.probe
         self._peaks_mib: list[float] = []
         """The daemon's peak memory between each mark and the previous one."""
         self.launched = self.mark()
@@ -176,6 +178,7 @@ class Session(CommandRunner):
         used.seconds = used.seconds or now.time_s - start.time_s
         used.cpu_s += now.cpu_s - start.cpu_s
         used.peak_mib = max(used.peak_mib, *self._peaks_mib[start.number :])
+        used.probe_s = self._probe.read_mean_s(start.time_s)
         used.traffic = Traffic(requests=dict(now.requests - start.requests))
 
     @contextmanager

@@ -18,6 +18,8 @@ class Measurement:
     peak_mib: float = 0
     """Of the daemon with its children, or of the command if that is larger."""
     traffic: Traffic = Traffic()  # noqa: RUF009 - frozen
+    probe_s: float = 0
+    """The result of a `SpeedProbe` meanwhile, or 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -77,3 +77,11 @@ def test_tables_mark_misses_and_sort_by_growth() -> None:
     assert "| 1.0, **2.0** |" in targets
     assert [line.split()[1] for line in others.splitlines()[2:]] == ["slow", "linear", "flat"]
     assert "**over 5 s** with 100" in others
+
+
+def test_growth_of_cpu_time_is_corrected_for_the_speed_of_the_machine() -> None:
+    sizes = [
+        Result(step="start", mode="own", segments=segments, partitions=1, target=START, used=used)
+        for segments, used in ((10, Measurement(1, 1, probe_s=0.002)), (100, Measurement(1, 3, probe_s=0.005)))
+    ]
+    assert "| 1.0, 1.2 | 2.50 |" in format_tables(sizes)

@@ -54,9 +54,13 @@ def fetch(session: Session, result: Result, partitions: Sequence[int], offset: i
     return [next(iter_batches(bytes(answer.records)))[1].base_offset for answer in answers]
 
 
-def produce(address: str, partitions: int) -> None:
+def produce(address: str, partitions: int, *, in_open_transaction: bool = False) -> None:
     """Append one record to each partition."""
-    producer = Producer({"bootstrap.servers": address, "log_level": 3})
+    transaction = {"transactional.id": "bench"} if in_open_transaction else {}
+    producer = Producer({"bootstrap.servers": address, "log_level": 3, **transaction})
+    if in_open_transaction:
+        producer.init_transactions(60)
+        producer.begin_transaction()
     errors = []
     for partition in range(partitions):
         producer.produce(TOPIC, b"new", partition=partition, on_delivery=lambda error, _: errors.append(error))

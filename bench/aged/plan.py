@@ -45,6 +45,7 @@ def plan_jobs(selected: Collection[str], modes: Collection[str], partitions: int
     yield from at_both_sizes(_run_changing_apis, "own", 10, {"apis"})
     for mode in WRITERS:
         yield from at_both_sizes(_run_gap_commands, mode, 10, {"commands"})
+    yield from at_both_sizes(_run_vouch, "watch", 10, {"commands"})
     yield from at_both_sizes(_run_reading_commands, "own", 100, {"commands"})
     yield from (replace(job, is_encrypted=True) for job in at_both_sizes(_run_key_rotation, "own", 100, {"commands"}))
 
@@ -114,6 +115,10 @@ def _run_promotion(session: Session, _: Collection[str]) -> None:
 
 def _run_gap_commands(session: Session, _: Collection[str]) -> None:
     repairs.measure_gap_commands(session)
+
+
+def _run_vouch(session: Session, _: Collection[str]) -> None:
+    repairs.measure_vouch(session)
 
 
 def _run_key_rotation(session: Session, _: Collection[str]) -> None:

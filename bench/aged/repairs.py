@@ -1,9 +1,10 @@
-"""Times the commands that need a damaged or an encrypted archive."""
+"""Times the commands that need a damaged or an encrypted archive, or stranded pins."""
 
 import json
+import shutil
 from contextlib import closing
 
-from bench.aged import commands, starts
+from bench.aged import client, commands, starts
 from bench.aged.archive import KEYS, AgedArchive
 from bench.aged.session import Session, check
 from bench.archive.results import Measurement
@@ -12,6 +13,7 @@ from bench.archive.workload import TOPIC
 from bench.reading.generate import TOPIC_ID
 from tierd.remote.metadata.notices import NOTICE, Notice, Unverified
 from tierd.remote.object_keys import OFFSET_DIGITS, ObjectKind
+from tierd.storage.format.file_names import log_file
 
 
 def measure_gap_commands(session: Session) -> None:
@@ -45,6 +47,23 @@ def _build_notice(archive: AgedArchive) -> Notice:
         noticed_ms=archive.end_ms,
         unverified=Unverified(reason="benchmark"),
     )
+
+
+def measure_vouch(session: Session) -> None:
+    """Let Kafka fail and lose its logs during a transaction, so that a record of each partition is never confirmed."""
+    archive, kafka = session.archive, session.kafka
+    starts.prepare(session, "")
+    client.produce(kafka.address, archive.partitions, in_open_transaction=True)
+    logs = [kafka.data / f"{TOPIC}-{number}" / log_file(archive.end_offset) for number in range(archive.partitions)]
+    session.wait(lambda: all(path.stat().st_nlink > 1 for path in logs))
+    kafka.kill()
+    for path in logs:
+        shutil.rmtree(path.parent)
+    for command in ("gaps vouch --dry-run", "gaps vouch"):
+        with session.step(f"`{command}`") as result:
+            session.run(result.used, f"{command} {{topic}} -c {{config}}")
+    (topic,) = json.loads(session.run(Measurement(), "ls {topic} --json --remote {remote}"))["topics"]
+    check("ends", {row["stop"] for row in topic["partitions"]}, {archive.end_offset + 1})
 
 
 def measure_key_rotation(session: Session) -> None:

@@ -60,8 +60,9 @@ class Result:
 
 
 _COLUMNS = (
-    "Step", "Mode", "Segments", "Seconds", "CPU s", "MiB", "Requests", "Growth of time, CPU", "Slowdown", "Target", "Notes"
-)  # fmt: skip
+    *("Step", "Mode", "Segments", "Seconds", "CPU s", "MiB", "Requests"),
+    *("Growth of time, CPU", "Slowdown", "Target", "Notes"),
+)
 
 
 def format_tables(results: Iterable[Result]) -> str:

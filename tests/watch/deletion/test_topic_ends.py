@@ -1,7 +1,10 @@
 """The last records of a deleted topic are archived, a gap, or an unverified range."""
 
 import asyncio
+import threading
+import time
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -19,7 +22,9 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.failures import Failure, Operation
 from tierd.watch.cluster.deletion_evidence import TopicLookup
 from tierd.watch.commands.vouch_command import vouch_for_pins
+from tierd.watch.deletion.topic_ends import TopicEnds
 from tierd.watch.model.replicas import Placement
+from tierd.watch.repair.gap_filler import GapFiller
 
 
 async def confirm_in_sync(watched):
@@ -450,3 +455,38 @@ async def test_end_that_another_node_has_seen_first_is_no_failure(watched):
     head = watched.harness.inventory.heads[watched.part]
     watched.harness.inventory.heads = {watched.part: replace(head, ended_at=10)}
     assert list(watched.tierer.pipeline.topic_ends.list_failures()) == []
+
+
+@with_watched_replica()
+async def test_ends_and_last_records_of_long_partitions_are_stored_one_partition_at_a_time(watched):
+    replicas = [watched.replica, await add_empty_partition(watched)]
+    for is_last in (False, True):
+        for replica in replicas:
+            write(replica, 2)
+            if not is_last:
+                replica.roll()
+            lead(watched, replica)
+        await (watched.harness.pin() if is_last else settle(watched))
+    await confirm_in_sync(watched)
+    watched.delete_topic()
+    replicas[1].rename_for_deletion()
+    running, counts = set(), {}
+
+    def record(method):
+        def recorded(self, *arguments, **options):
+            running.add(threading.get_ident())
+            time.sleep(0.02)
+            counts.setdefault(method.__name__, []).append(len(running))
+            running.remove(threading.get_ident())
+            return method(self, *arguments, **options)
+
+        return recorded
+
+    with (
+        patch("tierd.archive.catalog.segment_memory._SEGMENT_BYTES", 1 << 30),
+        patch.object(TopicEnds, "_record_final_log", record(TopicEnds._record_final_log)),
+        patch.object(GapFiller, "fill", record(GapFiller.fill)),
+    ):
+        await settle(watched)
+    assert list_gaps(watched) == []
+    assert counts == {"_record_final_log": [1, 1], "fill": [1, 1]}

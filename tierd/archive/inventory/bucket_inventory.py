@@ -13,6 +13,7 @@ from functools import partial
 from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart, list_run_starts
 from tierd.archive.catalog.segment_loader import ListedSegment
+from tierd.archive.catalog.segment_memory import count_partitions_at_once
 from tierd.archive.catalog.status_queries import describe_missing_keys
 from tierd.archive.inventory.archived_topics import FoundTopic, add_reported, build_topics, collect_topics
 from tierd.archive.inventory.claim_cache import ClaimCache
@@ -121,6 +122,11 @@ class BucketInventory:
     def _request_scan(self, part: PartitionId) -> None:
         self.damaged.add(part)
         self.on_damaged()
+
+    def count_at_once(self, parts: Iterable[PartitionId]) -> int:
+        """Return for how many of *parts* the complete metadata may be in memory together."""
+        heads = filter(None, map(self.heads.get, parts))
+        return count_partitions_at_once(self.bucket, (head.entry_count for head in heads))
 
     def take_removed(self) -> list[Uuid]:
         """Return the segments that scans, even failed ones, have removed since the last call. Call it between scans."""

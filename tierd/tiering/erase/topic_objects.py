@@ -1,6 +1,5 @@
 """Finds and deletes a topic's segment objects by listing them, so that outdated metadata cannot hide one. Blocking."""
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import batched, chain, groupby
@@ -13,7 +12,6 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.backends import backend_of
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced_from
-from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES
 from tierd.remote.metadata.notices import list_notices
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.object_keys import (
@@ -21,7 +19,6 @@ from tierd.remote.object_keys import (
     IndexKey,
     NoticeKey,
     ObjectKind,
-    PageKey,
     SegmentName,
     SegmentObject,
     TopicFileKey,
@@ -77,14 +74,6 @@ def find_partitions(bucket: Bucket, topic: str) -> set[PartitionId]:
             numbers = (child[len(folder) : -1] for child in store.list_folders(folder))
             found.update(PartitionId(named[1], int(n)) for n in numbers if n.isascii() and n.isdigit() and len(n) < 10)
     return found
-
-
-def estimate_lengths(bucket: Bucket, topic: str) -> list[int]:
-    """Return an upper bound for the segments in the pages of each partition that has pages."""
-    keys = bucket.keys
-    listed = (keys.parse(info.key) for info in bucket.store.list(keys.name_prefix(keys.partitions_folder, topic)))
-    pages = Counter((key.topic_id, key.partition) for key in listed if isinstance(key, PageKey) and key.topic == topic)
-    return [count * MAX_PAGE_ENTRIES for count in pages.values()]
 
 
 def find_displaced_topics(bucket: Bucket, target: EraseTarget) -> tuple[EraseTarget, ...]:

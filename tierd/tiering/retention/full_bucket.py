@@ -154,5 +154,5 @@ class SpaceReclaimer:
         later = self._context.catalog.iter_views(part, remote.next_base)
         if any(other.size_bytes and other.base >= remote.next_base for other in later):
             return True
-        stored = read_head(bucket.store, bucket.keys, remote.topic, part.topic_id, part.partition)
+        stored = read_head(bucket.store, bucket.keys, remote.topic, part.topic_id, part.partition, omits=lambda _: True)
         return stored is not None and (stored.head.copied_to or 0) >= remote.next_base

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tierd.archive.catalog.head_end import read_head_end
-from tierd.archive.catalog.segment_memory import count_partitions_at_once
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import CUTS
@@ -23,7 +22,7 @@ from tierd.remote.metadata.heads import Head, HeadFields, update_head
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import parse_segment_file
 from tierd.tiering.erase.progress import EraseProgress
-from tierd.tiering.erase.topic_objects import TopicObjects, estimate_lengths, find_displaced_topics
+from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics
 from tierd.tiering.model.command_results import ProgressCallback
 from tierd.tiering.model.erasure import (
     ErasedPartition,
@@ -76,11 +75,10 @@ class WatchEraser:
         context = self.tierer.context
         self._require_open()
         await context.blocking(partial(require_unclaimed, context.bucket))
-        lengths = await context.blocking(partial(estimate_lengths, context.bucket, erasure.topic))
         await context.bucket.transfers.for_each(
             (erased for erased in erasure.partitions if _must_record(erasure, erased)),
             lambda erased: context.blocking(partial(self._write_head, erasure, erased)),
-            count_partitions_at_once(context.bucket, lengths),
+            self.tierer.leadership.inventory.count_at_once(erased.part for erased in erasure.partitions),
         )
 
     def _write_head(self, erasure: Erasure, erased: ErasedPartition) -> None:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.segment_loader import to_segment_view
-from tierd.archive.catalog.segment_memory import count_partitions_at_once
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.base.text import printable
 from tierd.kafka_client.admin import ClusterUnavailable
@@ -22,13 +21,7 @@ from tierd.storage.format.file_names import log_file
 from tierd.storage.view import SegmentView
 from tierd.tiering.erase.batch_times import has_only_older_batches
 from tierd.tiering.erase.expired_segments import read_expired_segments
-from tierd.tiering.erase.topic_objects import (
-    ListedObjects,
-    TopicObjects,
-    estimate_lengths,
-    find_displaced_topics,
-    find_partitions,
-)
+from tierd.tiering.erase.topic_objects import ListedObjects, TopicObjects, find_displaced_topics, find_partitions
 from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
@@ -94,8 +87,7 @@ class ErasurePlanner:
         parts = [part for part in parts if self.target.covers(part.topic_id)]
         if not parts:
             return ErasePlan((), (), topics)
-        at_once = count_partitions_at_once(self.bucket, estimate_lengths(self.bucket, self.topic))
-        batches = batched(parts, at_once, strict=False)
+        batches = batched(parts, self.pipeline.leadership.inventory.count_at_once(parts), strict=False)
         planned = [item for batch in batches for item in self._plan_batch(batch, cluster, objects)]
         remainders = [remainder for _, found in planned for remainder in found]
         remainders = [*self._remainders, *objects.remainders, *remainders]

@@ -145,6 +145,7 @@ class DeletedTopicRetention:
         await context.bucket.transfers.for_each(
             [part for part in due if candidates[part].is_origin_led or candidates[part].origin_id in confirmed],
             lambda part: self._apply(TopicPartition(heads[part].topic, part.partition), part, settings[part]),
+            self._inventory.count_at_once(due),
         )
 
     def _find_candidates(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, _Candidate]:

@@ -131,10 +131,11 @@ class TopicEnds:
         async def record(final: FinalLog) -> None:
             head = await self.context.blocking(partial(self._record_final_log, final))
             if head is not None and _is_short(head):
-                self._written[final.part] = head
+                self._written[final.part] = replace(head, entries=())
 
         if logs := list(self.removed.deleted.values()):
-            await self.context.bucket.transfers.for_each(logs, record)
+            at_once = self.leadership.inventory.count_at_once(final.part for final in logs)
+            await self.context.bucket.transfers.for_each(logs, record, at_once)
             await self.removed.forget([final.part for final in logs])
 
     def _record_final_log(self, final: FinalLog) -> Head | None:
@@ -271,7 +272,8 @@ class TopicEnds:
                 self._candidates = None
                 self.leadership.rearranged.set()
 
-        await context.bucket.transfers.for_each(doubtful, check)
+        parts = (PartitionId(key, head.partition) for key in doubtful for head in topics[key].heads)
+        await context.bucket.transfers.for_each(doubtful, check, self.leadership.inventory.count_at_once(parts))
         self._existing |= topics.keys() - self._settled
         self._since_ms.update(dict.fromkeys(topics, context.clock.monotonic_ms()))
 

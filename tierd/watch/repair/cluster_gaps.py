@@ -78,7 +78,8 @@ class ClusterGaps(GapManager):
         heads = {part: head for part, head in self._unled_heads() if head.ended_at is not None and _open_gaps(head)}
 
         async def reload(part: PartitionId) -> None:
-            read = partial(read_head, bucket.store, bucket.keys, heads[part].topic, part.topic_id, part.partition)
+            name = heads[part].topic, part.topic_id, part.partition
+            read = partial(read_head, bucket.store, bucket.keys, *name, omits=lambda page: True)
             if (stored := await self._context.blocking(read)) is not None:
                 heads[part] = replace(heads[part], gaps=stored.head.gaps)
 

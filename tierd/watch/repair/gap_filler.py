@@ -515,10 +515,11 @@ class GapFillScheduler:
     async def _run_all(
         self, due: Mapping[_GapKey, _Work], attempt: Callable[[_GapKey, _Work], Awaitable[None]]
     ) -> None:
-        """Pass the work of different partitions to *attempt*, in parallel."""
+        """Pass the work of different partitions to *attempt*, in parallel. Each reads its partition's complete head."""
         if due:
             async with self._lock:
-                limit = self.context.options.remote.copy_limit
+                at_once = self.inventory.count_at_once(part for part, _, _ in due)
+                limit = min(at_once, self.context.options.remote.copy_limit or at_once)
                 await self.context.bucket.transfers.for_each(due, lambda key: attempt(key, due[key]), limit)
 
     def _to_fill(self) -> dict[_GapKey, _Work]:

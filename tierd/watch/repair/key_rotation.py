@@ -4,6 +4,7 @@ A node cannot rotate the other partitions that it does not lead, so its result n
 """
 
 import os
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -34,8 +35,8 @@ class WatchKeyRotation(KeyRotation):
         self._displaced: list[list[CatalogSegment]] = []
         self._rewrapped: list[CatalogSegment] = []
         """The displaced segments whose heads still name the old key."""
-        self._elsewhere: list[list[CatalogSegment]] = []
-        """By partition, the segments with an old key that only another node can rotate."""
+        self._elsewhere: Counter[str] = Counter()
+        """By partition, the number of segments with an old key that only another node can rotate."""
 
     def _count_uses(self) -> dict[str, tuple[int, int]]:
         uses = super()._count_uses()
@@ -50,8 +51,7 @@ class WatchKeyRotation(KeyRotation):
         result = await super()._run(work)
         if result.outcome is not CommandOutcome.DONE or not self._elsewhere:
             return result
-        segments = counted(sum(map(len, self._elsewhere)), "segment")
-        names = sorted(f"{rows[0].remote.topic}-{rows[0].remote.part.partition}" for rows in self._elsewhere)
+        segments, names = counted(self._elsewhere.total(), "segment"), sorted(self._elsewhere)
         detail = (
             f"an old key remains on {segments} of {list_some(names)}, which this node does not lead; run the command "
             "on the other nodes too. Deleted and excluded topics keep needing their key"
@@ -59,9 +59,8 @@ class WatchKeyRotation(KeyRotation):
         return replace(result, detail=detail)
 
     async def _begin(self, active: str) -> None:
-        found = await self._context.blocking(partial(self._read_outdated, active), Priority.BACKGROUND)
-        self._displaced = [rows for rows in found if _is_of_displaced_topic(rows[0])]
-        self._elsewhere = [rows for rows in found if not _is_of_displaced_topic(rows[0])]
+        read = partial(self._read_outdated, active)
+        self._displaced, self._elsewhere = await self._context.blocking(read, Priority.BACKGROUND)
 
     async def _finish(self, active: str) -> None:
         by_partition: dict[PartitionId, list[CatalogSegment]] = {}
@@ -71,6 +70,7 @@ class WatchKeyRotation(KeyRotation):
         await self._context.bucket.transfers.for_each(
             by_partition.values(),
             lambda rows: self._context.blocking(partial(self._update_head, rows, active), Priority.BACKGROUND),
+            self._inventory.count_at_once(by_partition),
         )
 
     def _pending(self, active: str) -> Iterator[list[CatalogSegment]]:
@@ -78,8 +78,9 @@ class WatchKeyRotation(KeyRotation):
         yield from self._displaced
 
     # --- blocking ----------------------------------------------------------------------------------------------------
-    def _read_outdated(self, active: str) -> list[list[CatalogSegment]]:
-        """Return the segments with an old key of each partition that is not in this node's catalog."""
+    def _read_outdated(self, active: str) -> tuple[list[list[CatalogSegment]], Counter[str]]:
+        """Find the segments with an old key that are not in this node's catalog. Return the displaced ones by
+        partition, and count the others."""
         bucket, catalog = self._context.bucket, self._context.catalog
 
         def read(key: HeadKey) -> list[CatalogSegment]:
@@ -94,8 +95,15 @@ class WatchKeyRotation(KeyRotation):
                 return []  # its leader reports the damage, which must not stop this node's rotation
             return [row for row in rows if row.remote.key_id not in (None, active)]
 
+        displaced, elsewhere, heads = [], Counter[str](), list(list_heads(bucket.store, bucket.keys))
         with bucket.transfers.group() as group:
-            return list(filter(None, group.imap(read, list_heads(bucket.store, bucket.keys))))
+            window = min(2 * group.width, self._inventory.count_at_once(key.part for key in heads))
+            for key, rows in zip(heads, group.imap(read, heads, window), strict=True):
+                if rows and is_displaced(key.topic, key.topic_id):
+                    displaced.append(rows)
+                elif rows:
+                    elsewhere[f"{key.topic}-{key.partition}"] += len(rows)
+        return displaced, elsewhere
 
     def _record_rewrap(self, row: CatalogSegment, active: str, manifest_bytes: int) -> None:
         if _is_of_displaced_topic(row):

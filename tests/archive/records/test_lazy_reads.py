@@ -15,6 +15,7 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.key_index import keyed_log
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, read_all
 from kit.seeds import seeds
+from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.records.archive_reader import ArchiveReader
@@ -44,6 +45,7 @@ def _small_pages_and_windows(monkeypatch):
     monkeypatch.setattr("tierd.archive.inventory.segment_list._FIRST_WINDOW_SEGMENTS", 2)
     monkeypatch.setattr("tierd.archive.inventory.segment_list._MAX_BRIDGED_SEGMENTS", 1)
     monkeypatch.setattr("tierd.archive.inventory.segment_list.PAGE_SEGMENTS", 4)
+    monkeypatch.setattr("tierd.archive.inventory.archive_contents.PAGE_SEGMENTS", 4)
 
 
 class LongBucket(DeletionBucket):
@@ -274,6 +276,19 @@ def test_stale_head_does_not_delete_the_records_of_a_later_run(readers):
     )
     lazy, complete = readers(bucket, lambda archive: observe(archive, Selection(), {}))
     assert (lazy, lazy[0]) == (complete, [*range(10, 30)])
+
+
+def test_read_with_deleted_records_keeps_no_rows_in_memory(tmp_path):
+    def count_rows():
+        gc.collect()
+        return sum(type(item) is CatalogSegment for item in gc.get_objects())
+
+    bucket = LongBucket()
+    bucket.add_regular(30, log_start=10)
+    with open_reader(bucket.bucket, tmp_path, include_deleted=True) as archive:
+        before, reader = count_rows(), archive.read("t", Selection())
+        assert count_rows() <= before
+        assert [offset for block in reader.events() for offset in block.records.offsets] == [*range(30)]
 
 
 def test_only_a_checked_listing_finds_an_old_lost_segment(readers):

@@ -312,6 +312,8 @@ class ArchiveContents:
         tail = SegmentWindow.of((start or found.view.log_start, found.view.log_end), found.rows, head, keys)
         if head is None or not start:
             corrupt = (key for key in inventory.unreadable if _is_head_of(keys.parse(key), part))
+            if len(tail.rows) > PAGE_SEGMENTS:  # a read keeps the lists of all its partitions
+                tail = replace(tail, rows=SegmentTable(self._blocks, tail.rows).rows)
             return SegmentList(tail, next(corrupt, None))
         older = OlderSegments(PartitionScanner(inventory.bucket, inventory.catalog), head, inventory.runs_of(part))
         self._lists[part] = SegmentList(tail, None, older, partial(self._get_complete_list, part))

@@ -13,12 +13,13 @@ def had_transactions(bucket: Bucket, logs: Sequence[PartitionLog]) -> bool:
 
     A wrong False is harmless, since plain records suit every reader. Raises RemoteUnavailable.
     """
-    by_length = sorted(logs, key=lambda log: log.log_end)
-    segments = [row.remote for log in by_length for row in log.segments.tail.rows if row.remote.size_bytes]
-    if any(segment.layout.transaction is not None for segment in segments):
-        return True
+    last = None
+    for log in sorted(logs, key=lambda log: log.log_end):
+        for last in (row.remote for row in log.segments.tail.rows if row.remote.size_bytes):
+            if last.layout.transaction is not None:
+                return True
     try:
-        producers = read_producers(bucket, segments[-1]) if segments else []
+        producers = [] if last is None else read_producers(bucket, last)
     except UNREADABLE:
         return False
     return any(entry.coordinator_epoch is not None or entry.txn_first_offset is not None for entry in producers)

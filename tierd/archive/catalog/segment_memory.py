@@ -19,6 +19,6 @@ def reserve_for_segments(bucket: Bucket, catalog: Catalog, *parts: PartitionId) 
 def count_partitions_at_once(bucket: Bucket, lengths: Iterable[int]) -> int:
     """Return how many partitions, with these numbers of segments, fit into half of the memory budget together.
 
-    This is for work that cannot hold a reservation, because it is not done by one thread.
+    This is for work that cannot hold a reservation, because it spans several tasks or reserves buffers itself.
     """
     return max(1, bucket.transfers.memory.limit_bytes // 2 // (_SEGMENT_BYTES * max([1, *lengths])))

@@ -230,7 +230,10 @@ class SegmentList:
             return self.bases_before(offset, count)
 
     def find_epoch_before(self, stop: int) -> tuple[int, int] | None:
-        """Return the last offset below *stop* whose leader epoch is known, and that epoch. Thread-safe; no request."""
+        """Return the last offset below *stop* whose leader epoch is known, and that epoch.
+
+        It is thread-safe, and sends no request.
+        """
         older, tail = self._older, self.tail
         if index := bisect_left(tail.rows, stop, key=lambda row: row.remote.base):
             segment = tail.rows[index - 1].remote

@@ -14,15 +14,7 @@ from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced_from
 from tierd.remote.metadata.notices import list_notices
 from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.object_keys import (
-    HeadKey,
-    IndexKey,
-    NoticeKey,
-    ObjectKind,
-    SegmentName,
-    SegmentObject,
-    TopicFileKey,
-)
+from tierd.remote.object_keys import HeadKey, IndexKey, NoticeKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.erase.erasable_objects import ErasableObjects, select_all_versions

@@ -79,8 +79,10 @@ class WatchKeyRotation(KeyRotation):
 
     # --- blocking ----------------------------------------------------------------------------------------------------
     def _read_outdated(self, active: str) -> tuple[list[list[CatalogSegment]], Counter[str]]:
-        """Find the segments with an old key that are not in this node's catalog. Return the displaced ones by
-        partition, and count the others."""
+        """Find the segments with an old key that are not in this node's catalog.
+
+        Return the displaced ones and the number of the others, both by partition.
+        """
         bucket, catalog = self._context.bucket, self._context.catalog
 
         def read(key: HeadKey) -> list[CatalogSegment]:

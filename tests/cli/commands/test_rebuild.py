@@ -6,6 +6,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,12 +19,14 @@ from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.cli import CliResult, tierd
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.broker.partitions.registry import Registry
 from tierd.daemon import registry_state
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.heads import read_head
+from tierd.remote.object_keys import ObjectKind
 
 LOCKED = (
     "import fcntl, sys; f = open(sys.argv[1], 'w'); fcntl.lockf(f, fcntl.LOCK_EX); print('ok', flush=True); input()"
@@ -199,3 +202,22 @@ def test_smallest_timestamps_are_rebuilt_and_are_no_difference(
     rows(state_dir, "UPDATE segments SET smallest_timestamp_ms = NULL")
     assert rebuilt(capsys, state_dir)["differences"] == []
     assert rows(state_dir, query) == before != []
+
+
+@pytest.mark.parametrize("has_catalog", [True, False])
+@pytest.mark.parametrize("kinds", [[ObjectKind.LOG], [ObjectKind.MANIFEST], list(ObjectKind)])
+def test_segment_with_missing_objects_is_listed_and_recorded_as_lost(
+    capsys, state_dir, remote_bucket, kinds, has_catalog
+):
+    partition_id = part(state_dir)
+    base, stop, stem = rows(state_dir, "SELECT base, next_base, stem FROM segments ORDER BY base")[1]
+    remote_bucket.bucket.store.delete([stem + kind for kind in kinds])
+    for path in () if has_catalog else state_dir.glob("catalog.sqlite*"):
+        path.unlink()
+    found = rebuilt(capsys, state_dir)
+    assert (found["different"], [(item["start"], item["stop"], item["what"]) for item in found["differences"]]) == (
+        1,
+        [(base, stop, f"{stem}{kinds[0]} is missing from the bucket")],
+    )
+    with closing(Catalog.open(state_dir / "catalog.sqlite")) as catalog:
+        assert LostSegments(catalog).ranges(partition_id) == ((base, stop),)

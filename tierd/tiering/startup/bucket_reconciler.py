@@ -164,10 +164,12 @@ class BucketReconciler:
     _retired: dict[Uuid, int] = field(default_factory=dict)
     _corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
 
-    def load_all(self, archive_id: Uuid | None, written: Mapping[PartitionId, StoredHead] | None = None) -> None:
-        """Load the whole bucket, regardless of its owner. Raise WrongBucket if it holds another archive.
+    def load_all(
+        self, archive_id: Uuid | None, written: Mapping[PartitionId, StoredHead] | None = None
+    ) -> list[FaultySegment]:
+        """Load the whole bucket, regardless of its owner, and return the segments with missing or damaged objects.
 
-        *written* are the heads that an earlier catalog has recorded.
+        *written* are the heads that an earlier catalog has recorded. Raise WrongBucket if it holds another archive.
         """
         check_archive(read_archive(self.bucket.store, self.bucket.keys), archive_id, self.bucket.url)
         if archive_id is not None:
@@ -176,7 +178,8 @@ class BucketReconciler:
         loader = self._create_loader(
             self._read_claims(), self._list_heads(), partial(self._check_head, written or {}, {})
         )
-        self._lower_end_offsets(loader.load_all())
+        self._lower_end_offsets(partitions := loader.load_all())
+        return [segment for partition in partitions for segment in partition.faulty]
 
     def run(self, request: OpenRequest) -> Reconciliation:
         """Check the bucket's identity and owner, then load its claims, topics and segments into the catalog.

@@ -1,12 +1,15 @@
 """Rebuilds the catalog from the bucket (`tierd rebuild`) while the daemon is stopped. Blocking."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
 
 from tierd.archive.catalog import erased_offsets, expiry_records
 from tierd.archive.catalog.catalog import GAPS, MAX_OFFSET, Catalog
+from tierd.archive.catalog.lost_segments import LostSegments
+from tierd.archive.catalog.partition_loader import FaultySegment
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -28,7 +31,7 @@ type _Rows = Mapping[Uuid, CatalogSegment]
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A committed segment, over offsets [start, stop), on which the old catalog and the bucket disagree."""
+    """A committed segment, over offsets [start, stop), that is damaged, or differs in the old catalog."""
 
     topic: str
     partition: int
@@ -65,7 +68,7 @@ def rebuild_catalog(
     """
     with closing(Catalog.open(new)) as catalog:
         reconciler = BucketReconciler(bucket, catalog, clock, settle_ms=0, on_progress=on_progress, is_read_only=True)
-        reconciler.load_all(archive_id, _read_written_heads(old))
+        faulty = reconciler.load_all(archive_id, _read_written_heads(old))
         old_catalog, old_state = _open_old(old)
         different, differences = 0, list[Difference]()
         if old_catalog is not None:
@@ -77,6 +80,8 @@ def rebuild_catalog(
                     differences += found[: _MAX_LISTED_DIFFERENCES - len(differences)]
                     _clear_unchecked_etags(catalog, before, after)
                 _carry_over(old_catalog, catalog)
+        lost = list(_record_losses(catalog, faulty))
+        different, differences = len(lost) + different, [*lost, *differences][:_MAX_LISTED_DIFFERENCES]
         parts = [row.part for row in catalog.partitions()]
         segments, size_bytes = sum(map(catalog.count_segments, parts)), sum(catalog.bytes_above(p, 0) for p in parts)
         return RebuildResult(len(parts), segments, size_bytes, old_state, different, tuple(differences))
@@ -97,6 +102,16 @@ def _read_written_heads(old: Path) -> dict[PartitionId, StoredHead]:
     with closing(catalog), suppress(DatabaseDamaged):
         return catalog.heads.written()
     return {}
+
+
+def _record_losses(catalog: Catalog, faulty: Iterable[FaultySegment]) -> Iterator[Difference]:
+    """Record the *faulty* segments as lost, so that the daemon repairs them, unless it was deleting them."""
+    losses = LostSegments(catalog)
+    for part, segments in groupby(faulty, lambda segment: segment.row.remote.part):
+        faults = {segment.row.remote.segment_id: segment.fault for segment in segments}
+        if rows := [row for key, row in _read_committed(catalog, part).items() if key in faults]:
+            losses.record_listing(part, f"{rows[0].remote.topic}-{part.partition}", rows, faults)
+            yield from (_difference(row, faults[row.remote.segment_id].why) for row in rows)
 
 
 def _differences(old: Catalog, part: PartitionId, before: _Rows, after: _Rows) -> Iterator[Difference]:

@@ -285,8 +285,13 @@ def _hiding_timestamps(rows: Sequence[CatalogSegment], since_ms: int | None) -> 
     """
     if since_ms is None:
         return set()
-    segments = [row.remote for row in rows]
-    times = (SegmentTimes(item.base, item.size_bytes, item.largest_timestamp_ms, item.append_ms) for item in segments)
-    nearby = {base for base, check in plan_checks(times, since_ms).items() if check is TimestampCheck.ALL}
-    unscanned = {row.remote.base for row in rows if row.records and row.remote.smallest_timestamp_ms is None}
-    return (nearby & unscanned) | {segment.base for segment in segments if _is_undated(segment)}
+    times, unscanned, undated = [], set(), set()
+    for row in rows:  # one pass, because they may be on disk
+        segment = row.remote
+        times.append(SegmentTimes(segment.base, segment.size_bytes, segment.largest_timestamp_ms, segment.append_ms))
+        if row.records and segment.smallest_timestamp_ms is None:
+            unscanned.add(segment.base)
+        if _is_undated(segment):
+            undated.add(segment.base)
+    checks = plan_checks(times, since_ms) if unscanned else {}
+    return {base for base in unscanned if checks.get(base) is TimestampCheck.ALL} | undated

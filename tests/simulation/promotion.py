@@ -117,7 +117,7 @@ class Promotion:
         """Its producer id must be none of the source's."""
         transaction = Transaction(self._node)
         entry = self._create_entry(row, b"committed" if commit else b"aborted")
-        entry.is_transactional = True
+        entry.transaction, entry.is_transactional = transaction, True
         name, fields = transaction.begin_batch(row["topic"], row["partition"], [entry])
         self._produce(row, entry, name, **fields)
         entry.is_stable = entry.is_committed = transaction.end(commit=commit)

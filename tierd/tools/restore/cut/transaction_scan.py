@@ -18,6 +18,7 @@ from tierd.archive.segments.transaction_history import TransactionOutcome, read_
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import ObjectArchived
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.batch_header import BatchHeader
@@ -64,6 +65,9 @@ class Transaction:
     has_broker_time: bool = True
     """False if the marker has exactly the timestamp of the last record. A mirror gives that client's time to a marker
     that it writes in place of one that compaction has removed."""
+    may_be_dated_late: bool = False
+    """Whether the last record is dated well after the marker. A mirror gives such a marker of its own the time at which
+    it writes it."""
 
     @property
     def is_open(self) -> bool:
@@ -145,8 +149,8 @@ class TransactionScan:
         txn = self.open.pop(header.producer_id, None)
         if txn is None:
             return  # the transaction has no records in this partition
-        if self._last_record_ms.pop(header.producer_id, None) == header.max_timestamp_ms:
-            txn = replace(txn, has_broker_time=False)
+        lead_ms = self._last_record_ms.pop(header.producer_id, -1) - header.max_timestamp_ms
+        txn = replace(txn, has_broker_time=lead_ms != 0, may_be_dated_late=lead_ms > MAX_CLOCK_SKEW_MS)
         is_commit = outcome is TransactionOutcome.COMMITTED
         self.ended.append(
             txn.with_marker(header.base_offset, header.max_timestamp_ms, header.producer_epoch, is_commit=is_commit)

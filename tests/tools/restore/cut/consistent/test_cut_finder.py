@@ -385,6 +385,16 @@ def test_commits_that_are_dated_out_of_order_limit_the_guarantee(
     assert any("clocks" in limit for limit in list_limits(cut)) == is_reported
 
 
+def test_marker_that_a_mirror_has_dated_by_its_own_clock_shows_no_skew(tmp_path: Path) -> None:
+    log = PartitionBuilder("a")
+    log.data(START_MS + 501, producer=(1, 0))
+    log.marker(START_MS, (1, 0))
+    log.data(START_MS - 2000, producer=(2, 0))
+    log.marker(START_MS - 1000, (2, 0))
+    _, cut = find_cut(bucket_of([(log, [(0, log.end)])]), tmp_path, START_MS + 1000)
+    assert cut.skewed_clocks == ()
+
+
 def test_markers_that_a_mirror_has_dated_by_their_records_show_no_skew(tmp_path: Path) -> None:
     log = PartitionBuilder("a")
     log.data(START_MS - 2000, producer=(1, 0))

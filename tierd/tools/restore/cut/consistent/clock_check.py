@@ -37,4 +37,5 @@ def _find_reversed(commits: Iterable[Transaction], order: str) -> Iterator[tuple
         unordered = list(group)
         if latest is not None:
             yield from ((latest, txn) for txn in unordered if txn.marker_ms < latest.marker_ms - MAX_CLOCK_SKEW_MS)
-        latest = max([*unordered, latest or unordered[0]], key=marker_ms)
+        candidates = [txn for txn in (*unordered, latest) if txn is not None and not txn.may_be_dated_late]
+        latest = max(candidates, key=marker_ms, default=None)

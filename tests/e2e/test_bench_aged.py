@@ -80,8 +80,6 @@ def test_tables_mark_misses_and_sort_by_growth() -> None:
 
 
 def test_growth_of_cpu_time_is_corrected_for_the_speed_of_the_machine() -> None:
-    sizes = [
-        Result(step="start", mode="own", segments=segments, partitions=1, target=START, used=used)
-        for segments, used in ((10, Measurement(1, 1, probe_s=0.002)), (100, Measurement(1, 3, probe_s=0.005)))
-    ]
+    used = {10: Measurement(seconds=1, cpu_s=1, probe_s=0.002), 100: Measurement(seconds=1, cpu_s=3, probe_s=0.005)}
+    sizes = [Result(step="start", mode="own", segments=n, partitions=1, target=START, used=used[n]) for n in used]
     assert "| 1.0, 1.2 | 2.50 |" in format_tables(sizes)

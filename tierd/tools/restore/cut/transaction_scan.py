@@ -66,8 +66,8 @@ class Transaction:
     """False if the marker has exactly the timestamp of the last record. A mirror gives that client's time to a marker
     that it writes in place of one that compaction has removed."""
     may_be_dated_late: bool = False
-    """Whether the last record is dated well after the marker. A mirror gives such a marker of its own the time at which
-    it writes it."""
+    """Whether the last record is dated well after the marker. The marker may then be a mirror's replacement, which has
+    the time of its writing if the record's is in the future."""
 
     @property
     def is_open(self) -> bool:

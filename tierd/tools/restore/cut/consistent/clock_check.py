@@ -3,7 +3,8 @@
 The cut assumes that the brokers' clocks agree. Kafka writes a partition's markers in offset order, and all markers of a
 producer epoch before the next epoch begins. A marker that is dated well before one of its predecessors therefore
 disproves that assumption. Clocks can also differ without leaving such a pair. A marker that a mirror has written shows
-no broker's clock, and is left out.
+no broker's clock, and is left out. One that is dated well before its own last record may be a mirror's too, so its
+successors are not compared with it.
 """
 
 from collections import defaultdict

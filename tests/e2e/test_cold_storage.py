@@ -1,4 +1,4 @@
-"""The tags, lifecycle rules and scripts of docs/bucket/cold-storage.md. The emulators do not run rules themselves."""
+"""The tags, lifecycle rules and scripts of docs/bucket/cost.md. The emulators do not run rules themselves."""
 
 import json
 import re
@@ -17,7 +17,7 @@ from tierd import open_archive
 
 pytestmark = pytest.mark.e2e
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/bucket/cold-storage.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/bucket/cost.md"
 TAGGING = "--set=remote.segment.tag.enable=true"
 GIB = 2**30
 

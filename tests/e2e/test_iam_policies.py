@@ -1,4 +1,4 @@
-"""The policies in docs/bucket/iam.md, installed in MinIO, are sufficient and give no access outside the prefix."""
+"""The policies in docs/bucket/bucket.md, installed in MinIO, are sufficient and give no access outside the prefix."""
 
 import json
 from contextlib import closing

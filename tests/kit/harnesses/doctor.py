@@ -10,7 +10,7 @@ import pytest
 
 from kit.harnesses.cli import tierd
 
-IAM_PAGE = Path(__file__).resolve().parents[3] / "docs/bucket/iam.md"
+IAM_PAGE = Path(__file__).resolve().parents[3] / "docs/bucket/bucket.md"
 _HOST_CHECKS = ("service user", "free space", "fsync", "open files", "inotify", "decoder")
 """Their warnings depend on the machine that runs the tests."""
 
@@ -50,7 +50,7 @@ def doctor(capsys: pytest.CaptureFixture[str], *words: str | Path) -> Diagnosis:
 def documented_policy(heading: str, url: str, *, without: str = "") -> dict[str, Any]:
     """Return the policy under *heading* for the archive at *url*, optionally *without* one action."""
     bucket, _, prefix = url.removeprefix("s3://").rstrip("/").partition("/")
-    match = re.search(rf"^## {heading}\n.*?```json\n(.*?)```", IAM_PAGE.read_text(), re.DOTALL | re.MULTILINE)
+    match = re.search(rf"^### {heading}\n.*?```json\n(.*?)```", IAM_PAGE.read_text(), re.DOTALL | re.MULTILINE)
     assert match is not None
     policy: dict[str, Any] = json.loads(match[1].replace("BUCKET", bucket).replace("PREFIX", prefix))
     for statement in policy["Statement"]:

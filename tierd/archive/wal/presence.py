@@ -51,7 +51,7 @@ def list_wal_keys(bucket: Bucket, prefix: str, start_after: str | None = None) -
     except RequestTimedOut as error:
         raise RequestTimedOut(
             f"{error}; if other requests work, the WAL's delete markers may slow down this listing: raise "
-            "remote.request.timeout.ms, and remove them (docs/bucket/versioning.md)"
+            "remote.request.timeout.ms, and remove them (docs/bucket/protection.md)"
         ) from error
 
 

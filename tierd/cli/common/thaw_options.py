@@ -1,4 +1,4 @@
-"""`--thaw` and its options, and the hint that leads to it (docs/bucket/cold-storage.md)."""
+"""`--thaw` and its options, and the hint that leads to it (docs/bucket/cost.md)."""
 
 import sys
 from collections.abc import Callable, Iterator

@@ -96,5 +96,5 @@ def _describe_old_wal_versions(context: TiererContext) -> str | None:
     return (
         f"the bucket keeps old versions of the write-ahead log, of which {amount} "
         f"{money(storage_price(prices, size_bytes, None))} {prices.currency} a month ({purge.obstacle}); "
-        "see docs/bucket/versioning.md"
+        "see docs/bucket/protection.md"
     )

@@ -29,5 +29,6 @@ def test_run_without_a_claim_has_the_mode_of_the_previous_run(is_mirror, lacks_l
 
     snapshot = take_snapshot(bucket, lambda *_: True)
     documents = build_documents(bucket, snapshot.plan, lambda *_: True)
-    assert bool(documents.failures) is (lacks_last_object and not is_mirror)  # only own mode logs offset commits
+    assert bool(documents.failures) is (lacks_last_object and not is_mirror)
+    assert bool(documents.warnings) is (lacks_last_object and is_mirror)  # it recovers to an earlier point
     assert (bucket.keys.coverage in documents.reports) is not is_mirror  # a mirror's cut is not an instant of Kafka

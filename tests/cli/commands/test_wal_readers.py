@@ -23,9 +23,10 @@ from tierd.remote.crc import crc32c
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
+from tierd.remote.metadata.kafka_snapshots import put_snapshot
 from tierd.remote.metadata.node_reports import NODE, NodeReport
 from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_points
-from tierd.remote.object_keys import Keys
+from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
 from tierd.remote.versioned_memory_store import VersionedMemoryStore
@@ -355,16 +356,24 @@ def test_encrypted_wal_is_listed_without_its_key_but_not_read(capsys, tmp_path):
     assert cat(run, f"--set=remote.encryption.key.files={key}") == ["0v0", "0v1", "1v0", "1v1"]
 
 
-def test_as_of_reads_the_wal_of_that_time(capsys, monkeypatch):
+@pytest.fixture
+def versioned(monkeypatch):
+    """A bucket in memory that commands can open with --as-of, and its clock."""
+
     def open_store(url, *_, as_of_ms, **__):
         past = AsOfStore(bucket.store, bucket.keys, as_of_ms, url=url, transfers=bucket.transfers)
         return replace(bucket, store=past, as_of_ms=as_of_ms)
 
+    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
+    bucket = Bucket(VersionedMemoryStore(clock := FakeClock()), Keys(""), "s3://versioned/")
+    return bucket, clock
+
+
+def test_as_of_reads_the_wal_of_that_time(capsys, versioned):
     def run(*words):
         return tierd(capsys, *words, "--remote", bucket.url, "--as-of", str(as_of_ms))
 
-    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
-    bucket = Bucket(VersionedMemoryStore(clock := FakeClock()), Keys(""), "s3://versioned/")
+    bucket, clock = versioned
     wal = WalArchive(bucket)
     first = wal.fill()
     as_of_ms = clock.now_ms() + 10_000
@@ -395,8 +404,7 @@ def test_groups_lists_the_offsets_in_the_wal_of_own_mode(wal, run):
 
 def test_groups_lists_the_offsets_in_the_wal_of_a_mirror(wal, run):
     wal.claim(mirror=True)
-    group = GroupOffsets("billing", (GroupOffset("t", wal.logs[0].part.topic_id, 0, 7, None, "", wal.now_ms),))
-    write_mirror_object(wal, encode_kafka_groups(KafkaGroupFile(GroupFile(wal.now_ms, (group,)))))
+    write_mirror_object(wal, encode_snapshot(wal, 7))
     assert list_offsets(run("groups", "--json")) == [("billing", 7)]
 
 
@@ -408,6 +416,44 @@ def test_groups_warns_if_the_wal_has_lost_commits(wal, run):
     result = run("groups", "--json")
     assert (result.code, list_offsets(result)) == (0, [("g", 1)])
     assert "warning: offset commits were in a missing or corrupt WAL object" in result.err
+
+
+def encode_snapshot(wal, offset):
+    group = GroupOffsets("billing", (GroupOffset("t", wal.logs[0].part.topic_id, 0, offset, None, "", wal.now_ms),))
+    return encode_kafka_groups(KafkaGroupFile(GroupFile(wal.now_ms, (group,))))
+
+
+@pytest.mark.parametrize("is_superseded", [False, True])
+def test_lost_last_object_of_a_mirror_is_reported_unless_a_snapshot_is_later(wal, run, tmp_path, is_superseded):
+    store, keys = wal.bucket.store, wal.bucket.keys
+    wal.claim(mirror=True)
+    put_snapshot(store, keys, KafkaSeries.GROUPS, 0, encode_snapshot(wal, 0))
+    wal.fill()
+    write_mirror_object(wal, encode_snapshot(wal, 1))
+    wal.write_record()
+    store.delete([max(info.key for info in store.list(keys.wal_folder))])
+    if is_superseded:
+        put_snapshot(store, keys, KafkaSeries.GROUPS, 1, encode_snapshot(wal, 1))
+    listed, restored = run("groups", "--json"), run("restore", "--to", tmp_path / "to", "--no-consistent", "--json")
+    assert list_offsets(listed) == [("billing", int(is_superseded))]
+    for warnings in (json.loads(listed.out)["warnings"], json.loads(restored.out)["wal"]["warnings"]):
+        assert any("groups may resume too early" in text for text in warnings) is not is_superseded
+
+
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_groups_as_of_reports_that_the_last_wal_object_of_that_time_is_gone(capsys, versioned, is_erased):
+    bucket, clock = versioned
+    wal = WalArchive(bucket)
+    wal.commit(1)
+    last = wal.commit(2)
+    as_of_ms = clock.now_ms() + 10_000
+    clock.advance(600_000)
+    wal.commit(3)
+    if is_erased:
+        bucket.store.delete_versions([(last, version.version_id) for version in bucket.store.iter_versions(last)])
+    result = tierd(capsys, "groups", "--remote", bucket.url, "--as-of", str(as_of_ms), "--json")
+    assert list_offsets(result) == [("g", 1 if is_erased else 2)]
+    assert ("later WAL objects have been deleted" in result.err) == is_erased
 
 
 def test_offsets_before_the_start_of_a_partition_without_a_head_are_read_from_the_wal(wal, run):

@@ -86,6 +86,7 @@ class AsOfChecker:
     def _read_reference(self, result, words, time_ms):
         """Every sweep purges the WAL's old versions. The *result* must report it if that changes the reference."""
         complete = read_bucket(self._bucket.snapshot_at(time_ms, self._is_erased_wal_object), *words)
+        self._require_notice_of_erased_offsets(result, words, time_ms)
         is_swept = any(map(self._is_purged_wal_object, self._store.list_current(time_ms)))
         if not is_swept or not self._may_be_purged_by(kernel.now_ms, time_ms):
             return complete
@@ -96,12 +97,22 @@ class AsOfChecker:
                 entry = self._ledger.entries[complete.records[place]]
                 if entry.removed_by is None and not result.missing.covers(*place):
                     raise Violation(f"15: {entry} was purged with the WAL, and is silently omitted by {result}")
-            if result.group_offsets != complete.group_offsets and not complete.is_refused:
+            is_unnoticed = result.group_offsets != complete.group_offsets and not result.warns_of_lost_offsets
+            if is_unnoticed and not complete.is_refused:
                 raise Violation(f"15: {complete.group_offsets} were purged with the WAL, unnoticed by {result}")
         return reference
 
+    def _require_notice_of_erased_offsets(self, result, words, time_ms):
+        """An erasure destroys the offsets in its WAL objects. Earlier ones must not silently take their place."""
+        if words[0] != "groups" or result.is_refused or result.warns_of_lost_offsets:
+            return
+        if any(map(self._is_erased_wal_object, self._store.list_current(time_ms))):
+            original = read_bucket(self._bucket.snapshot_at(time_ms, lambda _: False), *words)
+            if result.group_offsets != original.group_offsets and not original.is_refused:
+                raise Violation(f"15: {original.group_offsets} were erased with the WAL, unnoticed by {result}")
+
     def _is_purged_wal_object(self, write):
-        return write.key.startswith(objects.FOLDER) and not write.is_foreign and not self._store.has_version(write)
+        return write.key.startswith(objects.FOLDER) and write.has_own_content and not self._store.has_version(write)
 
     def _is_erased_wal_object(self, write):
         """An erasure must destroy each WAL object with one of its records (guarantee 22), whatever else that has."""

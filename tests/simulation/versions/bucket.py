@@ -22,6 +22,14 @@ class Write:
     previous: Write | None
     is_foreign: bool = False
 
+    @property
+    def has_own_content(self):
+        """Whether tierd has written it, or another client has put one of tierd's versions back."""
+        write = self
+        while write is not None and (write.is_foreign or not write.content or write.content.data != self.content.data):
+            write = write.previous
+        return write is not None
+
     def __str__(self):
         return f"{self.key} ({self.version_id} of {kernel.format_time(1000 * self.listed_ms)})"
 

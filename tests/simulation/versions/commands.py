@@ -46,6 +46,11 @@ class Result:
         """Whether it says that it may lack the last WAL objects of its time."""
         return "later WAL objects have been deleted" in self._process.out + self._process.err
 
+    @property
+    def warns_of_lost_offsets(self):
+        """Whether it says that group offsets may have been lost with a WAL object."""
+        return self.warns_of_wal_end or "groups may resume too early" in self._process.out + self._process.err
+
     def selects(self, topic):
         return self.words[0] == "restore" or self.words[:2] == ["cat", topic]
 

@@ -83,7 +83,7 @@ def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim])
     if tail.last == WAL_START or tail.last.epoch < _find_first_epoch(claims):
         return None
     stored, base = _read_newest_file(bucket)
-    lacks_end = stored.epoch <= tail.last.epoch and _is_last_object_lost(tail)
+    lacks_end = stored.epoch <= tail.last.epoch and tail.lacks_last_sections
     if (found := find_newest_section(bucket, tail, claims, stored)) is None:
         may_lack_commits = lacks_end and not is_mirror_run(claims, tail.last.epoch)
         return WalGroups(max(stored.epoch, 0), base, is_complete=False) if may_lack_commits else None
@@ -103,11 +103,6 @@ def _lacks_partitions(section: GroupFile, base: GroupFile) -> bool:
     online = {part.partition for part in section.log_ends}
     known = [part.partition for part in (*section.log_ends, *base.log_ends)]
     return len(online) <= max(known, default=0)
-
-
-def _is_last_object_lost(tail: WalTail) -> bool:
-    is_released = tail.record is not None and tail.record.first > tail.last
-    return not is_released and (tail.preamble is None or tail.has_unknown_end)
 
 
 def _list_candidates(tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupVersion) -> list[WalPosition]:

@@ -10,9 +10,10 @@ from itertools import takewhile
 from tierd.archive.listing.commit_history import list_commit_files
 from tierd.archive.wal.tail import WalTail
 from tierd.base.ids import PartitionId
+from tierd.remote.metadata.claims import OwnerClaim, is_mirror_run
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.coverage_report import group_archived_ends, group_recovery_points, ungroup_archived_ends
-from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups, read_kafka_group_offsets
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.metadata.node_reports import NODE, NodeReport, read_nodes
 from tierd.remote.metadata.wal_coverage import WalCoverage, drop_future_wal_points, find_wal_points, group_wal_points
@@ -42,6 +43,16 @@ def build_node_reports(
 
 def find_sections(tail: WalTail) -> MirrorSections | None:
     return None if tail.preamble is None else parse_mirror_sections(tail.preamble.sections, tail.preamble.key)
+
+
+def may_lack_snapshots(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim]) -> bool:
+    """Return whether a mirror's newest object is lost, and may have had later group offsets than the bucket has."""
+    if not tail.lacks_last_sections or tail.is_continued or not is_mirror_run(claims, tail.last.epoch):
+        return False
+    if tail.has_unknown_end or tail.cut_ms is None:
+        return True
+    stored = read_kafka_group_offsets(bucket.store, bucket.keys)
+    return stored is None or stored.taken_ms < tail.cut_ms
 
 
 def find_coverage(sections: MirrorSections | None, stored_ms: int | None) -> WalCoverage | None:

@@ -63,6 +63,12 @@ class WalTail:
         """Whether any partition may have had more records than `state` shows."""
         return self.state_position < self.last and not self.is_continued
 
+    @property
+    def lacks_last_sections(self) -> bool:
+        """Whether the newest object is lost before its release. The record has its state, but not its sections."""
+        is_released = self.record is not None and self.record.first > self.last
+        return self.last != WAL_START and not is_released and (self.preamble is None or self.has_unknown_end)
+
 
 def read_wal_tail(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
     """Read where the write-ahead log ends, and its newest state.

@@ -74,7 +74,7 @@ def build_view(
         building = group.submit(build_documents, pinned, plan, scope.wants, has_groups=scope.has_groups)
         conversion = convert(plan)
         documents = building.result()
-    if documents.failures:
+    if documents.failures or documents.warnings:
         confirm_absence(bucket, snapshot.first_needed)
     overlay = _build_overlay(snapshot, conversion, documents, scope.wants, None if cache is None else cache.heads)
     unknown_end = bucket.keys.wal_object(plan.tail.last) if plan.has_unknown_end else None
@@ -151,7 +151,7 @@ def _is_changed(partition: ConvertedPartition) -> bool:
 def _build_report(conversion: WalConversion, documents: WalDocuments) -> WalReport | None:
     plan = conversion.plan
     affected = [item for item in conversion.partitions.values() if item.segments or item.lost or item.plan.unlogged]
-    failures = list(documents.failures)
+    warnings, failures = [*_list_warnings(conversion), *documents.warnings], list(documents.failures)
     if plan.has_unknown_end:
         failures.append(
             f"the end of every partition is unknown, because the newest WAL object ({plan.tail.last}) is missing or "
@@ -160,7 +160,7 @@ def _build_report(conversion: WalConversion, documents: WalDocuments) -> WalRepo
     report = WalReport(
         cut_ms=plan.cut_ms,
         partitions=tuple(map(_describe_partition, sorted(affected, key=lambda item: item.plan.key))),
-        warnings=tuple(printable(text, _MAX_MESSAGE_CHARS) for text in _list_warnings(conversion)),
+        warnings=tuple(printable(text, _MAX_MESSAGE_CHARS) for text in warnings),
         failures=tuple(printable(text, _MAX_MESSAGE_CHARS) for text in failures),
     )
     has_cut = is_current(plan) and plan.cut_ms is not None

@@ -3,8 +3,15 @@
 from dataclasses import dataclass, field, replace
 
 from tierd.archive.listing.reported_coverage import list_credible_points, read_coverage_report
+from tierd.archive.versions.wal_end import describe_purged_wal_end
 from tierd.archive.wal.group_offsets import read_wal_groups
-from tierd.archive.wal.mirror_section_reader import build_node_reports, build_source_files, find_coverage, find_sections
+from tierd.archive.wal.mirror_section_reader import (
+    build_node_reports,
+    build_source_files,
+    find_coverage,
+    find_sections,
+    may_lack_snapshots,
+)
 from tierd.archive.wal.plan import WalPlan, read_plan
 from tierd.archive.wal.view.scope import TopicFilter
 from tierd.archive.wal.view.snapshot import is_mirrored
@@ -26,6 +33,8 @@ class WalDocuments:
     reports: dict[str, bytes] = field(default_factory=dict)
     """The stored reports with the WAL's points added, by key. Their points are checked, and can be after the cut."""
     failures: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    """A mirror's lost offsets are no failure, because its recovery points fall back with them."""
 
 
 def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter, *, has_groups: bool = True) -> WalDocuments:
@@ -39,6 +48,11 @@ def build_documents(bucket: Bucket, plan: WalPlan, wants: TopicFilter, *, has_gr
         sections = find_sections(plan.tail)
         if has_groups and sections is not None:
             found.logged |= build_source_files(bucket, sections)
+        if has_groups and may_lack_snapshots(bucket, plan.tail, plan.claims):
+            found.warnings.append(
+                f"the newest WAL object ({plan.tail.last}) is missing or corrupt, and may have had later group offsets;"
+                " groups may resume too early"
+            )
         coverage = find_coverage(sections, plan.tail.stored_ms)
         found.reports |= build_node_reports(bucket, coverage, lambda part: part.topic_id not in unselected)
     except NewerFormat:
@@ -62,11 +76,12 @@ def find_logged_ms(plan: WalPlan) -> int:
 
 
 def overlay_logged_files(bucket: Bucket) -> tuple[Bucket, list[str]]:
-    """Return a view of *bucket* with the `logged` files, and the failures. Raise its errors or NewerFormat."""
+    """Return a view of *bucket* with the `logged` files, and what they may lack. Raise its errors or NewerFormat."""
     plan = read_plan(bucket, wants=lambda topic, part: False)
     documents = build_documents(bucket, plan, lambda topic, topic_id: False)
     objects = [LocalObject.of_bytes(key, raw, find_logged_ms(plan)) for key, raw in documents.logged.items()]
-    return replace(bucket, store=OverlayStore(bucket.store, objects)), documents.failures
+    notes = filter(None, [*documents.failures, *documents.warnings, describe_purged_wal_end(bucket)])
+    return replace(bucket, store=OverlayStore(bucket.store, objects)), list(notes)
 
 
 def _encode_coverage(bucket: Bucket, plan: WalPlan, cut_ms: int) -> bytes:

@@ -150,7 +150,7 @@ def check_tools(host):
     completion = 'COMP_WORDS=(tierd veri); COMP_CWORD=1; _tierd_completion tierd; echo "${COMPREPLY[@]}"'
     assert host.run(f". /usr/share/bash-completion/completions/tierd; {completion}") == "verify\n"
 
-    host.follow("setup/systemd.md", "Scheduled verification")
+    host.follow("operate/verify.md", "Scheduled verification")
     assert host.service("ActiveState", "tierd-verify.timer") == "active"
     assert "orders-0: OK" in host.run("journalctl -u tierd-verify")
     host.run(

@@ -26,7 +26,8 @@ _OFF = "off: records are lost with the host until their segment is uploaded; rem
 _BRIEF_DAYS = 2
 """The daily sweep purges old versions within this time, so such a retention is no reason to warn."""
 _PRICE_REMEDY = (
-    f"keep deleted objects for at most {_BRIEF_DAYS} days, accept the price, or turn the WAL off (docs/recover/wal.md)"
+    f"keep deleted objects for at most {_BRIEF_DAYS} days, accept the price, or turn the WAL off "
+    "(docs/operate/disks.md)"
 )
 _CLASS_REMEDY = "use a default storage class without a minimum duration"
 _EXAMPLE_GIB_PER_DAY = 100

@@ -43,7 +43,7 @@ _PER_DAY = ByteRateType(per="d")
 _UNKNOWN_RATE = "the write rate is unknown: pass --per-day"
 _WAL_ADVICE = (
     "note: a short tierd.archive.max.age.ms costs requests for each partition; to lose only seconds with the host, "
-    "the default age with the write-ahead log is enough (docs/recover/wal.md)"
+    "the default age with the write-ahead log is enough (docs/operate/disks.md)"
 )
 
 

@@ -1,4 +1,4 @@
-# docs/setup/container.md describes this image. BASE can be any Debian 13 with Python 3.15.
+# docs/setup/service.md describes this image. BASE can be any Debian 13 with Python 3.15.
 ARG BASE=python:3.15-slim-trixie
 
 FROM $BASE AS build

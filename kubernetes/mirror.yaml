@@ -1,4 +1,4 @@
-# One mirror of a Kafka cluster. docs/setup/container.md explains how to use it.
+# One mirror of a Kafka cluster. docs/setup/service.md explains how to use it.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

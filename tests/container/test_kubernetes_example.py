@@ -46,7 +46,7 @@ def test_pod_compresses_has_a_wal_and_needs_no_static_keys():
 
 
 def test_variables_of_the_manual_open_the_listener():
-    block = re.search(r"```yaml\n(.*?)```", (REPOSITORY / "docs/setup/container.md").read_text(), re.DOTALL)[1]
+    block = re.search(r"```yaml\n(.*?)```", (REPOSITORY / "docs/setup/service.md").read_text(), re.DOTALL)[1]
     added = {variable["name"]: variable["value"] for variable in yaml.safe_load(block)}
     listener = load_for_serving(CommandLineOptions(environment=ENVIRONMENT | added)).require_settings().listener
     assert listener.address.is_wildcard

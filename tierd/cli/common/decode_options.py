@@ -1,4 +1,4 @@
-"""The options that decode records with schemas from a registry or from files (docs/read/schemas.md)."""
+"""The options that decode records with schemas from a registry or from files (docs/read/searching.md)."""
 
 import os
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""The columns of a Parquet export, and the conversion of records to them (docs/read/export.md). No I/O."""
+"""The columns of a Parquet export, and the conversion of records to them (docs/read/reading.md). No I/O."""
 
 import json
 from contextlib import suppress

@@ -13,19 +13,17 @@ from tierd.base.errors import UsageError
 from tierd.base.text import printable
 from tierd.config.build import build_settings, check_counts
 from tierd.config.cautions import find_unexpanded_references
-from tierd.config.command_line import CommandLineOptions as CommandLineOptions
-from tierd.config.command_line import read_command_line
+from tierd.config.command_line import CommandLineOptions, read_command_line
 from tierd.config.default_location import DIRECTORY_SETTINGS
 from tierd.config.disk_defaults import apply_disk_defaults
 from tierd.config.environment import CONFIG_VARIABLE, read_environment
 from tierd.config.file_access import advise_on_denied_access
-from tierd.config.location_types import absolute
 from tierd.config.mode_defaults import apply_mode_defaults
 from tierd.config.mode_scope import find_ignored_settings
 from tierd.config.model import WATCH, Settings
+from tierd.config.paths import absolute
 from tierd.config.problems import Refusal, SettingProblem, SettingsDraft
 from tierd.config.safety import apply_safety_rules
-from tierd.config.setting_names import LISTENER_NAME as LISTENER_NAME
 from tierd.config.toml_file import parse_file, read_tables
 from tierd.config.validation import find_conflicts
 

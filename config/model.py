@@ -20,7 +20,7 @@ from tierd.config.location_types import Address, BucketUrl, FilePath, FilePaths,
 from tierd.config.mirror import Mirror
 from tierd.config.prices import Prices
 from tierd.config.problems import Refusal
-from tierd.config.s3 import S3 as S3
+from tierd.config.s3 import S3
 from tierd.config.section import Section, Setting
 from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_precedence import TopicDefaults

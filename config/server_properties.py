@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from tierd.base.java_properties import parse_properties
-from tierd.config.input_files import read_properties_text as read_properties_text
+from tierd.config.input_files import read_properties_text
 from tierd.config.kafka_properties import KafkaProperties
 from tierd.config.location_types import LOOPBACK, HostPort
 
@@ -131,29 +130,3 @@ def read_broker_id(log_dirs: Iterable[Path]) -> int | None:
         if node_id is not None:
             return node_id
     return None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KafkaConfig:
-    log_dirs: tuple[Path, ...]
-    node_id: int | None
-    """None if Kafka generates the id, which is possible before 4.0."""
-    bootstrap: HostPort | None
-    """A client listener, preferably PLAINTEXT. None if the node is not a broker."""
-    security_protocol: str
-    """The security protocol of that listener."""
-    listeners: tuple[HostPort, ...] = ()
-    """Every address that it binds, including controller listeners."""
-
-
-def parse_kafka_config(text: str) -> KafkaConfig:
-    """Read all values of `ServerProperties` at once. Raise ValueError if any is invalid or unresolved."""
-    broker = ServerProperties(text)
-    listener = broker.choose_client_listener()
-    return KafkaConfig(
-        log_dirs=broker.read_log_dirs(),
-        node_id=broker.read_node_id(),
-        bootstrap=None if listener is None else listener.address,
-        security_protocol=_PLAINTEXT if listener is None else listener.security_protocol,
-        listeners=broker.read_bound_addresses(),
-    )

@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-from tierd.config.load import CommandLineOptions, SettingsReport, load_report
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsReport, load_report
 from tierd.config.model import ARCHIVE, Settings
 from tierd.config.modes import mode_of
 from tierd.config.problems import SettingProblem, with_variable

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from functools import cached_property
-from types import MappingProxyType
 from typing import Any
 
 from tierd.config.source_policy import SourcePolicy
@@ -32,7 +31,7 @@ from tierd.config.value_types import LONG_MAX
 COMPACTED_INTERNAL_TOPICS = frozenset({OFFSETS_TOPIC, TRANSACTIONS_TOPIC, "__share_group_state"})
 LOCAL_ONLY_TOPICS = COMPACTED_INTERNAL_TOPICS | {"__remote_log_metadata", "__cluster_metadata"}
 
-ADOPTED: Mapping[str, str] = MappingProxyType(
+ADOPTED: Mapping[str, str] = frozendict(
     {
         "cleanup.policy": "delete",
         "local.retention.bytes": "-1",
@@ -44,7 +43,7 @@ ADOPTED: Mapping[str, str] = MappingProxyType(
 )
 """The settings of a topic found in a Kafka log directory: nothing is deleted. The age limit for uploads applies."""
 
-_MIRROR_DEFAULTS: Mapping[str, str] = MappingProxyType(
+_MIRROR_DEFAULTS: Mapping[str, str] = frozendict(
     {
         "file.delete.delay.ms": "5000",
         "local.retention.bytes": str(128 * MIB),
@@ -54,9 +53,9 @@ _MIRROR_DEFAULTS: Mapping[str, str] = MappingProxyType(
     }
 )
 """A mirror keeps only a short tail of each partition on its disk, and fetches it again after a power failure."""
-MIRROR_FORCED: Mapping[str, str] = MappingProxyType({"cleanup.policy": "delete", "remote.storage.enable": "true"})
+MIRROR_FORCED: Mapping[str, str] = frozendict({"cleanup.policy": "delete", "remote.storage.enable": "true"})
 
-_NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})
+_NO_OVERRIDES: Mapping[str, str] = frozendict()
 _SCHEMAS_MAX_AGE_MS = 10_000
 
 
@@ -281,7 +280,7 @@ class TopicDefaults:
 
 
 _BUILT_IN = TopicSettings()
-_INTERNAL: Mapping[str, str] = MappingProxyType(
+_INTERNAL: Mapping[str, str] = frozendict(
     {
         "cleanup.policy": "compact",
         "compression.type": "producer",

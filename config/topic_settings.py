@@ -1,6 +1,8 @@
 """The effective settings of a topic. Names and meanings are Kafka's, but the default retention is unlimited."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from functools import lru_cache
+from typing import Any
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -49,6 +51,10 @@ class TopicSettings:
     tierd_copy_lag_ms: int = 0
     tierd_delete_delay_ms: int = DAY_MS
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle only the differences from the defaults, because every partition's view repeats its settings."""
+        return _intern_settings, (_list_changes(self),)
+
     @property
     def roll_bytes(self) -> int:
         """The size limit at which a segment rolls."""
@@ -95,3 +101,16 @@ class TopicSettings:
     def deletes(self) -> bool:
         """Whether cleanup.policy includes `delete`, so that retention applies."""
         return "delete" in self.cleanup_policy
+
+
+@lru_cache(256)
+def _list_changes(settings: TopicSettings) -> tuple[tuple[str, Any], ...]:
+    return tuple(
+        (item.name, value) for item in fields(settings) if (value := getattr(settings, item.name)) != item.default
+    )
+
+
+@lru_cache(256)
+def _intern_settings(changes: tuple[tuple[str, Any], ...]) -> TopicSettings:
+    """The partitions of a topic share the result."""
+    return TopicSettings(**dict(changes))

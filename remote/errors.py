@@ -4,8 +4,7 @@ Every backend maps its own failures to these classes. RemoteUnavailable and its 
 other errors are final.
 """
 
-from tierd.base.errors import Archived, ArchiveNotFound, StartRefused, TierdError
-from tierd.base.errors import RemoteUnavailable as RemoteUnavailable
+from tierd.base.errors import Archived, ArchiveNotFound, RemoteUnavailable, StartRefused, TierdError
 
 
 class NotFound(TierdError):

@@ -12,8 +12,7 @@ from tierd.base.loading import loading_modules
 from tierd.base.offset_ranges import Span
 from tierd.config.model import RemoteSettings
 from tierd.config.problems import without_credentials
-from tierd.config.urls import BucketLocation as BucketLocation
-from tierd.config.urls import advise_on_azure_url, parse_bucket_url
+from tierd.config.urls import BucketLocation, advise_on_azure_url, parse_bucket_url
 from tierd.remote.backends import describe_backend
 from tierd.remote.features.server import as_server_store
 from tierd.remote.file.store import FileStore
@@ -130,7 +129,8 @@ def open_store(
             )
         with loading_modules():
             from tierd.remote.s3.capability_probe import Prober  # imported lazily, because boto3 is slow to load
-            from tierd.remote.s3.store import S3Options, S3Store
+            from tierd.remote.s3.client import S3Options
+            from tierd.remote.s3.store import S3Store
 
             options, limiter = S3Options.of(settings), transfers.concurrency
             store = S3Store(location.bucket, options, clock=clock, meter=meter, limits=limits, limiter=limiter)

@@ -12,7 +12,8 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile
 from tierd.base.files import is_directory
 from tierd.storage.format import file_names
-from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
+from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.metadata_files import parse_clean_shutdown, parse_meta_properties, parse_partition_metadata

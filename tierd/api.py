@@ -26,7 +26,8 @@ from tierd.archive.records.unverified import summarize_unverified
 from tierd.archive.records.wal_source import WalSource
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
-from tierd.config.load import CommandLineOptions, load_for_reading
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load_for_reading
 from tierd.config.model import Settings
 from tierd.config.times import parse_time_ms
 from tierd.remote.status.unverified import UnverifiedRange

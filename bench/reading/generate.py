@@ -31,9 +31,10 @@ from tierd.remote.metadata.topic_files import TOPIC as TOPIC_FILE
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.segment.chunk_index import DEFAULT_CHUNK_BYTES, encrypted_chunks
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
-from tierd.remote.segment.manifest import EpochStart, Manifest, encode_manifest
+from tierd.remote.segment.manifest import Manifest, encode_manifest
 from tierd.remote.segment.transform import Transform
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.remote.store import ObjectInfo

@@ -17,12 +17,12 @@ import urllib3
 from requests.adapters import HTTPAdapter
 
 from tierd.base.clock import Clock, format_utc
-from tierd.base.errors import TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.urls import ALTERED_BLOB_NAME
 from tierd.remote.azure.credentials import Account
 from tierd.remote.azure.error_mapping import UnexplainedRefusal, describe_safely, map_error, redact
 from tierd.remote.azure.responses import API_VERSION
-from tierd.remote.errors import AccessRefused, NotFound, RemoteUnavailable, RequestRefused, RequestTimedOut
+from tierd.remote.errors import AccessRefused, NotFound, RequestRefused, RequestTimedOut
 from tierd.remote.http.connections import WatchdogMixin
 from tierd.remote.http.endpoint_notice import EndpointNotice
 from tierd.remote.http.local_endpoint import is_on_this_host

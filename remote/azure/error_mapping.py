@@ -6,7 +6,7 @@ have that meaning. Every other error, which may come from a proxy or pass by its
 
 import re
 
-from tierd.base.errors import TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.text import printable
 from tierd.remote.errors import (
     AccessRefused,
@@ -14,7 +14,6 @@ from tierd.remote.errors import (
     NotFound,
     ObjectArchived,
     PreconditionFailed,
-    RemoteUnavailable,
     RequestRefused,
     RequestTimedOut,
     Throttled,

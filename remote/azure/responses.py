@@ -7,7 +7,8 @@ from email.utils import parsedate_to_datetime
 from urllib.parse import unquote
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
-from tierd.remote.errors import RemoteUnavailable, RequestRefused
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.errors import RequestRefused
 from tierd.remote.store import ObjectInfo
 
 API_VERSION = "2026-02-06"

@@ -10,11 +10,10 @@ import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from types import MappingProxyType
 from xml.etree.ElementTree import Element
 
 from tierd.base.clock import Clock
-from tierd.base.errors import DiskFull, StartRefused
+from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
 from tierd.config.model import RemoteSettings
 from tierd.remote import crc
 from tierd.remote.azure import responses
@@ -23,14 +22,7 @@ from tierd.remote.azure.client import BlobClient
 from tierd.remote.azure.credentials import find_account
 from tierd.remote.azure.error_mapping import UnexplainedRefusal
 from tierd.remote.byte_range import http_range
-from tierd.remote.errors import (
-    AccessRefused,
-    NotFound,
-    PreconditionFailed,
-    RemoteUnavailable,
-    RequestRefused,
-    TransferCorrupted,
-)
+from tierd.remote.errors import AccessRefused, NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
 from tierd.remote.features.glacier import AZURE_ARCHIVE, ColdObject, GlacierState, GlacierStatus, probe_state
 from tierd.remote.features.protection import Protection
 from tierd.remote.features.segment_tag import AZURE_TAG_PERMISSION, ENCODED_TAG, advise_on_denied_tag, is_segment_data
@@ -50,7 +42,7 @@ from tierd.remote.wrappers.rate_limits import RateLimits
 
 Fields = Mapping[str, str]
 
-_NONE: Fields = MappingProxyType({})
+_NONE: Fields = frozendict()
 _PAGE_ENTRIES = 1000
 """As on S3, which request budgets and cost forecasts assume."""
 _PARTIAL_CONTENT = 206

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
-from tierd.base.errors import DiskFull
+from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.files import is_directory, match_paths, path_exists
 from tierd.remote import crc
-from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RemoteUnavailable, RequestRefused
+from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RequestRefused
 from tierd.remote.file.key_paths import META_FOLDER, locate, path_parts
 from tierd.remote.file.object_metadata import ObjectMeta, encode_meta
 

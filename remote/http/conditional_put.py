@@ -3,7 +3,8 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable, TransferCorrupted
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.errors import NotFound, PreconditionFailed, TransferCorrupted
 from tierd.remote.http.retry import Retrier
 from tierd.remote.store import FileRange, ObjectInfo, ObjectStore, UploadData
 from tierd.remote.upload_data import verified_pieces

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
+from tierd.base.errors import RemoteUnavailable
 from tierd.remote.errors import (
     AccessRefused,
     BucketMissing,
     NotFound,
     PreconditionFailed,
-    RemoteUnavailable,
     RequestRefused,
     SourceChanged,
     Throttled,

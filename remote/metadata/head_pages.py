@@ -20,7 +20,7 @@ from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.metadata.json_lines import check_decompressed_size
 from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 MAX_PAGE_ENTRIES = 1_000
 MAX_HEAD_ENTRIES = 64

@@ -12,16 +12,16 @@ from typing import Annotated
 
 from pydantic import Field
 
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed, RemoteUnavailable
+from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
 from tierd.remote.metadata.expiry import Expiry, SegmentEpochs
 from tierd.remote.metadata.head_pages import HeadEntry, Page, paginate, parse_page
 from tierd.remote.metadata.json_document import DocumentCodec, Id, NewerFormat, OnCorrupt
 from tierd.remote.metadata.version_links import VersionLink, extend_chain, start_chain
 from tierd.remote.object_keys import HeadKey, Keys
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store import ObjectStore
 
 _TRIES = 5

@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.watch import is_archived_by_name
-from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable
+from tierd.remote.errors import NotFound, PreconditionFailed
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.expected_lag import ArchiveIntervals
 from tierd.remote.metadata.json_document import DocumentCodec, Id

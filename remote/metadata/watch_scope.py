@@ -6,8 +6,9 @@ It tells a partition whose first records were lost from one that Kafka had trimm
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote.errors import PreconditionFailed, RemoteUnavailable
+from tierd.remote.errors import PreconditionFailed
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys
 from tierd.remote.store import ObjectStore

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from tierd.base.errors import TierdError
-from tierd.remote.errors import AccessRefused, NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.remote.errors import AccessRefused, NotFound, PreconditionFailed, RequestRefused
 from tierd.remote.features.bucket_config import READ_LOCK, READ_RULES, READ_VERSIONING, BucketConfig
 from tierd.remote.features.not_checked import VersionsUnreadable, unreadable_rules, unreadable_setting
 from tierd.remote.features.server import ServerKind

@@ -15,7 +15,8 @@ from botocore.credentials import ProcessProvider, create_credential_resolver
 from botocore.parsers import ResponseParserError
 
 from tierd.base.clock import SystemClock
-from tierd.remote.errors import RemoteUnavailable, RequestTimedOut
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.errors import RequestTimedOut
 from tierd.remote.http.watchdog import Watchdog
 from tierd.remote.s3.connections import install_connection_classes
 

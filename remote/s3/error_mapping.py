@@ -7,7 +7,7 @@ An error that can come from a proxy, or that concerns the whole bucket, therefor
 import botocore.exceptions as boto
 import urllib3.exceptions
 
-from tierd.base.errors import TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.text import printable
 from tierd.remote.errors import (
     AccessRefused,
@@ -16,7 +16,6 @@ from tierd.remote.errors import (
     NotFound,
     ObjectArchived,
     PreconditionFailed,
-    RemoteUnavailable,
     RequestRefused,
     RequestTimedOut,
     Throttled,

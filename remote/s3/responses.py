@@ -9,14 +9,13 @@ from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Any
 
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.text import counted, printable
 from tierd.remote import crc
-from tierd.remote.errors import RemoteUnavailable
 from tierd.remote.features.glacier import GlacierState, GlacierStatus
 from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.key_length_limit import is_limit_error
 from tierd.remote.s3.error_mapping import NOT_FOUND, is_transient
-from tierd.remote.s3.lifecycle_rules import parse_lifecycle_rules as parse_lifecycle_rules
 from tierd.remote.store import ObjectInfo
 
 DeleteTarget = tuple[str, str | None]

@@ -14,14 +14,13 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from botocore.exceptions import ClientError
 
 from tierd.base.clock import Clock
-from tierd.base.errors import TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.s3 import CUSTOMER, FROZEN
 from tierd.remote import crc
 from tierd.remote.byte_range import http_range
@@ -30,7 +29,6 @@ from tierd.remote.errors import (
     ConditionalWritesRejected,
     NotFound,
     PreconditionFailed,
-    RemoteUnavailable,
     RequestRefused,
     Throttled,
     TransferCorrupted,
@@ -85,7 +83,7 @@ if TYPE_CHECKING:
 
 __all__ = ["S3Features", "S3Options", "S3Store"]
 
-NO_PARAMS: Mapping[str, Any] = MappingProxyType({})
+NO_PARAMS: Mapping[str, Any] = frozendict()
 MAX_VERSIONS_PER_KEY = 100_000
 """A listing returns only this many of a key's newest versions. A frequently rewritten document may have millions."""
 _DELETE_BATCH_KEYS = 1000

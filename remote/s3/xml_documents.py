@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 from xml.etree.ElementTree import Element, ParseError, fromstring, tostring
 
-from tierd.remote.errors import RemoteUnavailable
+from tierd.base.errors import RemoteUnavailable
 from tierd.remote.s3.xml_schema import Schema, split_element
 
 _DOCUMENT = "Document"

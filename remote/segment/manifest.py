@@ -21,7 +21,7 @@ from tierd.remote.byte_range import ByteRange
 from tierd.remote.object_limits import MAX_MANIFEST_BYTES
 from tierd.remote.segment import chunk_index
 from tierd.remote.segment.chunk_index import ChunkIndex, FixedChunks, VariableChunks
-from tierd.remote.segment.epoch_start import EpochStart as EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexLayout
 
 VERSION = "1"

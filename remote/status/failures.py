@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.offset_ranges import Span
-from tierd.base.text import printable  # programs of release 0.2.0 also import it from here
+from tierd.base.text import printable
 from tierd.remote.errors import (
     AccessRefused,
     BucketFull,

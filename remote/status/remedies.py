@@ -5,11 +5,10 @@ reason in the code is listed here.
 """
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 NOTHING = "no action needed"
 
-NEXT_STEPS: Mapping[str, str] = MappingProxyType(
+NEXT_STEPS: Mapping[str, str] = frozendict(
     {
         # Why a segment is not uploaded
         "active": "no action needed: it is uploaded when it rolls (segment.bytes, segment.ms) or its oldest record "

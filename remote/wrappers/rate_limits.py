@@ -35,11 +35,6 @@ class RequestPriority(IntEnum):
 _thread_state = threading.local()
 
 
-def set_thread_priority(urgency: RequestPriority) -> None:
-    """Set the priority of this thread's requests. The default is `RequestPriority.OWN`."""
-    _thread_state.urgency = urgency
-
-
 @contextmanager
 def request_priority(urgency: RequestPriority) -> Iterator[None]:
     """Set the priority of this thread's requests within the block."""

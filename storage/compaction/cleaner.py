@@ -18,8 +18,8 @@ from tierd.storage.compaction.raw_records import decompress_payload, parse_raw_r
 from tierd.storage.compaction.segment_grouping import SizedSegment, group_segments
 from tierd.storage.compaction.segment_writer import CleanedSegmentWriter, remove_cleaned_files, remove_marked_files
 from tierd.storage.compaction.transaction_tracker import TransactionTracker
-from tierd.storage.format.batch import encode_batch, parse_header
-from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, segment_file
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.segment_scan import scan_segment

@@ -4,10 +4,9 @@ import errno
 import mmap
 import os
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from tierd.base.errors import DiskFull, StartRefused, TierdError
 from tierd.base.files import path_exists
@@ -23,22 +22,15 @@ _DISK_CODES = frozenset({sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN})
 _WAL_SUFFIXES = ("-wal", "-shm")
 BUSY_TIMEOUT_S = 5.0
 
+type Migration = str | Callable[[sqlite3.Connection], str]
+"""SQL statements, or a function that chooses them for the database as it is before any migration."""
+
 
 class DatabaseDamaged(TierdError):
     """The file is corrupt or is not a tierd database. Retrying does not help."""
 
 
-class OptionalColumn(NamedTuple):
-    """A nullable column that earlier releases can ignore. It has no schema version, so a downgrade stays possible."""
-
-    table: str
-    name: str
-    sql_type: str
-
-
-def open_database(
-    path: Path, steps: Sequence[str], what: str, optional: Sequence[OptionalColumn] = ()
-) -> sqlite3.Connection:
+def open_database(path: Path, steps: Sequence[Migration], what: str) -> sqlite3.Connection:
     """Open or create *path* in WAL mode with durable commits. Any thread may use it under the caller's lock.
 
     Each of *steps* migrates the schema by one version. Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if
@@ -55,8 +47,6 @@ def open_database(
         db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         try:
             _migrate(db, path, steps, what)
-            for column in optional:
-                _add_column(db, column)
         except BaseException:
             db.close()
             raise
@@ -106,7 +96,7 @@ def _disk_full(path: Path, cause: object) -> DiskFull:
     return DiskFull(f"cannot write {path} ({cause}); free space on this file system")
 
 
-def read_schema_version(db: sqlite3.Connection, path: Path, steps: Sequence[str], what: str) -> int:
+def read_schema_version(db: sqlite3.Connection, path: Path, steps: Sequence[Migration], what: str) -> int:
     """Return 0 for a new database. Raises StartRefused if the version is newer than *steps*, and sqlite3.Error."""
     (version,) = db.execute("PRAGMA user_version").fetchone()
     if version > len(steps):
@@ -117,20 +107,12 @@ def read_schema_version(db: sqlite3.Connection, path: Path, steps: Sequence[str]
     return int(version)
 
 
-def _migrate(db: sqlite3.Connection, path: Path, steps: Sequence[str], what: str) -> None:
+def _migrate(db: sqlite3.Connection, path: Path, steps: Sequence[Migration], what: str) -> None:
     db.execute("PRAGMA journal_mode = WAL")
     db.execute("PRAGMA synchronous = FULL")
     if (version := read_schema_version(db, path, steps, what)) < len(steps):
-        db.executescript(f"BEGIN IMMEDIATE; {';'.join(steps[version:])}; PRAGMA user_version = {len(steps)}; COMMIT")
-
-
-def _add_column(db: sqlite3.Connection, column: OptionalColumn) -> None:
-    query, values = "SELECT 1 FROM pragma_table_info(?) WHERE name = ?", (column.table, column.name)
-    if not db.execute(query, values).fetchall():
-        db.execute("BEGIN IMMEDIATE")
-        if not db.execute(query, values).fetchall():  # another process may have added it meanwhile
-            db.execute(f"ALTER TABLE {column.table} ADD COLUMN {column.name} {column.sql_type}")
-        db.execute("COMMIT")
+        script = ";".join(step if isinstance(step, str) else step(db) for step in steps[version:])
+        db.executescript(f"BEGIN IMMEDIATE; {script}; PRAGMA user_version = {len(steps)}; COMMIT")
 
 
 @contextmanager

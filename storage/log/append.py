@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import StorageFailed
-from tierd.storage.format.batch import BatchHeader, clear_log_append_bit, set_log_append_time
-from tierd.storage.format.batch_header import LOG_APPEND_TIME
+from tierd.storage.format.batch import clear_log_append_bit, set_log_append_time
+from tierd.storage.format.batch_header import LOG_APPEND_TIME, BatchHeader
 from tierd.storage.segment.segment import Segment
 
 

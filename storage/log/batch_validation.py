@@ -12,15 +12,18 @@ from tierd.storage.errors import (
     UnsupportedCodec,
 )
 from tierd.storage.format import int64
-from tierd.storage.format.batch import HEADER_BYTES, BatchHeader, check_crc, parse_header
 from tierd.storage.format.batch_header import (
     ATTRIBUTES_AT,
     CONTROL,
     CRC_AT,
     CRC_START,
+    HEADER_BYTES,
     LENGTH_END,
     MAGIC,
     MAX_TIMESTAMP_AT,
+    BatchHeader,
+    check_crc,
+    parse_header,
 )
 from tierd.storage.format.compression import Codec
 from tierd.storage.log.record_validation import RecordChecks, RecordValidator, validate_records

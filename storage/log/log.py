@@ -19,8 +19,8 @@ from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import OffsetOutOfRange, ReadOnly, RepairInProgress, StorageFailed, TransactionRefused
-from tierd.storage.format.batch import BatchHeader, ControlType, assign_offset_and_epoch, encode_control_batch
-from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
+from tierd.storage.format.batch import ControlType, assign_offset_and_epoch, encode_control_batch
+from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL, BatchHeader
 from tierd.storage.format.checkpoint_files import EpochEntry
 from tierd.storage.format.journal_file import ENTRY_HEADER_BYTES, encode_entry_header
 from tierd.storage.format.offset_index import MAX_RELATIVE

@@ -3,8 +3,7 @@
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import TopicSettings
-from tierd.storage.format.batch import BatchHeader
-from tierd.storage.format.batch_header import NO_TIMESTAMP
+from tierd.storage.format.batch_header import NO_TIMESTAMP, BatchHeader
 from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.segment.index_cache import IndexCache

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader, parse_header
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.segment_scan import read_header
 from tierd.storage.log.hidden_timestamps import SegmentTimes, TimestampCheck, max_timestamp_of, plan_checks
@@ -19,7 +19,6 @@ from tierd.storage.segment.index_cache import IndexCache
 from tierd.storage.segment.log_reader import LogReader, iter_batch_positions
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
-from tierd.storage.segment.sparse_index import NO_TIMESTAMP
 
 OffsetAndTimestamp = tuple[int, int]
 Batches = Iterator[tuple[BatchHeader, Callable[[], bytes]]]

@@ -2,14 +2,12 @@
 
 import logging
 import os
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.storage.format.file_names import TMP, SegmentFile, Suffix, parse_segment_file, segment_file
+from tierd.storage.format.file_names import TMP, Suffix, parse_segment_file, segment_file
 from tierd.storage.recovery.directory_inspection import ResolvedFiles, resolve_files
-from tierd.storage.segment.log_reader import iter_batch_positions
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 
@@ -22,28 +20,6 @@ def apply_repairs(resolved: ResolvedFiles, disk: Disk) -> dict[Suffix, set[int]]
         else:
             disk.unlink(path)
     return {suffix: set(offsets) for suffix, offsets in resolved.present.items()}
-
-
-def settle_swaps(
-    directory: Path,
-    disk: Disk,
-    present: dict[Suffix, set[int]],
-    cleaned: Iterable[SegmentFile],
-    swaps: Iterable[SegmentFile],
-) -> None:
-    """Resolve the given files and update *present*. Deprecated: use `clean_up_leftovers`. Raises OSError."""
-    listing = [segment_file(offset, suffix) for suffix, offsets in present.items() for offset in offsets]
-    listing += (segment_file(file.offset, file.suffix, file.mark) for file in (*cleaned, *swaps))
-    present.update(apply_repairs(resolve_files(directory, listing), disk))
-
-
-def read_end_offset(path: Path, base: int) -> int:
-    """Return the offset after the last batch of the `.log` at *path*."""
-    end = base + 1
-    with path.open("rb") as file:
-        for _, _, last, _ in iter_batch_positions(file.fileno(), 0, path.stat().st_size, str(path)):
-            end = last + 1
-    return end
 
 
 log = logging.getLogger(__name__)

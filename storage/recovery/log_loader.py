@@ -20,8 +20,7 @@ from tierd.base.files import path_exists
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format.batch import BatchHeader
-from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
+from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
 from tierd.storage.format.segment_scan import read_header
 from tierd.storage.format.snapshot_file import open_transactions

@@ -8,8 +8,7 @@ from collections.abc import Iterator
 
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import MIB
-from tierd.storage.format.batch import BatchHeader
-from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
+from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.offset_index import OffsetIndex
 from tierd.storage.segment.segment import Segment

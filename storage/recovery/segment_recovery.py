@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
-from tierd.storage.format.batch import BatchHeader, batch_size_at
-from tierd.storage.format.batch_header import LENGTH_END, MIN_BATCH_BYTES
+from tierd.storage.format.batch import batch_size_at
+from tierd.storage.format.batch_header import LENGTH_END, MIN_BATCH_BYTES, BatchHeader
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.txn_index import AbortedEntry

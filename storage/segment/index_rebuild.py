@@ -9,7 +9,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.files import path_exists
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format.batch import BatchHeader
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.file_names import TMP, Suffix, segment_file
 from tierd.storage.format.segment_scan import SegmentScan, pread, scan_segment
 from tierd.storage.segment.aborted_transactions import AbortedTransactions

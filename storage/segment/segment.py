@@ -12,7 +12,7 @@ from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.files import path_exists
-from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader, parse_header
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.format.time_index import ENTRY_BYTES as TIME_ENTRY_BYTES
@@ -22,13 +22,7 @@ from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.segment.aborted_transactions import AbortedTransactions
 from tierd.storage.segment.plain_run import PlainRun
-from tierd.storage.segment.sparse_index import (
-    NO_TIMESTAMP,
-    IndexBuilder,
-    OffsetEntries,
-    TimeEntries,
-    preallocated_index_bytes,
-)
+from tierd.storage.segment.sparse_index import IndexBuilder, OffsetEntries, TimeEntries, preallocated_index_bytes
 from tierd.storage.view import SegmentView
 
 _MAX_HINTS = 64

@@ -11,7 +11,8 @@ from operator import attrgetter
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import CoordinatorFenced, DuplicateSequence, InTransaction, OutOfOrderSequence, ProducerFenced
-from tierd.storage.format.batch import BatchHeader, ControlType, parse_marker
+from tierd.storage.format.batch import ControlType, parse_marker
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.format.txn_index import AbortedEntry
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.commands.test_status import DOCUMENT
+from kit.builders.status_documents import status_document
 from kit.builders.watch_archive import START_MS, WatchArchive
 from kit.harnesses.cli import fake_daemon, tierd
 from tierd.cli.common import damage_advice
@@ -38,7 +38,7 @@ def test_readers_do_not_take_a_gap_for_damage(capsys, archive, tmp_path, monkeyp
 def test_status_advises_only_on_certain_damage(capsys, archive, tmp_path, mode, kind, is_advised):
     (tmp_path / "tierd.toml").write_text(f'state = "{tmp_path}/s"\nremote.url = "{archive.url}"')
     problems = [{"kind": kind, "where": "t-0", "detail": "offsets 1 to 1"}]
-    with fake_daemon(tmp_path / "s", {"result": DOCUMENT | {"mode": mode, "problems": problems}, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": status_document(mode=mode, problems=problems), "exit": 0}):
         result = tierd(capsys, "status", "-c", tmp_path / "tierd.toml")
     assert result.code == 0
     assert ("The bucket has no versioning" in result.err) == ("damaged-bucket.md" in result.err) == is_advised

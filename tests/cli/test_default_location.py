@@ -10,8 +10,9 @@ from kit.harnesses.cli import tierd
 from tierd import open_archive
 from tierd.base.errors import UsageError
 from tierd.config import default_location
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import with_environment
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.load import load
 
 
 @pytest.fixture

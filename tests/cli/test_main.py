@@ -13,8 +13,9 @@ import pytest
 from kit.harnesses.cli import tierd
 from kit.harnesses.command_tree import commands_with_option
 from tierd import __version__
-from tierd.cli.common.output import format_offsets, format_range, format_reason
+from tierd.cli.common.output import format_offsets, format_range
 from tierd.cli.main import COMMAND_GROUPS, COMMANDS, run
+from tierd.status.text import format_reason
 
 WATCH = ("serve", "--mode", "watch", "--data", "d", "--node-id", "1", "--bootstrap", ":9092", "--remote", "file:b")
 

@@ -12,7 +12,7 @@ from kit.golden import golden
 from kit.harnesses.cli import tierd
 from kit.harnesses.command_tree import all_commands
 from tierd.cli.common import parameter_types
-from tierd.config.load import CommandLineOptions
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.topic_definitions import BY_NAME
 
 FREE_TEXT = {"NAME", "TOPIC", "GROUP", "COMMAND", "TEXT", "ID", "BASE64", "KEY", "KEY=VALUE", "NAME=VALUE"}

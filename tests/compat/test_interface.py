@@ -8,11 +8,16 @@ from compat import interface
 from compat.installation import OBSERVERS, unpack
 from tierd.config.removed_settings import REMOVED
 
+REMOVED_METRICS = ("tierer_silent", "bucket_silent", "disk_pause", "oldest_uncopied")
+REMOVED_NAMES = (*REMOVED, *(f"tierd_{stem}_milliseconds" for stem in REMOVED_METRICS))
+"""The changelog has an upgrade step for each."""
+
 
 def test_commands_flags_settings_and_metrics_still_exist(expected):
     current = {*interface.commands(), *interface.settings(), *interface.metrics()}
-    removed = {f"{kind} {name}" for kind in ("setting", "topic-setting") for name in REMOVED}
-    assert set(expected["interface"]["items"]) - current - removed == set()
+    assert [
+        item for item in set(expected["interface"]["items"]) - current if item.split()[1] not in REMOVED_NAMES
+    ] == []
 
 
 def test_public_python_names_still_accept_the_same_calls(expected):
@@ -38,7 +43,7 @@ def test_every_listed_python_name_exists_and_the_list_has_all_exported_names():
 
 
 def is_removed(json_key):
-    return any(name in json_key for name in REMOVED)
+    return any(name in json_key for name in REMOVED_NAMES)
 
 
 def is_compatible(old, new):

@@ -10,7 +10,8 @@ from kit.harnesses.bucket import in_folder
 from kit.harnesses.daemon_ops import topics
 from tierd.archive.catalog.catalog import Catalog
 from tierd.broker.partitions.registry import Registry
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.safety import Protection
 from tierd.daemon.protection import find_protection
 from tierd.tiering.metadata.archived_protection import read_protection

@@ -4,7 +4,8 @@ import os
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.reload import apply_live_settings
 from tierd.config.topic_settings import MIB
 

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import tierd
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.environment import variable_name
-from tierd.config.load import CommandLineOptions, load_report
+from tierd.config.load import load_report
 from tierd.config.setting_names import FIELDS
 from tierd.config.topic_definitions import BY_NAME
 

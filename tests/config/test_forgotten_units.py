@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import tierd
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.serving import load_for_serving
 
 SUSPECT = ["ms=365", "ms=0", "ms=600000", "ms=604_800", "ms=7776000", "ms=1e3", "bytes=100", "bytes=0"]

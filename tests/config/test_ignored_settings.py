@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tierd.cli.commands.serve import _reload_settings
-from tierd.config.load import CommandLineOptions
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.mode_scope import _DAEMON_SETTINGS
 from tierd.config.serving import load_for_serving
 from tierd.config.setting_names import FIELDS

@@ -13,8 +13,9 @@ from kit.builders.certificates import CertificateAuthority
 from tierd.base.java_properties import parse_properties
 from tierd.broker.network.tls.certificates import make_context
 from tierd.config import input_files
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.listeners import Tls
-from tierd.config.load import CommandLineOptions, load, load_report
+from tierd.config.load import load, load_report
 
 MEMORY_CAP_BYTES = 1024**3
 CHECK = "config check --data d --set "

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 

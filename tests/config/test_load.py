@@ -5,11 +5,13 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.listeners import Listener
-from tierd.config.load import CommandLineOptions, SettingsError, load
-from tierd.config.location_types import HostPort, absolute_bucket
+from tierd.config.load import SettingsError, load
+from tierd.config.location_types import HostPort
 from tierd.config.model import Settings, daemon_settings
 from tierd.config.topic_settings import MIB
+from tierd.config.urls import absolute_bucket
 
 FILE = """
 data = "logs"

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tierd.config.load import CommandLineOptions, SettingsError, load, load_report
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load, load_report
 from tierd.config.location_types import Address, Addresses, HostPort
 from tierd.config.summary import find_warnings
 from tierd.remote.store_factory import parse_location

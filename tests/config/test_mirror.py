@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.config.load import CommandLineOptions
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.serving import load_for_serving
 from tierd.config.topic_settings import HOUR_MS, MIB
 

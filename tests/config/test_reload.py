@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.config.model import Settings, daemon_settings
 from tierd.config.reload import LIVE, apply_live_settings, find_changes, is_live
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import tierd
-from tierd.config.load import CommandLineOptions
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.removed_settings import REMOVED
 from tierd.config.serving import load_for_serving
 

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.cli import tierd
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.safety import Protection, find_refused_listeners
 from tierd.kafka_client.client_properties import has_login
 

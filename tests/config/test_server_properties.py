@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from kit.builders.kafka_config import parse_kafka_config
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.config.location_types import HostPort
-from tierd.config.server_properties import parse_kafka_config
 
 SECRET = "hunter2"
 PROVIDERS = """

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.config.location_types import Address
 from tierd.config.model import daemon_settings
 from tierd.config.spelling import parse_bool, parse_list

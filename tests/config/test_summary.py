@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.summary import explain, explain_adopted, find_warnings
 

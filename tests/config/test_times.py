@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.clock import format_utc
-from tierd.cli.common.output import format_lock
 from tierd.config.times import parse_time_ms
+from tierd.status.text import format_lock
 
 
 @pytest.mark.parametrize(

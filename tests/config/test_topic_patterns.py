@@ -1,13 +1,14 @@
 """Tables such as `[topics."logs-*"]`."""
 
+import pickle
 from itertools import permutations
 from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, load_report
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load_report
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS, TopicDefaults
-from tierd.ipc.codec import decode, encode
 
 
 def report(*sets):
@@ -28,7 +29,7 @@ def test_most_specific_table_wins_in_any_order(tables):
 
 def test_pattern_is_between_the_topics_own_settings_and_adoption():
     sets = "retention.ms=9d", "topics.a.*.retention.ms=60s", "topics.a.b.retention.bytes=7B"
-    defaults = decode(TopicDefaults, encode(TopicDefaults, report(*sets).require_settings().topic_defaults))
+    defaults = pickle.loads(pickle.dumps(report(*sets).require_settings().topic_defaults))
     for found in defaults.resolve("a.b"), defaults.resolve("a.b", adopted=True), defaults.resolve_watched("a.b"):
         assert (found.retention_ms, found.retention_bytes) == (60_000, 7)
     assert defaults.resolve("a.b", {"retention.ms": "-1"}).retention_ms is None

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.cli.common.output import age, size
 from tierd.config.units import parse_byte_rate, parse_bytes, parse_integer, parse_ms, parse_rate, show_bytes, show_ms
+from tierd.status.text import age, size
 
 HOUR_MS, DAY_MS, GIB = 3_600_000, 86_400_000, 1 << 30
 

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.kafka_names import EQUIVALENTS
-from tierd.config.load import CommandLineOptions, load, load_report
+from tierd.config.load import load, load_report
 from tierd.config.setting_names import FIELDS
 from tierd.config.topic_definitions import BY_NAME
 

@@ -2,9 +2,10 @@
 
 import pytest
 
+from kit.builders.kafka_config import parse_kafka_config
 from tierd.base.errors import UsageError
-from tierd.config.load import CommandLineOptions, load
-from tierd.config.server_properties import parse_kafka_config
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from kit.builders.kafka_config import parse_kafka_config
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.config.location_types import HostPort
 from tierd.config.model import WATCH, Settings
-from tierd.config.server_properties import parse_kafka_config
 from tierd.config.summary import explain, find_warnings
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.watch import Watch

@@ -4,10 +4,11 @@ from contextlib import nullcontext
 
 import pytest
 
+from kit.builders.kafka_config import parse_kafka_config
 from tierd.config import broker_ports
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.config.location_types import HostPort
-from tierd.config.server_properties import parse_kafka_config
 
 
 @pytest.fixture

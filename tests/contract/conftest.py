@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.servers import azurite, ceph, seaweedfs
 from kit.servers.minio import S3Server
 from tierd.base.clock import SystemClock
 from tierd.remote.file.store import FileStore
-from tierd.remote.memory_store import MemoryStore
+from tierd.remote.s3.capabilities import S3Features
 from tierd.remote.s3.capability_probe import probe
-from tierd.remote.s3.store import S3Features, S3Store
+from tierd.remote.s3.store import S3Store
 from tierd.remote.store import ObjectStore
 from tierd.storage.fs.posix_disk import PosixDisk
 

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from tierd.base.bounded_input import LimitExceeded
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote import crc, object_limits
 from tierd.remote.azure.store import AzureStore
-from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused, TransferCorrupted
+from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.s3.store import S3Store
 from tierd.remote.store import PIECE_BYTES, FileRange, ObjectInfo, ObjectStore

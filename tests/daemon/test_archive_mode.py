@@ -12,11 +12,13 @@ from broker.client import Client, batch
 from kit.golden import golden
 from kit.harnesses.daemon_ops import until
 from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetch_until, fetched, local, serving, tree
-from tierd.broker.common.acl_operations import Operation, operation_bits
-from tierd.config.load import CommandLineOptions, load
+from tierd.broker.common.acl_operations import operation_bits
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon.offline.status import offline_status
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.txn_index import parse_txn_index
+from tierd.wire.acl_codes import Operation
 from tierd.wire.errors import ErrorCode
 
 PLAIN_END, TXN_END = 240, 216

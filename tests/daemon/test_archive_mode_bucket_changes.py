@@ -20,7 +20,8 @@ from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.broker import Broker
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.daemon.offline.status import offline_status
 from tierd.daemon.startup.assembly import LocalStorage
 from tierd.remote import crc

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from tierd.base.errors import StartRefused
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon.startup.early_start import EarlyStart
 
 

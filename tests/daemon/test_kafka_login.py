@@ -10,7 +10,8 @@ from kit.builders.client_files import java_password
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import UsageError
 from tierd.base.grace_period import GRACE_MS
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon import kafka_login
 from tierd.kafka_client.client_properties import load_source_properties, normalize_properties
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon import listener_guard
 from tierd.daemon.listener_guard import ListenerGuard
 

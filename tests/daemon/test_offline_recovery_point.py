@@ -3,7 +3,8 @@
 import socket
 
 from tierd.base.clock import SystemClock
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.modes import describe_mode
 from tierd.daemon.offline import recovery_point
 

@@ -9,7 +9,8 @@ from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon import registry_state
 from tierd.daemon.remote_binding import check_remote, record_remote, with_stored_remote

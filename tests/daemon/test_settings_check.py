@@ -13,7 +13,8 @@ from tierd.base.errors import StartRefused, WrongStartOptions
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.server_process import ServerStartFailed, start_daemon
 from tierd.cli.main import group
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.startup.data_directories import require_known_directory
 

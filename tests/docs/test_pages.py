@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.web.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -7,7 +7,8 @@ import pytest
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.cli.commands.doctor import format_result
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.topic_settings import DAY_MS, GIB, MIB
 from tierd.doctor import bucket, disks, limits
 from tierd.doctor.directories import Directory, Role

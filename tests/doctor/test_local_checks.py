@@ -20,7 +20,8 @@ from kit.marks import needs_root
 from kit.ports import free_ports
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.control_client import Reply
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.topic_settings import MIB
 from tierd.daemon import registry_state
 from tierd.daemon.process_identity import switched_user

@@ -13,7 +13,8 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.doctor import doctor
 from tierd.base.clock import SystemClock
 from tierd.broker.partitions.registry import Registry
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.state_files import REGISTRY
 from tierd.daemon.registry_state import record_source_cluster_id
 from tierd.doctor.kafka import KafkaProbes

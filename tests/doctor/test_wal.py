@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.serving import load_for_serving
 from tierd.doctor.wal import judge_s3_wal
 from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule

@@ -18,7 +18,7 @@ from bench.produce_fetch import RunOptions, ThroughputResult, batch_of
 from bench.report import as_json, markdown, summarize_startup, summarize_throughput
 from bench.servers import KAFKA
 from bench.startup import StartupResult
-from tierd.storage.format.batch import check_crc, parse_header
+from tierd.storage.format.batch_header import check_crc, parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -23,7 +23,7 @@ from bench.archive.usage import ProcessTreeMonitor
 from bench.archive.workload import Payload, Shape, Workload
 from bench.measure import MIB
 from kit.servers import minio
-from tierd.storage.format.batch import check_crc, parse_header
+from tierd.storage.format.batch_header import check_crc, parse_header
 from tierd.storage.format.records import iter_records
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -94,7 +94,7 @@ def test_hung_tierer_fails_commands_and_degrades_health(tmp_path: Path) -> None:
             assert any("the tierer has not responded for" in reason for reason in health["reasons"])
             metrics = daemon_ops.http(tierd, "/metrics")
             assert "tierd_tierer_up 0.0" in metrics
-            assert re.search(r"tierd_tierer_silent_milliseconds [1-9]", metrics)
+            assert re.search(r"tierd_tierer_silent_seconds (?!0\.0\n)", metrics)
             traffic.produce_confluent(tierd.address, "t", sent[50:])
             assert traffic.digest(traffic.consume_confluent(tierd.address, "t", 0, 100)) == traffic.digest(sent)
         finally:

@@ -76,9 +76,7 @@ def test_s3_metrics_outlast_the_tierer_and_the_log_is_json(tmp_path: Path, minio
         assert value_of(before, puts) >= 3
         assert value_of(before, "tierd_last_verify_success_timestamp_seconds") > 1e9
         checked = promtool("check", "metrics", stdin=before)
-        complaints = (checked.stdout + checked.stderr).splitlines()
-        assert complaints
-        assert [line for line in complaints if not line.split()[0].endswith("_milliseconds")] == []
+        assert checked.stdout + checked.stderr == ""
 
         os.kill(tierd.tierer_pids()[0], signal.SIGKILL)
         until("the tierer has restarted", lambda: "tierd_tierer_starts_total 2.0" in http(tierd, "/metrics"))

@@ -33,7 +33,8 @@ from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.base.clock import SystemClock
 from tierd.kafka_client import produce_lanes
 from tierd.kafka_client.cluster_requests import ClusterRequests
-from tierd.tools.replay.target_cluster import TargetCluster, TargetTopic
+from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_policy import TargetTopic
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 

@@ -16,7 +16,8 @@ from kit.builders.client_files import MSK, SECRET, java_oidc, java_password
 from kit.builders.properties_spellings import PropertiesSpeller
 from kit.checkers.file_formats import mutations
 from tierd.base.errors import UsageError
-from tierd.config.load import CommandLineOptions, load_report
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load_report
 from tierd.kafka_client import key_derivation
 from tierd.kafka_client.client_properties import load_connection_properties, normalize_properties
 from tierd.kafka_client.jaas import JaasEntry, format_jaas, parse_jaas

@@ -20,14 +20,14 @@ from tierd.archive.verify.content_check import ExpectedSegment, check_content
 from tierd.archive.verify.missing_offsets import Coverage
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import Uuid
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles
-from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.compaction.job import CleanJob, SourceSegment
 from tierd.storage.compaction.key_extraction import extract_keys
 from tierd.storage.compaction.raw_records import parse_raw_records, records_at
 from tierd.storage.format import segment_scan, smallest_timestamp
-from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
-from tierd.storage.format.batch_header import CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
+from tierd.storage.format.batch_header import CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL, parse_header
 from tierd.storage.format.compression import Codec, compress, decompress
 from tierd.storage.format.records import Record, encode_records
 from tierd.storage.format.txn_index import AbortedEntry

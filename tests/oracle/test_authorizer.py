@@ -6,9 +6,9 @@ from collections.abc import Iterator
 import pytest
 
 from kit.servers import kafka
-from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import AclBinding
 from tierd.broker.security.acl_index import AccessRequest, AclIndex
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
 

@@ -24,7 +24,7 @@ from kit.servers.kafka import running as kafka_running
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format import file_names
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.logdir.log_directory import LogDirectory
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(600)]

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from kit.builders.kafka_config import KafkaConfig, parse_kafka_config
 from kit.builders.properties_spellings import PropertiesSpeller
 from kit.seeds import seeds
 from kit.servers import kafka
 from tierd.base.java_properties import parse_properties
+from tierd.config.input_files import read_properties_text
 from tierd.config.location_types import HostPort
-from tierd.config.server_properties import KafkaConfig, parse_kafka_config, read_properties_text
 from tierd.kafka_client.client_properties import load_connection_properties
 from tierd.kafka_client.jaas import JAAS, is_complete_jaas, parse_jaas
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import KafkaError, Producer
 
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from kit.servers.kafka import START_S
@@ -22,7 +23,6 @@ from kit.workloads.replay_kills import (
 )
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 
 pytestmark = pytest.mark.kafka

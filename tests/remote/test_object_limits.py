@@ -6,11 +6,11 @@ import pytest
 import zstandard
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote import object_limits
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import json_lines
 from tierd.remote.metadata.acl_quota_files import parse_access
 from tierd.remote.metadata.group_offset_files import parse_groups

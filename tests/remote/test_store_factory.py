@@ -6,10 +6,12 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import UsageError
-from tierd.config.model import S3, RemoteSettings
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
+from tierd.config.urls import BucketLocation
 from tierd.remote.file.store import FileStore
 from tierd.remote.s3.store import S3Store
-from tierd.remote.store_factory import BucketLocation, advise_on_empty_location, open_store, parse_location
+from tierd.remote.store_factory import advise_on_empty_location, open_store, parse_location
 from tierd.storage.fs.posix_disk import PosixDisk
 
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from itertools import islice
 
 from kit.checkers.compressed_objects import decompress_log
+from kit.fakes.memory_store import MemoryStore
 from simulation.kernel import kernel
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.errors import PreconditionFailed
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.upload_data import verified_pieces
 
 REQUEST_TIMEOUT_MS = 2_000

@@ -3,7 +3,8 @@
 import shlex
 from pathlib import Path
 
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.remote.status.notices import OpenNotice
 from tierd.status.problems import Problem
 

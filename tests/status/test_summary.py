@@ -3,7 +3,6 @@
 import pytest
 
 from kit.builders.status_documents import partition_row, status_document
-from tierd.status.older_documents import load_document
 from tierd.status.summary import Summary, summarize
 from tierd.status.text import sanitize
 
@@ -46,7 +45,6 @@ def test_problems_that_differ_in_numbers_and_keys_have_one_cause():
     [
         ({"topic": "events-2026", "partition": None}, ["ok", "problem"]),
         ({"topic": "events", "partition": 2026}, ["problem", "ok"]),
-        ({}, ["ok", "problem"]),  # from release 0.2.0
     ],
 )
 def test_problem_belongs_to_its_topic_even_if_the_name_ends_with_a_number(place, states):
@@ -82,7 +80,7 @@ def test_lag_is_unknown_without_a_replica_in_watch_mode():
 
 
 def test_large_document_is_summarized_in_small_steps():
-    summary, done = Summary(load_document(status_document(*(partition_row(f"t{n}") for n in range(1_000))))), 0
+    summary, done = Summary(status_document(*(partition_row(f"t{n}") for n in range(1_000)))), 0
     for _ in summary.fill():
         assert summary.totals.partitions - done <= 50
         done = summary.totals.partitions

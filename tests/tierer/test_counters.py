@@ -4,9 +4,11 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.scripted_http import scripted_server
-from tierd.config.model import S3, RemoteSettings
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.remote.errors import NotFound
-from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.s3.client import S3Options
+from tierd.remote.s3.store import S3Store
 from tierd.remote.wrappers.latency import BOUNDS_MS, LatencyRecorder
 from tierd.remote.wrappers.metering import UsageMeter
 from tierd.tierer.counters import TiererCounters

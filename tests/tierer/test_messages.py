@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from kit.fakes.local_tier import view_of
 from kit.golden import golden
@@ -18,20 +16,20 @@ from tierd.archive.inventory.open_notices import OpenNotices
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.encryption import Encryption
-from tierd.config.model import S3, RemoteSettings
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.config.safety import Protection
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_settings import TopicSettings
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, socket_pair
-from tierd.ipc.codec import BadMessage, decode, encode
-from tierd.ipc.rpc import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
+from tierd.ipc.rpc import BadMessage, CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, unpack
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.metadata.coverage_report import CoverageReport
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.metadata.node_reports import NodeReport, StoppedTopic
 from tierd.remote.object_keys import KafkaSeries, Series
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.notices import OpenNotice
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedRange, UnverifiedReason
@@ -303,9 +301,7 @@ def test_every_message_and_reply_survives_a_round_trip() -> None:
     defined = [value for value in vars(m).values() if isinstance(value, type) and value.__module__ == m.__name__]
     assert {type(row[0]) for row in samples()} == {cls for cls in defined if issubclass(cls, (Request, Notification))}
     for row in samples():
-        types = (type(row[0]), *(response_types(row[0]) if isinstance(row[0], Request) else ()))
-        for hint, value in zip(types, row, strict=True):
-            assert decode(hint, unpack(pack("reply", 1, encode(hint, value)))[2]) == value
+        assert unpack(pack("reply", 1, row))[2] == row
 
 
 def receive(raw: bytes) -> None:
@@ -314,30 +310,16 @@ def receive(raw: bytes) -> None:
     peer.receive(raw, [])
 
 
+def test_unexpected_notification_is_rejected() -> None:
+    with pytest.raises(BadMessage, match="unexpected Nothing"):
+        receive(pack("Nothing", 0, None))
+
+
 @pytest.mark.parametrize(
-    "raw",
-    [
-        b"",
-        b"[]",
-        b"{}",
-        b'["Nothing",0,{}]',
-        b'["ReleaseRead","0",{"read_id":1}]',
-        b'["ReleaseRead",0,{}]',
-        b'["ReleaseRead",0,{"read_id":"1"}]',
-        b'["ReleaseRead",0,{"read_id":1,"more":2}]',
-        b'["ReleaseRead",0,7]',
-        b'["TombstoneWritten",0,{"topic_id":"short"}]',
-        b'["ClaimChanged",0,{"claim":{"state":"maybe","epoch":1,"detail":""}}]',
-    ],
+    "raw", [b'["ReleaseRead",0,{"read_id":1}]', b"9" + pack("ReleaseRead", 0, m.ReleaseRead(1))], ids=["0.4.0", "later"]
 )
-def test_malformed_messages_are_rejected(raw: bytes) -> None:
-    with pytest.raises(BadMessage):
-        receive(raw)
-
-
-@given(st.binary(max_size=200))
-def test_random_bytes_are_rejected(raw: bytes) -> None:
-    with pytest.raises(BadMessage):
+def test_message_of_another_release_asks_for_a_restart(raw: bytes) -> None:
+    with pytest.raises(BadMessage, match="restart the daemon"):
         receive(raw)
 
 

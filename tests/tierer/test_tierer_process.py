@@ -17,7 +17,8 @@ from kit.ports import free_ports
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.model import S3, RemoteSettings
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.status.views import ClaimState, RemotePartition
@@ -282,7 +283,6 @@ _BURST_TIERER = """
 import pathlib, socket, sys
 from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.rpc import pack, unpack
-from tierd.ipc.codec import encode
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.tierer import messages as m
 from tierd.tiering.model.options import OpenReport
@@ -295,7 +295,7 @@ before, behind = (
 )
 
 def notification(message):
-    return pack(type(message).__name__, 0, encode(type(message), message))
+    return pack(type(message).__name__, 0, message)
 
 while packet := sock.recv(65536):
     kind, call_id, _ = unpack(packet[1:])
@@ -305,7 +305,7 @@ while packet := sock.recv(65536):
         report = OpenReport(claim=pending, remotes={part: before}, topics=())
         messages = [
             notification(m.RemoteChanged(before)),
-            pack("reply", call_id, encode(OpenReport, report)),
+            pack("reply", call_id, report),
             notification(m.RemoteChanged(behind)),
             notification(m.ClaimChanged(held)),
         ]

@@ -8,7 +8,6 @@ import pytest
 from kit.fakes.clock import FakeClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.ipc.codec import encode
 from tierd.ipc.rpc import pack
 from tierd.remote.status.views import ArchivedTopic
 from tierd.storage.view import FollowedPartition
@@ -73,7 +72,7 @@ def test_end_offset_updates_apply_to_known_replicas_only(client: TiererClient, s
     WatchSession(client, sink)._apply_replicas(ReplicaChanges((replica(0), replica(1)), ()))
     ends = EndOffsets(high_watermark=17, last_stable=16, leader_epoch=0)
     change = EndOffsetsChanged({PartitionId(TOPIC_ID, 1): ends, PartitionId(TOPIC_ID, 5): ends})
-    client.rpc.receive(pack("EndOffsetsChanged", 0, encode(EndOffsetsChanged, change)), [])
+    client.rpc.receive(pack("EndOffsetsChanged", 0, change), [])
     assert sink.ends == {0: 10, 1: 17}
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from kit.harnesses.watched_replica import WatchedReplica, with_watched_replica
 from tierd.base.clock import SystemClock
@@ -17,7 +18,6 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.ipc.child_process import STOP_TIMEOUT_S
 from tierd.ipc.rpc import RpcPeer
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from kit.harnesses.watch_tierer import WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
 
 

@@ -14,10 +14,10 @@ import pytest
 
 from kit.builders.kafka_log_dirs import write_partition, write_segment
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.remote.memory_store import MemoryStore
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tierer import messages
 from tierd.tierer.watch_handlers import WatchModeHandlers

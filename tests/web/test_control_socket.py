@@ -10,8 +10,13 @@ from typing import Any
 
 import pytest
 
+from tierd import __version__
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.web.control_socket import MAX_REQUEST_BYTES, ControlServer, Handler, Progress, Request, Response
+
+
+def request(fields, version=__version__):
+    return f'{{"version":"{version}",{fields}}}\n'.encode()
 
 
 @asynccontextmanager
@@ -41,7 +46,7 @@ async def echo(request: Request, progress: Progress) -> Response:
 def test_progress_comes_before_the_result(tmp_path: Path) -> None:
     async def run() -> None:
         async with serving(tmp_path / "c.sock", echo=echo):
-            lines = await send(tmp_path / "c.sock", b'{"do":"echo","text":"hi"}\n')
+            lines = await send(tmp_path / "c.sock", request('"command":"echo","text":"hi"'))
         assert lines == [{"progress": {"step": 1}}, {"result": {"said": "hi"}, "exit": 3}]
 
     asyncio.run(run())
@@ -60,7 +65,7 @@ def test_slow_request_gets_each_new_note_once(tmp_path: Path, monkeypatch) -> No
         server = ControlServer(tmp_path / "c.sock", {"wait": wait}, lambda: notes.pop(0) if notes else None)
         await server.start()
         try:
-            return await send(tmp_path / "c.sock", b'{"do":"wait"}\n')
+            return await send(tmp_path / "c.sock", request('"command":"wait"'))
         finally:
             await server.stop()
 
@@ -74,7 +79,7 @@ def test_error_becomes_a_response_with_its_exit_code(tmp_path: Path, error: Exce
 
     async def run() -> None:
         async with serving(tmp_path / "c.sock", fail=fail):
-            assert await send(tmp_path / "c.sock", b'{"do":"fail"}\n') == [{"error": str(error), "exit": code}]
+            assert await send(tmp_path / "c.sock", request('"command":"fail"')) == [{"error": str(error), "exit": code}]
 
     asyncio.run(run())
 
@@ -84,9 +89,9 @@ def test_error_becomes_a_response_with_its_exit_code(tmp_path: Path, error: Exce
     [
         b"\n",
         b"{}\n",
-        b'{"do":"unknown"}\n',
+        request('"command":"unknown"'),
         b"[1]\n",
-        b'{"do":[]}\n',
+        request('"command":[]'),
         b"\xff\n",
         b"x" * (2 * MAX_REQUEST_BYTES) + b"\n",
     ],
@@ -96,9 +101,18 @@ def test_malformed_request_gets_a_usage_error(tmp_path: Path, raw: bytes) -> Non
         async with serving(tmp_path / "c.sock", echo=echo):
             (response,) = await send(tmp_path / "c.sock", raw)
             assert response["exit"] == 2
-            assert (await send(tmp_path / "c.sock", b'{"do":"echo","text":""}\n'))[-1]["exit"] == 3
+            assert (await send(tmp_path / "c.sock", request('"command":"echo","text":""')))[-1]["exit"] == 3
 
     asyncio.run(run())
+
+
+def test_command_of_another_release_is_not_run(tmp_path: Path) -> None:
+    async def run():
+        async with serving(tmp_path / "c.sock", echo=echo):
+            return await send(tmp_path / "c.sock", request('"command":"echo","text":""', version="9.0.0"))
+
+    difference = f"the daemon runs tierd {__version__}, but this command is from 9.0.0"
+    assert asyncio.run(run()) == [{"error": f"{difference}; after an upgrade, restart the daemon", "exit": 2}]
 
 
 def test_disconnect_cancels_the_request(tmp_path: Path) -> None:
@@ -115,7 +129,7 @@ def test_disconnect_cancels_the_request(tmp_path: Path) -> None:
 
         async with serving(tmp_path / "c.sock", long=long):
             _, writer = await asyncio.open_unix_connection(str(tmp_path / "c.sock"))
-            writer.write(b'{"do":"long"}\n')
+            writer.write(request('"command":"long"'))
             await asyncio.wait_for(started.wait(), 60)
             writer.close()
             await asyncio.wait_for(cancelled.wait(), 60)
@@ -135,7 +149,7 @@ def test_stop_cancels_requests_and_removes_the_socket(tmp_path: Path) -> None:
             return Response(None)
 
         async with serving(path, long=long):
-            pending = asyncio.create_task(send(path, b'{"do":"long"}\n'))
+            pending = asyncio.create_task(send(path, request('"command":"long"')))
             await asyncio.wait_for(started.wait(), 60)
         assert await asyncio.wait_for(pending, 60) == []
 

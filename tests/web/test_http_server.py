@@ -90,7 +90,7 @@ def test_metrics_are_prometheus_text() -> None:
     assert [families[f"tierd_{name}"].samples[0].value for name in names] == [0.25, 100, 1_700_000_000.5, 1]
     assert end.labels == {"topic": 'we"ird', "partition": "3"}
     assert "tierd_copied_to_offset" not in families
-    assert "tierd_oldest_uncopied_milliseconds" not in families
+    assert "tierd_oldest_uncopied_seconds" not in families
 
 
 @dataclass

@@ -7,7 +7,7 @@ from html.parser import HTMLParser
 import aiohttp
 import pytest
 
-from kit.builders.status_documents import partition_row, status_document
+from kit.builders.status_documents import complete_document, partition_row, status_document
 from tierd.config.prices import Prices
 from tierd.status.summary import summarize
 from tierd.tiering.admin.cost_report import cost_document
@@ -25,7 +25,7 @@ NODE = {
 
 
 def render(document, cost=None, **view):
-    return render_page(Snapshot(summary=summarize(document), taken_ms=0, cost=cost), View(**view))
+    return render_page(Snapshot(summary=summarize(complete_document(document)), taken_ms=0, cost=cost), View(**view))
 
 
 def text_of(page):

@@ -15,7 +15,6 @@ from kit.harnesses.compaction import COMPACTED, plan, records
 from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, DiskFull, WorkerGone
-from tierd.ipc.codec import decode, encode
 from tierd.ipc.rpc import pack, unpack
 from tierd.storage.compaction.job import CleanedGroup, CleanJob
 from tierd.storage.format.batch import encode_batch
@@ -162,7 +161,7 @@ def test_clean_request_survives_a_round_trip(written: tuple[LogDirectory, Log, K
     message = m.Clean(job_of(log, history))
     assert message.job.aborted
     assert message.job.last_batches
-    assert decode(m.Clean, unpack(pack("Clean", 7, encode(m.Clean, message)))[2]) == message
+    assert unpack(pack("Clean", 7, message))[2] == message
 
 
 def test_validation_in_the_worker_matches_local_validation() -> None:

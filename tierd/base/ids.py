@@ -3,6 +3,7 @@
 import base64
 import binascii
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Self
 
 ID_BYTES = 16
@@ -22,6 +23,9 @@ class Uuid:
     def __str__(self) -> str:
         return base64.urlsafe_b64encode(self.raw)[:ID_CHARS].decode("ascii")
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return _intern_id, (self.raw,)
+
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse an id in Kafka's text form. Raise ValueError unless *text* is exactly 22 characters of URL-safe
@@ -32,6 +36,12 @@ class Uuid:
             return cls(binascii.a2b_base64(text + "==", alphabet=binascii.URLSAFE_BASE64_ALPHABET, strict_mode=True))
         except binascii.Error as error:
             raise ValueError(f"invalid id {text!r}: {error}") from error
+
+
+@lru_cache(256)
+def _intern_id(raw: bytes) -> Uuid:
+    """Unpickle an id, so that the partitions of a topic share it even if each comes in its own message."""
+    return Uuid(raw)
 
 
 NO_ID = Uuid(bytes(ID_BYTES))

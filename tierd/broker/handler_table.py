@@ -17,7 +17,6 @@ from tierd.broker.api.log_dirs import (
 from tierd.broker.api.metadata import MetadataHandler
 from tierd.broker.api.producers import DescribeProducers, WriteTxnMarkers
 from tierd.broker.api.topics import CreatePartitions, CreateTopics, DeleteTopics
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.handler_types import ControlHandler
 from tierd.broker.components import BrokerComponents
 from tierd.broker.fetch.list_offsets import ListOffsets
@@ -32,7 +31,6 @@ from tierd.broker.network.sasl.credential_handlers import CredentialHandlers
 from tierd.broker.quotas.handlers import QuotaHandlers
 from tierd.broker.quotas.partition_mutations import MutationQuota
 from tierd.broker.security import cluster_checks, group_checks
-from tierd.broker.security.acl_binding import ResourceType
 from tierd.broker.security.acl_handlers import AclHandlers
 from tierd.broker.security.admin_audit import with_auditing
 from tierd.broker.security.api_authorization import ApiCheck, with_authorization
@@ -42,6 +40,7 @@ from tierd.broker.security.transaction_checks import TransactionChecks
 from tierd.broker.topics.replication import ReplicaPolicy
 from tierd.broker.transactions.handlers import TransactionHandlers
 from tierd.config.modes import mode_of
+from tierd.wire.acl_codes import Operation, ResourceType
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.header import RequestHeader
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tierd.archive.listing.folders import list_topics
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
-from tierd.base.errors import CorruptFile, StartRefused, TierdError
+from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import Uuid
 from tierd.config.azure import CONNECTION_STRING, SAS_TOKEN
 from tierd.config.model import Settings
@@ -17,7 +17,7 @@ from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.registry_state import select_holder
 from tierd.doctor.results import Result, add_not_checked, blocked_by, failed, not_checked, passed, warned
 from tierd.doctor.stored_state import StoredState
-from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable
+from tierd.remote.errors import AccessRefused, BucketMissing
 from tierd.remote.features.bucket_config import (
     BucketConfig,
     expiration_warnings,

@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from tierd.base.clock import Clock
-from tierd.base.errors import TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.model import Settings
 from tierd.doctor import bucket as judgments
 from tierd.doctor.results import Result, blocked_by
 from tierd.doctor.runner import Runner
-from tierd.remote.errors import AccessRefused, RemoteUnavailable
+from tierd.remote.errors import AccessRefused
 from tierd.remote.store_factory import Bucket
 
 if TYPE_CHECKING:

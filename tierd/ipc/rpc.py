@@ -1,20 +1,24 @@
 """Typed, bidirectional RPC between two tierd processes.
 
 Messages are frozen dataclasses. A `Request[Reply]` declares the type of its reply, so mypy checks both the caller and
-the handler. A `Notification` has no reply. On the wire, each message is the JSON array `[kind, call id, body]`, where
-the kind is "reply", "error", "progress" or the class name. Class names must therefore be unique.
+the handler. A `Notification` has no reply.
+
+On the wire, each message is the sender's release and the pickled tuple `(kind, call id, body)`, where the kind is
+"reply", "error", "progress" or the class name. Class names must therefore be unique. Unpickling can run code, so use
+this only on the private socket pair between a process and its child.
 """
 
 import asyncio
 import inspect
-import json
 import logging
 import os
+import pickle
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import Any, Self, get_args
+from typing import Any, Self
 
+from tierd import __version__
 from tierd.base.errors import (
     Archived,
     ArchiveNotFound,
@@ -27,7 +31,6 @@ from tierd.base.errors import (
     WrongStartOptions,
 )
 from tierd.ipc.channel import ChannelClosed
-from tierd.ipc.codec import BadMessage, decode, encode
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +42,11 @@ _PRESERVED_ERRORS = {
     error.__name__: error
     for error in (RemoteUnavailable, ArchiveNotFound, StartRefused, Archived, DiskFull, UsageError)
 }
+_RELEASE = f"{__version__}\n".encode()
+
+
+class BadMessage(TierdError):
+    """The other process is a different release of tierd, or has a bug."""
 
 
 class Notification:
@@ -124,7 +132,6 @@ class CallFailed(TierdError):
 
 @dataclass(slots=True)
 class _PendingCall:
-    request: Request[Any]
     future: asyncio.Future[tuple[Any, list[int]]]
     on_reply: Callable[[Any], None] | None
     on_progress: Callable[[Any], object] | None
@@ -175,7 +182,7 @@ class RpcPeer:
 
     def notify(self, notification: Notification) -> None:
         """Send *notification*, or drop it if the other process is not running."""
-        self._post(type(notification).__name__, 0, encode(type(notification), notification))
+        self._post(type(notification).__name__, 0, notification)
 
     async def _exchange[Reply](
         self,
@@ -185,9 +192,9 @@ class RpcPeer:
         on_progress: Callable[[Any], object] | None = None,
     ) -> tuple[Reply, list[int]]:
         call_id, future = next(self._call_ids), asyncio.get_running_loop().create_future()
-        self._pending[call_id] = pending = _PendingCall(request, future, on_reply, on_progress)
+        self._pending[call_id] = pending = _PendingCall(future, on_reply, on_progress)
         try:
-            self._send(pack(type(request).__name__, call_id, encode(type(request), request)), fds)
+            self._send(pack(type(request).__name__, call_id, request), fds)
             return await pending.future
         except ChannelClosed as error:
             raise self._unavailable(f"{self._peer_name} is not running") from error
@@ -211,20 +218,19 @@ class RpcPeer:
         self._routes.update((route[0].__name__, route) for route in routes)
 
     def receive(self, raw: bytes, fds: list[int]) -> None:
-        """Handle one incoming message. Raise BadMessage if it is malformed or is an unknown notification."""
+        """Handle one incoming message. Raise BadMessage if it is from another release or an unknown notification."""
         kind, call_id, body = unpack(raw)
         if kind in ("reply", "error", "progress"):
             self._receive_response(kind, call_id, body, fds)
         elif kind in self._routes:
-            message_class, handler = self._routes[kind]
-            message = decode(message_class, body)
-            if isinstance(message, Request):
-                self._start_handler(handler, message, call_id, fds)
+            _, handler = self._routes[kind]
+            if isinstance(body, Request):
+                self._start_handler(handler, body, call_id, fds)
             else:
-                handler(message)
+                handler(body)
         elif call_id:
             error = ErrorReply("UnsupportedRequest", f"{kind} has no handler in this mode or state")
-            self._post("error", call_id, encode(ErrorReply, error))
+            self._post("error", call_id, error)
         else:
             raise BadMessage(f"unexpected {kind} notification from {self._peer_name}")
 
@@ -233,28 +239,24 @@ class RpcPeer:
         if pending is None or pending.future.done():
             _close_all(fds)
         elif kind == "error":
-            pending.future.set_exception(decode(ErrorReply, body).to_error())
+            pending.future.set_exception(body.to_error())
         elif kind == "reply":
-            reply = decode(response_types(pending.request)[0], body)
             if pending.on_reply is not None:
-                pending.on_reply(reply)
-            pending.future.set_result((reply, fds))
-        elif pending.on_progress is not None:
-            progress = decode(response_types(pending.request)[1], body)
-            if pending.on_progress(progress) is False:
-                pending.on_progress = None
-                self.notify(Cancel(call_id))
+                pending.on_reply(body)
+            pending.future.set_result((body, fds))
+        elif pending.on_progress is not None and pending.on_progress(body) is False:
+            pending.on_progress = None
+            self.notify(Cancel(call_id))
 
     def _start_handler(self, handler: Callable[..., Any], request: Request[Any], call_id: int, fds: list[int]) -> None:
-        types = response_types(request)
-        call = Call(call_id, fds, lambda progress: self._post("progress", call_id, encode(types[1], progress)))
+        call = Call(call_id, fds, lambda progress: self._post("progress", call_id, progress))
 
         async def handle() -> None:
             try:
                 reply = handler(request, call)
-                kind, body = "reply", encode(types[0], await reply if inspect.isawaitable(reply) else reply)
+                kind, body = "reply", await reply if inspect.isawaitable(reply) else reply
             except (TierdError, OSError) as error:
-                kind, body = "error", encode(ErrorReply, ErrorReply.from_error(error))
+                kind, body = "error", ErrorReply.from_error(error)
             if call_id in handling:  # otherwise the id may belong to a call of the next process
                 self._post(kind, call_id, body, call.reply_fds)
 
@@ -298,20 +300,14 @@ def _close_all(fds: Sequence[int]) -> None:
         os.close(fd)
 
 
-def response_types(request: Request[Any]) -> tuple[Any, ...]:
-    """Return the reply type of *request*, followed by its progress type if it is a StreamingRequest."""
-    return get_args(vars(type(request))["__orig_bases__"][0])
-
-
 def pack(kind: str, call_id: int, body: Any) -> bytes:
     """Serialize an envelope. *call_id* is 0 for a notification."""
-    return json.dumps([kind, call_id, body], separators=(",", ":")).encode()
+    return _RELEASE + pickle.dumps((kind, call_id, body))
 
 
 def unpack(raw: bytes) -> tuple[str, int, Any]:
-    """Parse an envelope. Raise BadMessage if it is malformed."""
-    try:
-        kind, call_id, body = json.loads(raw)
-    except (ValueError, TypeError) as error:
-        raise BadMessage(f"malformed IPC message: {error!r}") from error
-    return decode(str, kind), decode(int, call_id), body
+    """Parse an envelope. Pickle assigns fields by position, so a message of another release raises BadMessage."""
+    if not raw.startswith(_RELEASE):
+        raise BadMessage("tierd was upgraded while this daemon was running; restart the daemon")
+    kind, call_id, body = pickle.loads(memoryview(raw)[len(_RELEASE) :])  # noqa: S301
+    return kind, call_id, body

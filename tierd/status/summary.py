@@ -19,7 +19,6 @@ from tierd.status.document import PartitionRow, ProblemRow, Row, StatusDocument
 from tierd.status.findings import Cause, StatusFinding, add_finding
 from tierd.status.mirror_progress import FetchState
 from tierd.status.offset_ranges import Location, find_offset_ranges, is_gap_on_disk
-from tierd.status.older_documents import load_document
 from tierd.status.recovery_point import NOTHING_ARCHIVED, RecoveryState, RecoveryText, describe_recovery
 from tierd.status.text import describe_refusal, format_time, format_wait, size
 from tierd.status.wal import add_wal_details, describe_loss
@@ -193,7 +192,6 @@ class Summary:
 
     @property
     def recovery(self) -> RecoveryText | None:
-        """None if the daemon is an earlier release."""
         if (row := self.document["recovery_point"]) is None:
             return None
         has_local_only_gap = any(is_gap_on_disk(part, self.mode) for part in self.document["partitions"])
@@ -252,14 +250,11 @@ class Summary:
 
     def _list_conditions(self) -> Iterator[str]:
         document = self.document
-        conditions = document["conditions"]
-        yield from conditions or ()
-        if conditions is not None and document["running"]:
+        yield from document["conditions"] or ()
+        if document["running"]:
             if self._is_tierer_unresponsive and document["tierer_error"] is None:
                 yield f"{TIERER_UNRESPONSIVE}, so the state of the bucket is unknown"
             return
-        if document["running"]:
-            yield "the daemon is an earlier release that reports no verdict here; restart it, or query /health"
         if document["trouble"]:
             yield document["trouble"]
         for directory in document["directories"] or ():
@@ -340,9 +335,8 @@ def _add_in_steps[Item](add: Callable[[Item], None], rows: Iterable[Item]) -> It
             yield
 
 
-def summarize(document: Row) -> Summary:
-    """Summarize a status document of this or an earlier release."""
-    summary = Summary(load_document(document))
+def summarize(document: StatusDocument) -> Summary:
+    summary = Summary(document)
     for _ in summary.fill():
         pass
     return summary

@@ -23,7 +23,7 @@ from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.tiering.core.bucket_usage import UsageTracker
 from tierd.tiering.core.outage_detector import OutageDetector
 from tierd.tiering.model.options import TiererOptions
-from tierd.tiering.remote_reads import ReaderOptions
+from tierd.tiering.remote_reads.options import ReaderOptions
 
 log = logging.getLogger(__name__)
 

@@ -1,8 +1,8 @@
 """Server of the control socket, `<state>/control.sock`. Each connection carries one JSON request.
 
-The request is `{"do": NAME, ...}`. The response is a series of JSON lines: any number of `{"progress": {...}}` and
-`{"note": "..."}`, then one `{"result": ..., "exit": N}` or `{"error": "...", "exit": N}`. Only the owner of the state
-directory may connect.
+The request is `{"version": RELEASE, "command": NAME, ...}`, and only the daemon's own release is served. The response
+is a series of JSON lines: any number of `{"progress": {...}}` and `{"note": "..."}`, then one
+`{"result": ..., "exit": N}` or `{"error": "...", "exit": N}`. Only the owner of the state directory may connect.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tierd import __version__
 from tierd.base.errors import TierdError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.ipc.socket_address import socket_address
@@ -93,7 +94,10 @@ class ControlServer:
         try:
             line = await reader.readuntil(b"\n")
             request = json.loads(line)
-            handler = self._handlers[request["do"]]
+            if (version := request["version"]) != __version__:
+                difference = f"the daemon runs tierd {__version__}, but this command is from {version}"
+                return _error(f"{difference}; after an upgrade, restart the daemon", Exit.USAGE)
+            handler = self._handlers[request["command"]]
         except asyncio.IncompleteReadError:
             return None
         except asyncio.LimitOverrunError, ValueError, KeyError, TypeError:

@@ -26,14 +26,6 @@ class MetricRule:
     labels: tuple[str, ...] = ()
 
 
-def _duration(stem: str, doc: str, labels: tuple[str, ...] = ()) -> tuple[MetricRule, MetricRule]:
-    """Define a gauge in seconds and its deprecated counterpart in milliseconds."""
-    return (
-        MetricRule(f"{stem}_seconds", MetricType.GAUGE, doc, labels),
-        MetricRule(f"{stem}_milliseconds", MetricType.GAUGE, f"Deprecated: use `{stem}_seconds`.", labels),
-    )
-
-
 _GAUGE, _COUNTER = MetricType.GAUGE, MetricType.COUNTER
 _PARTITION, _OPERATION, _DIRECTORY = ("topic", "partition"), ("topic", "operation"), ("directory",)
 _CLAIM_DOC = (
@@ -94,8 +86,10 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_owner_epoch", _GAUGE, "Current leader epoch, which increases at each startup."),
     MetricRule("tierd_claim", _GAUGE, _CLAIM_DOC, ("state",)),
     MetricRule("tierd_tierer_up", _GAUGE, "1 while the tierer process is responsive. Absent without a bucket."),
-    *_duration("tierd_tierer_silent", "How long the tierer has been unresponsive."),
-    *_duration("tierd_bucket_silent", "How long all requests to the bucket have been failing or unanswered."),
+    MetricRule("tierd_tierer_silent_seconds", _GAUGE, "How long the tierer has been unresponsive."),
+    MetricRule(
+        "tierd_bucket_silent_seconds", _GAUGE, "How long all requests to the bucket have been failing or unanswered."
+    ),
     MetricRule("tierd_tierer_starts", _COUNTER, "Starts of the tierer process, including the first."),
     MetricRule("tierd_copies_paused", _GAUGE, "1 while uploads are paused by `tierd pause`."),
     MetricRule("tierd_source_up", _GAUGE, "Mirror mode: 1 while the source cluster responds and is the expected one."),
@@ -174,8 +168,9 @@ METRICS: tuple[MetricRule, ...] = (
         _DIRECTORY,
     ),
     MetricRule("tierd_disk_evict_threshold_bytes", _GAUGE, "The effective `tierd.disk.evict.bytes`.", _DIRECTORY),
-    *_duration(
-        "tierd_disk_pause",
+    MetricRule(
+        "tierd_disk_pause_seconds",
+        _GAUGE,
         "Throttle delay after each Produce, or a mirror's Fetch, because disk space is low.",
         _DIRECTORY,
     ),
@@ -193,8 +188,9 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_lost_offsets", _GAUGE, "Offsets that recovery found missing inside the log.", _PARTITION),
     MetricRule("tierd_local_bytes", _GAUGE, "Size of the log on local disk.", _PARTITION),
     MetricRule("tierd_remote_bytes", _GAUGE, "Size of the log in the bucket. Absent if unknown.", _PARTITION),
-    *_duration(
-        "tierd_oldest_uncopied",
+    MetricRule(
+        "tierd_oldest_uncopied_seconds",
+        _GAUGE,
         "Age of the oldest local data that is in no uploaded segment, even if the write-ahead log has it; in watch "
         "mode, of closed segments only. Absent if there is none or the topic is not archived.",
         _PARTITION,
@@ -254,7 +250,6 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
             yield Sample(name, value, labels)
     if isinstance(age_ms := row.get("oldest_uncopied_ms"), int):
         yield Sample("tierd_oldest_uncopied_seconds", age_ms / 1000, labels)
-        yield Sample("tierd_oldest_uncopied_milliseconds", age_ms, labels)
     if isinstance(age_ms := row.get("oldest_unarchived_ms"), int):
         yield Sample("tierd_oldest_unarchived_seconds", age_ms / 1000, labels)
     if isinstance(source := row.get("source"), dict):

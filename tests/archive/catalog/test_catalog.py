@@ -16,8 +16,8 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.byte_range import ByteRange
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexLayout
-from tierd.remote.segment.manifest import EpochStart
 
 PART = PartitionId(Uuid(b"t" * 16), 3)
 LAYOUT = IndexLayout(

@@ -17,7 +17,8 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
-from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
+from tierd.tiering.remote_reads.options import ReaderOptions
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 from tierd.tiering.startup.catalog_rebuild import rebuild_catalog
 
 VERSIONS = itertools.count()

@@ -87,8 +87,8 @@ def test_reset_of_all_partitions_keeps_unresolved_uploads_and_does_not_visit_eac
 
 def test_catalog_of_an_earlier_release_gets_its_blocks(tmp_path, monkeypatch):
     monkeypatch.setattr(segment_totals, "_BLOCK_ROWS", 10)
-    steps = (schema.SCHEMA, schema.TRANSFORMS, schema.ADOPTED)
-    with closing(open_database(tmp_path / "catalog", steps, "catalog", schema.OPTIONAL_COLUMNS)) as db:
+    steps = (schema.SCHEMA, schema.TRANSFORMS, lambda db: schema.ADOPTED + schema.add_missing_columns(db))
+    with closing(open_database(tmp_path / "catalog", steps, "catalog")) as db:
         finished = (replace(segment(base), state=CopyState.COPY_FINISHED) for base in range(0, 350, 10))
         db.executemany(schema.INSERT_SEGMENT, map(schema.to_row, finished))
         db.execute("INSERT INTO partitions VALUES (?, ?, 't', 350, 0, NULL, 0)", (PART.topic_id.raw, PART.partition))

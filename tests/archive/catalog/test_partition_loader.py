@@ -6,12 +6,12 @@ import pytest
 
 from kit.builders.competing_segments import PART, CompetingSegments
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart
 from tierd.archive.catalog.partition_loader import PartitionLoader
 from tierd.archive.catalog.segment_loader import list_segments
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.store_factory import Bucket
 

@@ -9,6 +9,7 @@ import pytest
 from kit.builders.competing_segments import PART, CompetingSegments
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.restore import RestoreHarness
@@ -22,7 +23,6 @@ from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.verify.findings import Verdict
 from tierd.archive.verify.listing import list_bucket, read_partition
 from tierd.archive.verify.partition_check import check_partition
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store_factory import Bucket

@@ -8,6 +8,7 @@ import pytest
 
 from kit.builders.competing_segments import PART, CompetingSegments, write_log_dir
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity
 from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.verify import VerifyHarness, reasons, topic_of, verdicts
@@ -18,9 +19,8 @@ from tierd.base.errors import StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.retention.remote_deleter import due_deletes
 from tierd.watch.leader.leader_takeover import LeaderTakeover

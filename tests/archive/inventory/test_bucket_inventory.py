@@ -25,7 +25,7 @@ from tierd.remote.errors import WrongBucket
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.heads import HEAD, Gap, Head, update_head
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile, put_topic
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore, WriteRefused

@@ -17,7 +17,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import HEAD
 from tierd.storage.view import AbortedTxn
-from tierd.tiering.remote_reads import RemoteReader
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 
 @pytest.fixture

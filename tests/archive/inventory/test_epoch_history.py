@@ -8,7 +8,7 @@ from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.archived_topics import NameCandidate, assign_names
 from tierd.base.ids import Uuid
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 
 def ident(number: int) -> Uuid:

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.base.ids import Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket

@@ -9,7 +9,8 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.base.clock import SystemClock
-from tierd.config.model import S3, RemoteSettings
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.remote.s3.store import S3Store
 from tierd.remote.store_factory import open_store
 from tierd.remote.wrappers.availability import MonitoredStore

@@ -11,7 +11,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
-from tierd.tiering.remote_reads import RemoteReader
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 BASES, END = (0, 72, 144), 216
 

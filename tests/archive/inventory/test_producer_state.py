@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import TiererHarness, run_identity, run_with_tierer
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.snapshot_file import parse_snapshot
 

@@ -28,7 +28,7 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import page_key
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 SERVING = ScanDepth(partition_entries=5, is_serving=True)
 

@@ -10,6 +10,7 @@ import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -18,7 +19,6 @@ from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.listing.page_loader import PageLoader
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head, list_heads, read_head, update_head
 from tierd.remote.store_factory import Bucket

@@ -1,10 +1,10 @@
 """Which folders of a bucket count as topics and partitions."""
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.listing.folders import PartitionKey, list_partitions, list_topics
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
 

@@ -28,7 +28,7 @@ from tierd.remote.errors import ObjectArchived
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
 from tierd.remote.metadata.heads import HEAD, Gap
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records

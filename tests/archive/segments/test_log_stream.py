@@ -8,6 +8,7 @@ import pytest
 
 from kit.builders.remote_log import bare_segment
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.segments import log_stream
 from tierd.archive.segments.log_stream import LogStream
 from tierd.archive.segments.segment_cache import CachedSegment
@@ -16,7 +17,6 @@ from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
 from tierd.remote.segment.chunk_index import plain_chunks, variable_chunks

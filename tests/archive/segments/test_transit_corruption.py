@@ -20,7 +20,7 @@ from tierd.archive.verify.findings import Verdict
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.keyring import NO_KEYS
 from tierd.storage.format.txn_index import parse_txn_index
-from tierd.tiering.remote_reads import RemoteReader
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 PRODUCER = (7, 0)
 FIRST_OFFSET_LAST_BYTE = 17

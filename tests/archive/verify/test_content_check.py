@@ -16,8 +16,8 @@ from tierd.archive.verify.content_check import ExpectedSegment, check_content
 from tierd.archive.verify.findings import Finding, Verdict
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles
-from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.checkpoint_files import parse_epochs

@@ -7,6 +7,7 @@ import pytest
 
 from kit.builders.aiven_buckets import KEYS
 from kit.builders.small_partitions import RequestLog, small_partitions
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.verify import VerifyHarness, flip, replaced
 from tierd.archive.verify import verifier
 from tierd.archive.verify.findings import Verdict
@@ -14,7 +15,6 @@ from tierd.archive.verify.request_budget import Budget
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, ObjectArchived
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Series
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, current_priority

@@ -27,7 +27,8 @@ from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
-from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
+from tierd.tiering.remote_reads.options import ReaderOptions
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 from tierd.tiering.repair.content_check import verify_content
 
 OK, WARNING, FAILURE = Verdict

@@ -25,7 +25,7 @@ from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store import ObjectInfo
 
 OK, WARNING, FAILURE = Verdict

@@ -7,6 +7,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, flip, replaced, verdicts
 from tierd.archive.verify.checkpoint import CHECKPOINT
 from tierd.archive.verify.findings import Verdict
@@ -14,7 +15,6 @@ from tierd.archive.verify.request_budget import Budget
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.plan import plan_conversion
 from tierd.archive.wal.view.snapshot import take_snapshot
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store_factory import Bucket

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from tierd.archive.versions.intact_time import IntactTimeSearch
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
@@ -14,7 +15,6 @@ from tierd.remote.metadata.heads import HEAD, Gap, Head
 from tierd.remote.metadata.purge_record import PURGE_RECORD, Damage, PurgeRecord
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, Series
 from tierd.remote.store_factory import Bucket
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 
 KEYS = Keys("p/")
 TOPIC_ID = Uuid(b"t" * 16)

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from tierd.archive.versions.later_changes import list_later_changes
 from tierd.base.ids import Uuid
 from tierd.remote.as_of.store import AsOfStore
@@ -15,7 +16,6 @@ from tierd.remote.metadata.heads import HEAD, Head, update_head
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile, put_topic
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 
 KEYS, ID = Keys(""), Uuid(b"t" * 16)
 HEAD_KEY, TOPIC_KEY = KEYS.head("t", ID, 0), KEYS.topic_file("t", ID)

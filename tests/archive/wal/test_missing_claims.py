@@ -4,9 +4,9 @@ import pytest
 
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.wal.view.documents import build_documents
 from tierd.archive.wal.view.snapshot import take_snapshot
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
 

@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.verify import VerifyHarness, flip, replaced
 from tierd.archive.verify.findings import Verdict
@@ -17,7 +18,6 @@ from tierd.archive.wal.plan import WalChanged, plan_conversion
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.offset_ranges import subtract
 from tierd.remote.errors import KeyMissing, ObjectArchived
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing

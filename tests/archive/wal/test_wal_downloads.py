@@ -7,12 +7,12 @@ import pytest
 
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.wal import downloads
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.plan import plan_conversion
 from tierd.archive.wal.view.opening import open_wal_view
 from tierd.config.topic_settings import MIB
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.posix_disk import PosixDisk

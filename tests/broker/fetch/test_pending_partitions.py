@@ -16,12 +16,12 @@ from kit.fakes.clock import FakeClock
 from kit.harnesses.compaction import flush
 from kit.harnesses.daemon_ops import until
 from kit.seeds import seeds
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.fetch.partition_reader import PartitionReader
 from tierd.broker.fetch.session import REVALIDATE_MS
-from tierd.broker.security.acl_binding import AclBinding, AclFilter, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import AclBinding, AclFilter
 from tierd.config.authorization import AccessSettings
 from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 from tierd.wire.errors import ErrorCode
 
 PARTITIONS = 4

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.wal.group_offsets import read_wal_groups
 from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.errors import RemoteUnavailable
@@ -11,7 +12,6 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.groups.offset_backup import OffsetBackup
 from tierd.broker.groups.offset_changes import OffsetChanges
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys, Series
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.store_factory import Bucket

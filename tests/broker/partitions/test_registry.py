@@ -8,7 +8,7 @@ import pytest
 
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.broker.partitions.registry import SCHEMA_VERSION, Registry, TopicRow
+from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.setting_revisions import RevisedConfig
 
 ID = Uuid(b"0123456789abcdef")
@@ -78,7 +78,7 @@ def test_meta_values_persist(path: Path) -> None:
 def test_newer_schema_is_rejected(path: Path) -> None:
     Registry.open(path).close()
     db = sqlite3.connect(path)
-    db.execute(f"PRAGMA user_version = {SCHEMA_VERSION + 1}")
+    db.execute("PRAGMA user_version = 99")
     db.close()
     with pytest.raises(StartRefused, match="newer tierd"):
         Registry.open(path)

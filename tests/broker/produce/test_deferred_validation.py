@@ -21,7 +21,8 @@ from tierd.base.ids import TopicPartition
 from tierd.broker.produce import deferred_validation
 from tierd.broker.produce.transaction_check import TransactionCheck
 from tierd.broker.transactions.ports import VerificationQuery
-from tierd.storage.format.batch import encode_batch, parse_header
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
 from tierd.storage.log.record_validation import (

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import AclBinding
 from tierd.broker.security.acl_index import AccessRequest, AclIndex, address_forms
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,12 @@ import pytest
 from broker.client import Client, batch
 from broker.running import RunningBroker, running
 from tierd.base.session import Principal
-from tierd.broker.common.acl_operations import CLUSTER_OPERATIONS, TOPIC_OPERATIONS, Operation
-from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.common.acl_operations import CLUSTER_OPERATIONS, TOPIC_OPERATIONS
+from tierd.broker.security.acl_binding import AclBinding
 from tierd.broker.security.authorizer import Authorizer
 from tierd.config.authorization import AccessSettings
 from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 

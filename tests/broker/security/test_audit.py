@@ -17,12 +17,11 @@ from kit.builders.certificates import CertificateAuthority
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import StartRefused
 from tierd.base.session import Session
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.audit_log import AuditFileSink, Auditor, Denial
 from tierd.broker.components import BrokerComponents
-from tierd.broker.security.acl_binding import ResourceType
 from tierd.broker.security.admin_audit import with_auditing
 from tierd.config.authorization import AccessSettings
+from tierd.wire.acl_codes import Operation, ResourceType
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader

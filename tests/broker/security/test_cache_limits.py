@@ -8,14 +8,14 @@ import pytest
 from broker.serving import run
 from kit.fakes.clock import FakeClock
 from tierd.base.session import Principal, Session
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.quotas import manager
 from tierd.broker.quotas.entities import QuotaType
 from tierd.broker.quotas.manager import ClientQuotaManager, TooManyQuotas
 from tierd.broker.security import authorizer, permissions
-from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import AclBinding
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 
 
 @pytest.fixture

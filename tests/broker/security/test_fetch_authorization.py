@@ -7,17 +7,10 @@ from broker.client import Client, batch
 from broker.running import RunningBroker, running
 from tierd.base.ids import Uuid
 from tierd.base.session import Principal, Session
-from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.acl_binding import (
-    CLUSTER_NAME,
-    AclBinding,
-    AclFilter,
-    PatternType,
-    PermissionType,
-    ResourceType,
-)
+from tierd.broker.security.acl_binding import CLUSTER_NAME, AclBinding, AclFilter
 from tierd.config.authorization import AccessSettings
 from tierd.remote.metadata.displaced_topics import displaced_name
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 from tierd.wire.errors import ErrorCode
 
 DENIED = AclBinding(

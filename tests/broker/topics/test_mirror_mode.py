@@ -17,7 +17,7 @@ from tierd.broker.topics import mirror_mode
 from tierd.broker.topics.manager import TopicError
 from tierd.remote.status.views import ClaimState
 from tierd.storage.errors import StorageFailed
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE, is_mirrored
 from tierd.storage.view import AbortedTxn
 from tierd.wire.errors import ErrorCode

@@ -20,7 +20,7 @@ def response(code: int, left: list[dict[str, Any]]) -> dict[str, Any]:
 def test_copy_sends_its_options_and_prints_the_totals(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     with fake_daemon(tmp_path / "s", PROGRESS, response(0, [])) as requests:
         result = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait", "--roll", "--timeout", "1.5")
-    assert requests == [{"do": "copy", "wait": True, "roll": True, "timeout_ms": 1500, "dry_run": False}]
+    assert requests == [{"command": "copy", "wait": True, "roll": True, "timeout_ms": 1500, "dry_run": False}]
     assert result.code == 0
     assert result.out == "uploaded: 2 segments, 3.0 MiB\n"
     assert result.err == ""
@@ -45,7 +45,7 @@ def test_failure_prints_its_outcome(capsys: pytest.CaptureFixture[str], tmp_path
 def test_json_output_has_no_progress_or_diagnostics(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     with fake_daemon(tmp_path / "s", PROGRESS, response(0, LEFT)) as requests:
         result = tierd(capsys, "evict", "--state", tmp_path / "s", "--json")
-    assert requests == [{"do": "evict", "dry_run": False}]
+    assert requests == [{"command": "evict", "dry_run": False}]
     assert json.loads(result.out)["left"] == LEFT
     assert result.err == ""
 
@@ -147,7 +147,7 @@ def test_partitions_with_the_same_cause_share_a_line(capsys, tmp_path):
 
 @pytest.mark.parametrize(("why", "is_reported"), [("new", True), ("old", False), ("", False)])
 def test_second_pause_reports_that_the_reason_is_unchanged(capsys, tmp_path, why, is_reported):
-    paused = {"changed": False, "why": "old", "segments": 0, "bytes": 0, "under_way": 0}
+    paused = {"changed": False, "why": "old", "segments": 0, "bytes": 0, "under_way": 0, "bucket_topics": []}
     with fake_daemon(tmp_path / "s", {"result": paused, "exit": 0}):
         result = tierd(capsys, "pause", "--state", tmp_path / "s", "--why", why)
     assert ("the pause keeps its reason ('old')" in result.err) == is_reported

@@ -18,7 +18,7 @@ def test_cost_requests_the_month_and_prints_a_table(capsys: pytest.CaptureFixtur
     document = cost_document(Prices(), ROWS, [StoredRow("t", 3, 2**40)], month="2026-12")
     with fake_daemon(tmp_path / "s", {"result": document, "exit": 0}) as requests:
         result = tierd(capsys, "cost", "--state", tmp_path / "s", "--month", "2026-12")
-    assert requests == [{"do": "cost", "month": "2026-12"}]
+    assert requests == [{"command": "cost", "month": "2026-12"}]
     assert result.out.splitlines() == [
         "2026-12 (UTC), costs in USD, storage class STANDARD, at the list prices of AWS S3 (see prices.*)",
         "TOPIC       REQUESTS     SENT  READ  REQUEST COST  EGRESS COST   STORED  STORAGE/MONTH",

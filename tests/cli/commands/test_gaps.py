@@ -18,7 +18,7 @@ def test_list_prints_open_and_accepted_gaps(capsys: pytest.CaptureFixture[str], 
     response = {"result": [OPEN, ACCEPTED], "exit": 0}
     with fake_daemon(tmp_path / "s", response) as requests:
         result = tierd(capsys, "gaps", "list", "--state", tmp_path / "s")
-    assert requests == [{"do": "gaps"}]
+    assert requests == [{"command": "gaps"}]
     assert (result.code, result.err) == (0, "")
     assert result.out.splitlines() == [
         "my-topic-3: offsets 100 to 199: x.log is not there",
@@ -63,7 +63,8 @@ def test_accept_sends_the_range_reason_and_user(capsys: pytest.CaptureFixture[st
         result = tierd(capsys, *words, "--state", tmp_path / "s")
     (request,) = requests
     assert request == {
-        "do": "accept_gap", "topic": "my-topic", "partition": 3, "start": 100, "stop": 200, "why": "the disk burnt",
+        "command": "accept_gap", "topic": "my-topic", "partition": 3, "start": 100, "stop": 200,
+        "why": "the disk burnt",
         "who": "ada@host", "dry_run": False, "name": None,
     }  # fmt: skip
     assert result.code == 0

@@ -16,7 +16,8 @@ from kit.marks import needs_root
 from kit.paths import REPOSITORY
 from tierd.cli.commands.init import command, plan, steps
 from tierd.cli.commands.init.program import find_program
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.serving import load_for_serving
 from tierd.doctor.systemd_unit import find_unit
 

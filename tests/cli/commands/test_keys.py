@@ -31,7 +31,7 @@ def test_list_does_not_call_a_key_unneeded_while_counts_are_incomplete(
 def test_list_prints_each_key_and_its_usage(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     with fake_daemon(tmp_path / "s", {"result": ROWS, "exit": 0}) as requests:
         result = tierd(capsys, "keys", "list", "--state", tmp_path / "s")
-    assert requests == [{"do": "keys"}]
+    assert requests == [{"command": "keys"}]
     assert result.code == 0
     assert result.out.splitlines() == [
         "a   active      3 segments, 5.0 MiB  /k/a.pem",
@@ -51,11 +51,11 @@ def test_rotate_sends_its_request_and_prints_the_result(capsys: pytest.CaptureFi
     fields = {"outcome": "done", "detail": "", "segments": 2, "bytes": 3 << 20, "left": [], "planned": []}
     with fake_daemon(tmp_path / "s", {"result": fields, "exit": 0}) as requests:
         result = tierd(capsys, "keys", "rotate", "--state", tmp_path / "s")
-    assert requests == [{"do": "rotate keys", "dry_run": False}]
+    assert requests == [{"command": "rotate keys", "dry_run": False}]
     assert (result.code, result.out) == (0, "rewrapped: 2 segments, 3.0 MiB\n")
     with fake_daemon(tmp_path / "t", {"result": {**fields, "planned": [row]}, "exit": 0}) as requests:
         result = tierd(capsys, "keys", "rotate", "--state", tmp_path / "t", "--dry-run")
-    assert requests == [{"do": "rotate keys", "dry_run": True}]
+    assert requests == [{"command": "rotate keys", "dry_run": True}]
     assert "t-0: offsets 0 to 8: 2 segments" in result.out
     assert "would be rewrapped: 2 segments" in result.out
     failed = {**fields, "outcome": "failed", "detail": "1 segments stay"}

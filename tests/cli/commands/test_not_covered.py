@@ -11,7 +11,8 @@ from kit.builders.plugin_bucket import EPOCH
 from kit.builders.watch_archive import MINUTE_MS, START_MS, WatchArchive
 from kit.harnesses.cli import tierd
 from tierd.archive.inventory.temporary_inventory import open_inventory
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import WATCH
 from tierd.daemon.offline.retention_preview import preview_bucket
 from tierd.remote.metadata.node_reports import StoppedTopic, put_node, read_node

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
@@ -25,7 +26,6 @@ from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_
 from tierd.remote.object_keys import Keys, Series
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.storage.fs.scratch_directory import open_scratch_directory
 from tierd.tools.restore.restorer import Restorer
 

@@ -40,7 +40,7 @@ def response(**overrides: Any) -> dict[str, Any]:
 def test_preview_lists_expiring_and_retained_ranges(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     with fake_daemon(tmp_path / "s", response(trouble="the claim is lost", unread=["u-0: broken"])) as requests:
         result = tierd(capsys, "retention", "--dry-run", "--state", tmp_path / "s", "--within", "1h", "--topic", "t")
-    assert requests == [{"do": "retention", "within_ms": 3_600_000, "topic": "t"}]
+    assert requests == [{"command": "retention", "within_ms": 3_600_000, "topic": "t"}]
     assert result.code == 0
     assert result.out.splitlines() == [
         "retention is not running: the claim is lost",

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kit.builders.status_documents import partition_row
+from kit.builders.status_documents import complete_document, partition_row
 from kit.golden import golden
 from kit.harnesses.cli import fake_daemon, tierd
 from tierd.cli.commands import why
@@ -52,6 +52,7 @@ ROW = {
     "local_bytes": 1536,
     "remote_bytes": 10 << 20,
     "oldest_uncopied_ms": 93_784_000,
+    "oldest_unarchived_ms": 93_784_000,
     "waiting": {"reason": "active", "detail": "only the active segment is left"},
 }
 DOCUMENT = {
@@ -69,9 +70,9 @@ DEGRADED = {"status": "degraded", "reasons": ["something"]}
 
 def print_status(capsys: pytest.CaptureFixture[str], tmp_path: Path, *flags: str, **changes: object) -> list[str]:
     (tmp_path / "s" / "control.sock").unlink(missing_ok=True)
-    with fake_daemon(tmp_path / "s", {"result": DOCUMENT | changes, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": complete_document(DOCUMENT | changes), "exit": 0}) as requests:
         result = tierd(capsys, "status", "--state", tmp_path / "s", *flags)
-    assert (requests, result.code) == ([{"do": "status"}], 0)
+    assert (requests, result.code) == ([{"command": "status"}], 0)
     return result.out.splitlines()
 
 
@@ -88,12 +89,6 @@ def test_watch_mode_shows_no_claim(capsys: pytest.CaptureFixture[str], tmp_path:
     assert print_status(capsys, tmp_path, claim="none", mode="watch")[0] == "OK: tierd 0.1.0, running, watch mode"
 
 
-def test_daemon_of_an_earlier_release_is_not_called_ok(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    lines = print_status(capsys, tmp_path, health=None, conditions=None, trouble="the tierer is restarting")
-    assert lines[0].startswith("UNKNOWN: ")
-    assert "  the tierer is restarting" in lines
-
-
 def test_topic_option_shows_its_partitions_and_problems(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     problems = [{"kind": "lost", "where": name, "detail": "offsets 1 to 2 are lost"} for name in ("orders-3", "b-3")]
     changes = {"partitions": [ROW | {"topic": "b"}, ROW], "problems": problems, "health": DEGRADED}
@@ -107,7 +102,7 @@ def test_topic_option_shows_its_partitions_and_problems(capsys: pytest.CaptureFi
         "        3      0     70      80   90  1.5 KiB  10.0 MiB  1d 2h  only the active segment is left",
     ]
     document = json.loads("".join(print_status(capsys, tmp_path, "--topic", "orders", "--json", **changes)))
-    assert document == DOCUMENT | changes | {"partitions": [ROW]}
+    assert document == complete_document(DOCUMENT | changes) | {"partitions": complete_document(DOCUMENT)["partitions"]}
 
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])
@@ -116,13 +111,15 @@ def test_only_check_changes_the_exit_code(capsys, tmp_path, flags):
     for number, (health, check) in enumerate(
         [(DOCUMENT["health"], ["--check"]), (DEGRADED, []), (DEGRADED, ["--check"])]
     ):
-        with fake_daemon(tmp_path / str(number), {"result": DOCUMENT | {"health": health}, "exit": 0}):
+        with fake_daemon(
+            tmp_path / str(number), {"result": complete_document(DOCUMENT | {"health": health}), "exit": 0}
+        ):
             codes.append(tierd(capsys, "status", "--state", tmp_path / str(number), *flags, *check).code)
     assert codes == [0, 0, 1]
 
 
 def test_unknown_topic_is_a_usage_error(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with fake_daemon(tmp_path / "s", {"result": DOCUMENT, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": complete_document(DOCUMENT), "exit": 0}):
         result = tierd(capsys, "status", "--state", tmp_path / "s", "--topic", "order")
     assert (result.code, "there is no topic 'order'" in result.err) == (2, True)
     assert tierd(capsys, "status", "--remote", f"file:{tmp_path}", "--partitions").code == 2
@@ -223,13 +220,17 @@ def test_control_characters_and_secrets_are_not_printed(capsys, tmp_path, flags)
 
 
 def test_json_is_the_daemons_document_unchanged(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with fake_daemon(tmp_path / "s", {"result": DOCUMENT, "exit": 0}):
-        assert json.loads(tierd(capsys, "status", "--state", tmp_path / "s", "--json").out) == DOCUMENT
+    with fake_daemon(tmp_path / "s", {"result": complete_document(DOCUMENT), "exit": 0}):
+        assert json.loads(tierd(capsys, "status", "--state", tmp_path / "s", "--json").out) == complete_document(
+            DOCUMENT
+        )
 
 
 def test_problems_and_quarantined_files_are_listed(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     problems = [{"kind": "lost", "where": "orders-3", "detail": "offsets 45 to 69 are lost"}]
-    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "problems": problems, "set_aside": 2}, "exit": 0}):
+    with fake_daemon(
+        tmp_path / "s", {"result": complete_document({**DOCUMENT, "problems": problems, "set_aside": 2}), "exit": 0}
+    ):
         result = tierd(capsys, "status", "--state", tmp_path / "s")
     assert result.out.splitlines()[3] == "  orders-3: offsets 45 to 69 are lost"
     assert result.out.splitlines()[-1].startswith("note: 2 corrupt or outdated files")
@@ -250,7 +251,7 @@ def test_compaction_backlog_is_summarized(capsys: pytest.CaptureFixture[str], tm
         {**ROW, "partition": number, "compaction": compaction}
         for number, compaction in enumerate((None, clean, dirty, bad))
     ]
-    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "partitions": partitions}, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": complete_document({**DOCUMENT, "partitions": partitions}), "exit": 0}):
         result = tierd(capsys, "status", "--state", tmp_path / "s")
     assert result.out.splitlines()[-2:] == [
         "note: compaction backlog: 1 of 3 compacted partitions;",
@@ -367,7 +368,7 @@ def test_why_says_which_offsets_the_wal_has(capsys, monkeypatch, tmp_path, logge
 
 def test_notes_are_not_attributed_to_the_bucket(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     bucket = {"notes": ["no permission"], "delete_refused": []}
-    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "bucket": bucket}, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": complete_document({**DOCUMENT, "bucket": bucket}), "exit": 0}):
         assert tierd(capsys, "status", "--state", tmp_path / "s").out.endswith("\nnote: no permission\n")
 
 
@@ -449,5 +450,7 @@ def test_pending_claim_suggests_damage_only_if_no_request_has_failed(failures, i
 
 def test_remedies_are_followed_by_the_options_that_find_the_daemon(capsys, tmp_path):
     problem = {"kind": "lost", "where": "orders-3", "detail": "see `tierd gaps list`", "command": None}
-    with fake_daemon(tmp_path / "s", {"result": DOCUMENT | {"health": DEGRADED, "problems": [problem]}, "exit": 0}):
+    with fake_daemon(
+        tmp_path / "s", {"result": complete_document(DOCUMENT | {"health": DEGRADED, "problems": [problem]}), "exit": 0}
+    ):
         assert f"tierd COMMAND ... --state {tmp_path / 's'}" in tierd(capsys, "status", "--state", tmp_path / "s").err

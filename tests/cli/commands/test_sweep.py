@@ -28,14 +28,14 @@ UNRECOGNIZED = {
 
 def response(code: int = 0, **overrides: Any) -> dict[str, Any]:
     result = {"outcome": "done", "detail": "", "found": 2, "deleted": 1, "bytes": 2048, "unexplained": 1}
-    result |= {"versions": None, "version_bytes": 0, "delete_refused": []}
+    result |= {"versions": None, "version_bytes": 0, "delete_refused": [], "kept_version_bytes": 0, "not_checked": []}
     return {"result": {**result, "leftovers": [UNRECOGNIZED, ORPHAN], **overrides}, "exit": code}
 
 
 def test_sweep_lists_orphans_and_unrecognized_objects(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     with fake_daemon(tmp_path / "s", response()) as requests:
         output = tierd(capsys, "sweep", "--state", tmp_path / "s")
-    assert requests == [{"do": "sweep", "dry_run": False, "purge": False}]
+    assert requests == [{"command": "sweep", "dry_run": False, "purge": False}]
     assert output.code == 0
     assert output.out.splitlines() == [
         "unexplained: p/readme, 5 B: no key of ours",

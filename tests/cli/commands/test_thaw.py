@@ -9,6 +9,7 @@ import pytest
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.cli import tierd
 from kit.harnesses.key_index import keyed_log
 from kit.harnesses.own_tierer import KEYS, REMOTE
@@ -19,7 +20,6 @@ from tierd.base.ids import Uuid
 from tierd.remote import open_bucket
 from tierd.remote.errors import ObjectArchived
 from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatus
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.remote.store_factory import Bucket
 

@@ -83,5 +83,5 @@ def test_list_queries_a_running_daemon(capsys: pytest.CaptureFixture[str], tmp_p
     rows = [["alice", int(Mechanism.SCRAM_SHA_512), 4096]]
     with fake_daemon(tmp_path / "s", {"result": rows, "exit": 0}) as requests:
         result = tierd(capsys, "users", "list", "--state", tmp_path / "s")
-    assert requests == [{"do": "users"}]
+    assert requests == [{"command": "users"}]
     assert result.out == "alice  SCRAM-SHA-512  4096 iterations\n"

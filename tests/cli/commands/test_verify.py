@@ -145,7 +145,7 @@ def test_heal_sends_the_failed_ranges_to_the_daemon(
     with fake_daemon(tmp_path / "s", {"result": {"segments": 1}, "exit": 0}) as requests:
         result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--state", tmp_path / "s", "--heal")
     (request,) = requests
-    assert (request["do"], request["partition"]) == ("look_into", 0)
+    assert (request["command"], request["partition"]) == ("look_into", 0)
     assert request["ranges"][0][0] == int(lost.name[:20])
     assert result.code == 1
     assert "the daemon is rechecking 1 segment;" in result.err

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from kit.builders.wal import T0_MS
 from kit.fakes.clock import FakeClock
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
@@ -29,7 +30,6 @@ from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
 from tierd.remote.wal.time_bounds import TIMES, TimeBound, encode_time_bounds
 from tierd.storage.format.batch import encode_batch

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, run_identity
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, Uuid
@@ -16,7 +17,6 @@ from tierd.config.topic_precedence import TopicDefaults
 from tierd.daemon import registry_state
 from tierd.daemon.startup.promotion import Promotion, warn_of_outdated_topics
 from tierd.mirror.saved_state import SavedState
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings

@@ -17,7 +17,8 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.broker.network.acceptor import PLAIN, Acceptor
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import RemoteSettings
 from tierd.config.state_files import CATALOG, REGISTRY, TIERER_LOCK
 from tierd.daemon.startup.assembly import LocalStorage

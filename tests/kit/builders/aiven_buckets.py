@@ -7,10 +7,10 @@ from pathlib import Path
 
 from kit.builders.remote_log import Rows
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from tierd.archive.catalog.segment_loader import list_segments, load_row
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys, SegmentName
 from tierd.remote.segment.keyring import KeyRing, load_key_ring
 

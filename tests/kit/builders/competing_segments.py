@@ -11,8 +11,9 @@ from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, pu
 from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.chunk_index import plain_chunks
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import join_indexes
-from tierd.remote.segment.manifest import EpochStart, Manifest, encode_manifest
+from tierd.remote.segment.manifest import Manifest, encode_manifest
 from tierd.remote.segment.user_metadata import from_metadata
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from kit.builders.competing_segments import CompetingSegments
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.catalog import overlap_resolution
 from tierd.archive.inventory.scan_depth import ScanDepth
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 
 SEGMENTS, WINDOW = 40, 4

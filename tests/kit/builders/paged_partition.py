@@ -6,14 +6,14 @@ from dataclasses import replace
 from kit.builders.competing_segments import PART, TOPIC_ID, CompetingSegments
 from kit.builders.remote_log import FAR, content
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import head_pages
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
-from tierd.tiering.remote_reads import RemoteReader
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 PAGE_ENTRIES, END_ENTRIES = 10, 4
 HISTORY = {1: 0}

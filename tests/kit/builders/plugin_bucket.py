@@ -6,17 +6,18 @@ from dataclasses import dataclass, field
 
 from kit.builders.remote_log import indexed
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.base.ids import Uuid
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.chunk_index import FixedChunks
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
-from tierd.remote.segment.manifest import EpochStart, Manifest, encode_manifest
+from tierd.remote.segment.manifest import Manifest, encode_manifest
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
-from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
+from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL, parse_header
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import encode_snapshot

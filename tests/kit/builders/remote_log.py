@@ -11,22 +11,24 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import NO_LAYOUT, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
-from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.transfer.scheduler import TransferScheduler
-from tierd.storage.format.batch import BatchHeader, encode_batch, iter_batches
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.offset_index import IndexEntry, encode_index
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.time_index import encode_time_entry
 from tierd.storage.view import LogSlice
-from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
+from tierd.tiering.remote_reads.options import ReaderOptions
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 PART = PartitionId(Uuid(bytes(15) + b"\x01"), 0)
 FAR = 1 << 60

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from kit.builders.aiven_buckets import KEYS, recorded_bucket
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.catalog.segment_loader import entry_of_manifest
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import HEAD, Head
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.manifest import parse_manifest

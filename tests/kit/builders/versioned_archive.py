@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.archive_id import Archive, create_archive
@@ -15,7 +16,6 @@ from tierd.remote.metadata.node_reports import NodeReport, put_node
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import CommitFileKey, KafkaSeries, Keys, ObjectKind, SegmentName, Series
 from tierd.remote.store_factory import Bucket
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.tiering.metadata.group_and_acl_backups import BackupFile, select_obsolete
 from tierd.tiering.sweep.old_versions import iter_old_versions, purge_versions
 from tierd.tiering.sweep.orphans import AgeGuard, KnownPartition

@@ -21,7 +21,7 @@ from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.remote.object_keys import KafkaSeries, NoticeKey, ObjectKind
 from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 
 START_MS = 1_700_000_000_000
 MINUTE_MS = 60_000

@@ -6,8 +6,9 @@ from typing import Any
 from uuid import UUID
 
 from broker.client import batch
-from tierd.broker.common.acl_operations import Operation as Op
-from tierd.broker.security.acl_binding import CLUSTER_NAME, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import CLUSTER_NAME
+from tierd.wire.acl_codes import Operation as Op
+from tierd.wire.acl_codes import PatternType, PermissionType, ResourceType
 from tierd.wire.api_versions import API, ApiKey
 
 

@@ -19,8 +19,9 @@ from kit.checkers.acl_cases import T1, T2, Case, Grant, IdOf, cases, cluster
 from kit.harnesses.daemon_ops import until
 from kit.paths import TESTS
 from kit.servers.kafka import Kafka
-from tierd.broker.common.acl_operations import Operation as Op
-from tierd.broker.security.acl_binding import CLUSTER_NAME, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import CLUSTER_NAME
+from tierd.wire.acl_codes import Operation as Op
+from tierd.wire.acl_codes import PatternType, PermissionType, ResourceType
 from tierd.wire.api_versions import API, ApiKey, has_flexible_header
 from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from tierd.storage.format import file_names
-from tierd.storage.format.batch import encode_header, iter_batches
-from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, encode_header
 from tierd.storage.format.checkpoint_files import encode_checkpoint, encode_epochs, parse_checkpoint, parse_epochs
 from tierd.storage.format.compression import Codec, decompress
 from tierd.storage.format.metadata_files import (

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from tierd.storage.format.batch import encode_batch, parse_header
-from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL, parse_header
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.log.log import Log
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from kit.checkers.aiven_decoder import decode
 from tierd.remote.segment.manifest import parse_manifest
-from tierd.storage.format.batch import BatchHeader, check_crc, encode_batch, iter_batches
-from tierd.storage.format.batch_header import CRC_AT, LENGTH_END, MAGIC
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.batch_header import CRC_AT, LENGTH_END, MAGIC, BatchHeader, check_crc
 from tierd.storage.format.records import Record
 
 PRODUCER = 7

@@ -5,16 +5,16 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from kit.builders.logs import T0
-from tierd.storage.format.batch import (
-    ControlType,
-    encode_batch,
-    encode_control_batch,
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_control
+from tierd.storage.format.batch_header import (
+    CODEC_MASK,
+    DELETE_HORIZON,
+    HEADER_BYTES,
+    TRANSACTIONAL,
+    actual_crc,
     encode_header,
-    iter_batches,
-    parse_control,
     parse_header,
 )
-from tierd.storage.format.batch_header import CODEC_MASK, DELETE_HORIZON, HEADER_BYTES, TRANSACTIONAL, actual_crc
 from tierd.storage.format.records import Record, iter_records
 
 SOURCE_EPOCH = 77

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any, cast
 
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.clock import Clock
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectStore
 
 

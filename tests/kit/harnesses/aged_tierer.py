@@ -12,7 +12,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.object_keys import ObjectKind, SegmentName
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.tiering.retention.preview import remote_only_view
 
 HOUR_MS = 3_600_000

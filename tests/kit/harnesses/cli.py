@@ -48,6 +48,7 @@ def fake_daemon(state: Path, *answers: dict[str, Any]) -> Iterator[list[dict[str
             connection, _ = listener.accept()
             with connection, connection.makefile("rwb") as stream:
                 got.append(json.loads(stream.readline()))
+                del got[0]["version"]
                 for answer in answers:
                     stream.write(json.dumps(answer).encode() + b"\n")
 

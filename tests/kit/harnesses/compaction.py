@@ -9,7 +9,8 @@ from tierd.config.topic_settings import MIB, TopicSettings
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.compaction.planner import CleanPlan
-from tierd.storage.format.batch import BatchHeader, iter_batches
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log

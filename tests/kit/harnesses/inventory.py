@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_loader import to_head_entry
@@ -13,7 +14,6 @@ from tierd.archive.inventory.head_summary import HeadSummary, load_summary
 from tierd.archive.inventory.spill_file import SpillFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.object_keys import Keys
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic

@@ -11,14 +11,14 @@ from pathlib import Path
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store import ObjectInfo
 
 TOPIC = "orders"

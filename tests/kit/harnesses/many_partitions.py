@@ -5,11 +5,11 @@ import threading
 from collections.abc import Callable
 
 from kit.fakes.local_tier import view_of
+from kit.fakes.memory_store import RequestHook
 from kit.golden import golden
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.memory_store import RequestHook
 from tierd.storage.view import PartitionView
 
 _BARRIER_TIMEOUT_S = 20

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import FakeLocalTier
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import Uuid
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS, TopicSettings
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing

@@ -253,7 +253,7 @@ class MachineRun:
         """Run a command such as `tierd copy`, which must succeed."""
         assert self.broker is not None
         handler = create_handlers(self.broker, self.tierer, self.machine.state, self.erase)[name]
-        answer = self.run(handler({"do": name, **request}, lambda _: None))
+        answer = self.run(handler({"command": name, **request}, lambda _: None))
         if answer.exit != Exit.DONE and self.is_off:
             raise PowerCut(f"during {name}")
         assert answer.exit == Exit.DONE or self._reports_only_local_gaps(name, answer), answer.result

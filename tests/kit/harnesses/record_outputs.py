@@ -6,8 +6,8 @@ from base64 import b64decode
 from datetime import UTC, datetime, timedelta
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.api import Record
-from tierd.remote.memory_store import MemoryStore
 
 JSON_KEYS = ["topic", "partition", "offset", "timestamp", "key", "value", "headers"]
 _EPOCH = datetime.fromtimestamp(0, UTC)

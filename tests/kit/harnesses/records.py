@@ -7,13 +7,13 @@ from dataclasses import replace
 from kit.builders.legacy import write_partition
 from kit.builders.plugin_bucket import EPOCH
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.segment.keyring import NO_KEYS
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch

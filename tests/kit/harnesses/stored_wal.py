@@ -6,12 +6,12 @@ from functools import wraps
 from inspect import signature
 from unittest.mock import AsyncMock, Mock
 
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, FakeClock, TiererHarness, no_report, run_identity
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.remote.wal.preamble import WalHeader, encode_preamble
 from tierd.remote.wal.tables import RANGES, STATE, PartitionState, WalRange, encode_ranges, encode_state
 from tierd.tiering.erase.own_eraser import OwnEraser

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
@@ -16,7 +17,6 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS
 from tierd.remote.store_factory import Bucket

@@ -15,7 +15,8 @@ from kit.harnesses.daemon_ops import until
 from kit.ports import free_ports
 from kit.servers.daemon import Daemon
 from tierd.broker.broker import Broker
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon.startup.assembly import LocalStorage, assemble_read_only
 from tierd.storage.format.batch import iter_batches
 from tierd.tierer.client import TiererClient

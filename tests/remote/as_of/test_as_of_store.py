@@ -7,6 +7,7 @@ import zstandard
 
 from kit.builders.small_partitions import RequestLog
 from kit.fakes.clock import FakeClock
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from tierd.base.errors import UsageError
 from tierd.base.ids import Uuid
 from tierd.remote.as_of import erasures, version_index
@@ -24,7 +25,6 @@ from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, put_to
 from tierd.remote.object_keys import KafkaSeries, Keys, ObjectKind, SegmentName, Series, WalPosition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.scheduler import TransferScheduler
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.remote.wal.preamble import WalHeader, encode_preamble
 from tierd.remote.wal.record import WAL_RECORD, WalRecord
 from tierd.remote.wrappers.read_only import ReadOnlyStore, WriteRefused

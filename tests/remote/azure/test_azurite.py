@@ -9,9 +9,9 @@ import pytest
 
 from kit.servers import azurite
 from kit.servers.azurite import open_container
-from tierd.base.errors import UsageError
+from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import AccessRefused, NotFound, ObjectArchived, RemoteUnavailable
+from tierd.remote.errors import AccessRefused, NotFound, ObjectArchived
 
 pytestmark = pytest.mark.azure
 

@@ -13,7 +13,8 @@ from tierd.ipc.rpc import ErrorReply
 from tierd.remote import crc
 from tierd.remote.errors import ObjectArchived
 from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.s3.client import S3Options
+from tierd.remote.s3.store import S3Store
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.tools.thaw.retrieval import request_objects

@@ -12,7 +12,7 @@ from kit.fault_injection.s3_proxy import s3_fault_proxy
 from kit.seeds import seeds
 from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
-from tierd.remote.errors import RemoteUnavailable
+from tierd.base.errors import RemoteUnavailable
 from tierd.remote.features.bucket_config import bucket_warnings, expires_old_versions
 from tierd.remote.features.not_checked import VersionsUnreadable
 from tierd.remote.http.retry import RetryPolicy

@@ -6,9 +6,10 @@ import os
 import pytest
 
 from tierd.base.clock import SystemClock
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import AccessRefused, RemoteUnavailable
+from tierd.remote.errors import AccessRefused
 from tierd.remote.file.store import FileStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.s3.credential_reloader import CredentialReloader

@@ -7,9 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.errors import ClaimLost, EpochTaken, RemoteUnavailable
-from tierd.remote.memory_store import MemoryStore
+from tierd.remote.errors import ClaimLost, EpochTaken
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.claims import CLAIM, ClaimHolder, OwnerClaim, TopicStart
 from tierd.remote.object_keys import Keys

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.base.errors import CorruptFile
+from kit.fakes.memory_store import MemoryStore
+from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote.errors import ClaimLost, PreconditionFailed, RemoteUnavailable, WrongBucket
-from tierd.remote.memory_store import MemoryStore
+from tierd.remote.errors import ClaimLost, PreconditionFailed, WrongBucket
 from tierd.remote.metadata import archive_id, heads, topic_files
 from tierd.remote.metadata.archive_id import Archive
 from tierd.remote.metadata.head_pages import HeadEntry
@@ -17,7 +17,7 @@ from tierd.remote.metadata.heads import HEAD, Gap, Head, StoredHead
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 KEYS = Keys("tier/")
 TOPIC_ID = Uuid(bytes(range(16)))

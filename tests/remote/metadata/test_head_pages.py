@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.bucket import in_folder, in_s3
 from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.head_pages import HeadEntry, Page, paginate, parse_page
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, load_head, update_head
 from tierd.remote.metadata.json_document import OnCorrupt

@@ -4,9 +4,9 @@ import pytest
 import zstandard
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.kafka_group_offsets import (

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.file.store import FileStore
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node, read_node, read_nodes
 from tierd.remote.object_keys import Keys
 from tierd.storage.fs.posix_disk import PosixDisk

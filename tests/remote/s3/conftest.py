@@ -10,7 +10,9 @@ from kit.builders.certificates import CertificateAuthority
 from kit.fakes.scripted_http import scripted_server
 from tierd.base.clock import SystemClock
 from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.store import S3Features, S3Options, S3Store
+from tierd.remote.s3.capabilities import S3Features
+from tierd.remote.s3.client import S3Options
+from tierd.remote.s3.store import S3Store
 
 
 @pytest.fixture(scope="session")

@@ -11,8 +11,9 @@ from kit.fakes.clock import FakeClock
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused
 from tierd.remote.http.retry import RetryPolicy
+from tierd.remote.s3.client import S3Options
 from tierd.remote.s3.credential_reloader import MIN_RELOAD_INTERVAL_MS
-from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.s3.store import S3Store
 
 QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=2)
 

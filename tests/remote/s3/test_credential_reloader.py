@@ -15,8 +15,9 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.remote.crc import crc32c
 from tierd.remote.s3.capability_probe import probe
+from tierd.remote.s3.client import S3Options
 from tierd.remote.s3.credential_reloader import CredentialReloader, find_credential_files
-from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.s3.store import S3Store
 
 PART = b"p" * (5 << 20)
 

@@ -14,9 +14,9 @@ from botocore.credentials import Credentials
 
 from kit.fakes.scripted_http import WAIT_S, accept
 from tierd.base.clock import SystemClock
-from tierd.base.errors import TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import AccessRefused, RemoteUnavailable, RequestTimedOut, SourceChanged
+from tierd.remote.errors import AccessRefused, RequestTimedOut, SourceChanged
 from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.client import S3Options, make_client
 from tierd.remote.s3.route import RouteResolver

@@ -12,10 +12,11 @@ import pytest
 
 from kit.builders.certificates import CertificateAuthority
 from tierd.base.clock import SystemClock
-from tierd.config.model import S3
-from tierd.remote.errors import RemoteUnavailable
+from tierd.base.errors import RemoteUnavailable
+from tierd.config.s3 import S3
 from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.s3.client import S3Options
+from tierd.remote.s3.store import S3Store
 
 QUICK = RetryPolicy(tries=1)
 BODY = b"found"

@@ -13,15 +13,15 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.fakes.scripted_http import Exchange, scripted_server
 from tierd.archive.records.events import explain
-from tierd.base.errors import UsageError
+from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.config.model import RemoteSettings
 from tierd.config.s3 import S3
 from tierd.config.urls import parse_bucket_url
-from tierd.remote.errors import AccessRefused, RemoteUnavailable, RequestRefused
+from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.http.retry import RetryPolicy
-from tierd.remote.s3.client import make_client
+from tierd.remote.s3.client import S3Options, make_client
 from tierd.remote.s3.route import RouteResolver
-from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.s3.store import S3Store
 
 SECRET = "very-secret"
 ROLE = "role_arn = arn:aws:iam::123456789012:role/r"

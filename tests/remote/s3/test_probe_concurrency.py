@@ -6,8 +6,8 @@ from collections import Counter
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.remote.errors import AccessRefused
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.s3.capability_probe import Prober
 from tierd.remote.transfer.scheduler import TransferScheduler
 

@@ -17,13 +17,14 @@ from botocore.exceptions import ClientError
 from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
-from tierd.config.model import S3, RemoteSettings, Settings
-from tierd.config.s3 import Sse, StorageClass
+from tierd.config.model import RemoteSettings, Settings
+from tierd.config.s3 import S3, Sse, StorageClass
 from tierd.config.validation import find_conflicts
 from tierd.remote import crc
 from tierd.remote.s3.capability_probe import probe
+from tierd.remote.s3.client import S3Options
 from tierd.remote.s3.request_defaults import read_customer_key
-from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.s3.store import S3Store
 
 if TYPE_CHECKING:
     from kit.servers.seaweedfs import SeaweedServer

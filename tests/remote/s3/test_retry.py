@@ -6,7 +6,8 @@ from collections.abc import Callable
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.remote.errors import AccessRefused, BucketMissing, NotFound, RemoteUnavailable, Throttled, TransferCorrupted
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.errors import AccessRefused, BucketMissing, NotFound, Throttled, TransferCorrupted
 from tierd.remote.http.retry import Retrier, RetryPolicy
 from tierd.remote.http.server_clock import ServerClock
 

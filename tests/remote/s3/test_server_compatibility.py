@@ -23,18 +23,11 @@ from kit.fault_injection.s3_providers import (
 from kit.fault_injection.s3_proxy import s3_fault_proxy
 from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, UsageError
-from tierd.config.model import S3, RemoteSettings
+from tierd.base.errors import RemoteUnavailable, StartRefused, UsageError
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import (
-    AccessRefused,
-    BucketFull,
-    BucketMissing,
-    NotFound,
-    PreconditionFailed,
-    RemoteUnavailable,
-    Throttled,
-)
+from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, PreconditionFailed, Throttled
 from tierd.remote.features.bucket_config import bucket_warnings
 from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.capability_probe import MULTIPART_RETRY_MS, Prober

@@ -14,25 +14,26 @@ from botocore.exceptions import (
 )
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import TierdError, UsageError
-from tierd.config.model import S3, RemoteSettings
+from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.remote import crc
 from tierd.remote.errors import (
     AccessRefused,
     BucketMissing,
     NotFound,
     PreconditionFailed,
-    RemoteUnavailable,
     RequestRefused,
     RequestTimedOut,
     Throttled,
     TransferCorrupted,
 )
 from tierd.remote.http.retry import Retrier, RetryPolicy
+from tierd.remote.s3.capabilities import S3Features
 from tierd.remote.s3.capability_probe import Prober
-from tierd.remote.s3.client import make_client
+from tierd.remote.s3.client import S3Options, make_client
 from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, map_error
-from tierd.remote.s3.store import S3Features, S3Options, S3Store, delete, delete_versions
+from tierd.remote.s3.store import S3Store, delete, delete_versions
 from tierd.remote.store import PIECE_BYTES, ObjectInfo
 
 QUICK = RetryPolicy(tries=4, first_ms=1, longest_ms=2)

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.segment.chunk_index import decode_sizes, encode_sizes, plain_chunks
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles, join_indexes, split_indexes
-from tierd.remote.segment.manifest import EpochStart, Manifest, encode_manifest, parse_manifest
+from tierd.remote.segment.manifest import Manifest, encode_manifest, parse_manifest
 
 LAYOUT = join_indexes(IndexFiles(offset=b"12345678", timestamp=b"", producer_snapshot=b"snap", leader_epoch=b"0\n0\n"))[
     1

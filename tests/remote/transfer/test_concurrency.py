@@ -6,7 +6,8 @@ from queue import SimpleQueue
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.remote.errors import NotFound, RemoteUnavailable, RequestTimedOut, Throttled
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.errors import NotFound, RequestTimedOut, Throttled
 from tierd.remote.transfer import concurrency
 from tierd.remote.transfer.adaptive_limit import AdaptiveLimit
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter

@@ -7,7 +7,7 @@ import weakref
 
 import pytest
 
-from tierd.remote.errors import RemoteUnavailable
+from tierd.base.errors import RemoteUnavailable
 from tierd.remote.transfer import workers
 from tierd.remote.transfer.priority import Priority, current_priority
 from tierd.remote.transfer.scheduler import TransferScheduler

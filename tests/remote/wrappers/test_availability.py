@@ -7,11 +7,11 @@ from contextlib import contextmanager
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound
 from tierd.remote.http.retry import Retrier, RetryPolicy
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.availability import AvailabilityTracker, MonitoredStore

@@ -13,13 +13,14 @@ from kit.fakes.clock import FakeClock
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.model import S3, RemoteSettings
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.remote.crc import crc32c
 from tierd.remote.http.watchdog import _THREAD, Watchdog, extend_deadline
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import open_store
 from tierd.remote.wrappers.availability import AvailabilityTracker
-from tierd.remote.wrappers.rate_limits import Pacer, RateLimits, RequestPriority, request_priority, set_thread_priority
+from tierd.remote.wrappers.rate_limits import Pacer, RateLimits, RequestPriority, request_priority
 from tierd.storage.fs.posix_disk import PosixDisk
 
 _LONG_S = 30
@@ -156,21 +157,6 @@ def test_changing_a_limit_releases_its_waiters() -> None:
     limits.change(upload=1 << 40, download=None, requests=None)
     waiting[1].join(_LONG_S)
     assert not waiting[1].is_alive()
-
-
-def test_priority_can_be_set_per_thread_and_per_block() -> None:
-    limits, done = RateLimits(SystemClock(), requests=1000), list[RequestPriority]()
-
-    def request() -> None:
-        set_thread_priority(RequestPriority.CLIENT)
-        with request_priority(RequestPriority.LATER):
-            limits.request()
-        done.append(RequestPriority.CLIENT)
-
-    thread = threading.Thread(target=request)
-    thread.start()
-    thread.join(_LONG_S)
-    assert done == [RequestPriority.CLIENT]
 
 
 _SIZE = 600_000

@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass, replace
 
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from simulation.bucket import Bucket, Client
 from simulation.kernel import kernel
 from tierd.base.clock import SystemClock
 from tierd.remote import backends, store_factory
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 
 
 @dataclass(eq=False)

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from kit.golden import golden
-from tierd.storage.format.batch import BatchHeader, parse_control
+from tierd.storage.format.batch import parse_control
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.file_names import Suffix, parse_segment_file
 from tierd.storage.format.offset_index import parse_index

@@ -8,21 +8,24 @@ import pytest
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch import (
-    HEADER_BYTES,
-    BatchHeader,
     ControlType,
     batch_size_at,
-    check_crc,
     clear_log_append_bit,
     encode_batch,
     encode_control_batch,
-    encode_header,
     iter_batches,
     parse_control,
-    parse_header,
     set_log_append_time,
 )
-from tierd.storage.format.batch_header import CODEC_MASK, LOG_APPEND_TIME
+from tierd.storage.format.batch_header import (
+    CODEC_MASK,
+    HEADER_BYTES,
+    LOG_APPEND_TIME,
+    BatchHeader,
+    check_crc,
+    encode_header,
+    parse_header,
+)
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record, iter_records
 

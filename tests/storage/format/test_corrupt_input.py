@@ -9,8 +9,8 @@ from crc32c import crc32c
 from kit.checkers.file_formats import FORMATS, Format, mutations
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
-from tierd.storage.format.batch_header import LOG_APPEND_TIME
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
+from tierd.storage.format.batch_header import LOG_APPEND_TIME, parse_header
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.segment_scan import scan_segment

@@ -4,7 +4,8 @@ import pytest
 
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon.startup.data_directories import with_adopted_node_id
 from tierd.storage.format.checkpoint_files import EpochEntry, parse_epochs, read_checkpoint
 from tierd.storage.format.metadata_files import parse_meta_properties, parse_partition_metadata

@@ -8,7 +8,8 @@ from kit.builders import legacy
 from kit.builders.legacy import GZIP, LZ4, NONE, SNAPPY, T0_MS, message, message_set, numbered
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format.batch import check_crc, encode_batch, iter_batches, parse_header
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.batch_header import check_crc, parse_header
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.segment_scan import WINDOW_BYTES, read_header, scan_segment
 from tierd.storage.segment.log_reader import iter_batch_positions

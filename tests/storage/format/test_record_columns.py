@@ -9,8 +9,8 @@ import pytest
 
 from kit.builders import legacy
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.batch import encode_batch, parse_header
-from tierd.storage.format.batch_header import HEADER_BYTES
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
 from tierd.storage.format.records import Record, iter_records
 

@@ -6,8 +6,8 @@ import tracemalloc
 import pytest
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format.batch import encode_batch, parse_header
-from tierd.storage.format.batch_header import DELETE_HORIZON
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import DELETE_HORIZON, parse_header
 from tierd.storage.format.compression import CHUNK_BYTES, Codec
 from tierd.storage.format.records import Record, iter_records
 

@@ -6,14 +6,8 @@ from hypothesis import strategies as st
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.java_properties import parse_properties
 from tierd.storage.format import varint
-from tierd.storage.format.batch import (
-    assign_offset_and_epoch,
-    check_crc,
-    encode_batch,
-    encode_header,
-    iter_batches,
-    parse_header,
-)
+from tierd.storage.format.batch import assign_offset_and_epoch, encode_batch, iter_batches
+from tierd.storage.format.batch_header import check_crc, encode_header, parse_header
 from tierd.storage.format.checkpoint_files import (
     EpochEntry,
     encode_checkpoint,

@@ -23,7 +23,8 @@ from tierd.storage.errors import (
     ProducerFenced,
     TransactionRefused,
 )
-from tierd.storage.format.batch import check_crc, encode_batch, parse_header
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import check_crc, parse_header
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
 from tierd.storage.log.append import AppendResult

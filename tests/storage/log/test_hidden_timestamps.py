@@ -13,7 +13,8 @@ from kit.builders.remote_log import FAR, PART, RemoteLog, indexed, reader_of, ru
 from kit.harnesses.restore import RestoreHarness
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.errors import InvalidTimestamp
-from tierd.storage.format.batch import check_crc, encode_batch, iter_batches, parse_header
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.batch_header import check_crc, parse_header
 from tierd.storage.format.records import Record
 from tierd.storage.log import hidden_timestamps
 

@@ -7,7 +7,7 @@ import pytest
 from kit.builders.logs import DataDirectory, golden_batches, golden_settings
 from kit.golden import golden
 from tierd.base.ids import TopicPartition
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.format.snapshot_file import ProducerEntry, parse_snapshot
 from tierd.storage.state.segment_inventory import INVENTORY_FILE

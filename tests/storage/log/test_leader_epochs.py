@@ -7,7 +7,7 @@ import pytest
 
 from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, OpenLog, batch, fill, log_bytes, slice_bytes
 from tierd.storage.errors import EpochRefused, StorageFailed
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.log.log import Log
 from tierd.storage.view import LogSeed

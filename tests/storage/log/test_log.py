@@ -7,7 +7,7 @@ import pytest
 
 from kit.builders.logs import SMALL, T0, OpenLog, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
 from tierd.storage.errors import InvalidTimestamp, OffsetOutOfRange
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.log.log import Log
 
 

@@ -11,7 +11,7 @@ from kit.fakes.power_cut_disk import PowerCutDisk
 from tierd import native
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import CorruptBatch, UnsupportedBatch
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.log import mirror_appender
 from tierd.storage.log.mirror_appender import MirrorAppender
 from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE, is_mirrored

@@ -10,6 +10,7 @@ import pytest
 from kit.builders.logs import SMALL, TOPIC_ID, TP, DataDirectory
 from kit.fakes.clock import FakeClock
 from kit.fakes.compacting_source import CompactingSource, read_committed
+from kit.fakes.memory_store import MemoryStore
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from kit.harnesses.restore import RestoreHarness
@@ -17,7 +18,6 @@ from kit.harnesses.verify import VerifyHarness, reasons, topic_of, verdicts
 from kit.seeds import seeds
 from tierd.archive.verify.findings import Verdict
 from tierd.base.offset_ranges import merge_spans
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.log.mirror_appender import MirrorAppender

@@ -15,7 +15,8 @@ import pytest
 from kit.builders.logs import SMALL, T0, TP, DataDirectory, batch, log_bytes
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.seeds import seeds
-from tierd.storage.format.batch import iter_batches, parse_header
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.log.log import Log
 from tierd.storage.view import LogSeed

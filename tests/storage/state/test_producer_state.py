@@ -4,7 +4,8 @@ import pytest
 
 from kit.builders.logs import T0, batch
 from tierd.storage.errors import OutOfOrderSequence, ProducerFenced
-from tierd.storage.format.batch import BatchHeader, ControlType, encode_control_batch, parse_header
+from tierd.storage.format.batch import ControlType, encode_control_batch
+from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 
 MAX_SEQUENCE = 2**31 - 1

@@ -13,6 +13,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from kit.checkers import aiven_decoder
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import view_of
+from kit.fakes.memory_store import MemoryStore
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.many_partitions import require_overlap
 from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, no_report, run_identity
 from tierd.archive.catalog.lost_segments import find_faults
@@ -20,12 +22,10 @@ from tierd.archive.listing.known_segments import list_objects
 from tierd.archive.versions.damage_search import find_damage
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.transfer.scheduler import TransferScheduler
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.storage.view import PartitionView
 from tierd.tiering.admin.key_rotation import KeyRotation, warn_of_missing_kept_keys
 from tierd.tiering.model.command_results import CommandOutcome, CommandProgress

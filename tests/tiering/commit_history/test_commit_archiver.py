@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 import zstandard
 
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.commit_history import Follower, OffsetsTopic
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.errors import CorruptFile
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.commit_files import encode_commit_file, parse_commit_file
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.commit_history import commit_archiver, history_writer

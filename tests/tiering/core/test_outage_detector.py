@@ -7,11 +7,11 @@ import botocore.exceptions as boto
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.outage_log_filter import OutageLogFilter
 from tierd.remote.errors import AccessRefused, BucketFull, NotFound, RequestRefused, SourceChanged
 from tierd.remote.http.endpoint_notice import EndpointNotice, describe_endpoint
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.s3.error_mapping import map_error
 from tierd.remote.status.failures import Operation
 from tierd.remote.wrappers.availability import MonitoredStore

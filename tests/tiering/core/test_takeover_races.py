@@ -11,6 +11,7 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.instrumented_store import instrument_store
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -21,7 +22,6 @@ from tierd.archive.verify.verifier import Verifier
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.claims import read_newest_claim
 from tierd.remote.segment.keyring import NO_KEYS
 from tierd.remote.status.views import ClaimState

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.fakes.power_cut_disk import PowerCutDisk
 from kit.harnesses.own_tierer import TiererHarness, run_identity, run_with_tierer
 from tierd.config.state_files import PAUSED
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.core.upload_pause import Pause, read_pause, save_pause

@@ -4,9 +4,9 @@ from pathlib import Path
 
 from kit.builders.plugin_bucket import PartitionBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.restore import RestoreHarness
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 
 

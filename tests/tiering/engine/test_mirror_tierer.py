@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.fakes.metadata_client import Cluster
 from kit.harnesses.kafka_metadata import ArchivedMetadata
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
@@ -17,7 +18,6 @@ from tierd.archive.inventory.open_notices import read_unverified_ranges
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.kafka_client.group_offset_client import OffsetFetchEntry
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.coverage_report import CoverageReport
 from tierd.remote.metadata.heads import ALL_OFFSETS, read_head
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings

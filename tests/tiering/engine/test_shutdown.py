@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.metadata.topic_files import read_topic
 

@@ -10,12 +10,12 @@ from kit.builders.kafka_log_dirs import write_partition
 from kit.builders.paged_partition import record_requests
 from kit.fakes.clock import FakeClock
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.aged_tierer import RECORDS, open_aged
 from kit.harnesses.own_tierer import no_report, run_with_tierer
 from kit.harnesses.watch_tierer import WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.erase import topic_objects

@@ -3,13 +3,13 @@
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.not_checked import VersionsUnreadable
 from tierd.remote.features.server import identify_s3_server
 from tierd.remote.features.versioning import ObjectVersion
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket

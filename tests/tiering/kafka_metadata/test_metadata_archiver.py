@@ -11,6 +11,7 @@ import zstandard
 from confluent_kafka.admin import ConfigEntry, ConfigSource
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.fakes.metadata_client import OLD, Cluster
 from kit.harnesses.kafka_metadata import ArchivedMetadata
 from tierd.base.clock_guard import ClockGuard
@@ -20,7 +21,6 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.kafka_client.cluster_requests import NO_START_OFFSET, ErrorResponse, UnsupportedLogin
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.acl_quota_files import AccessFile, encode_access
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_access import AccessTable

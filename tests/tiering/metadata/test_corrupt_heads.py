@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.status.views import ClaimState
 from tierd.storage.view import PartitionView

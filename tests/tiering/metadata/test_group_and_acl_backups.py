@@ -1,9 +1,9 @@
 """Backups of group offsets: numbering, pruning, and reading the newest valid one."""
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.clock_guard import ClockGuard
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.object_keys import Keys, Series
 from tierd.remote.store_factory import Bucket

@@ -9,6 +9,7 @@ import pytest
 from kit.builders.aiven_buckets import KEYS, TRANSFORMED, VARIANTS, recorded_bucket, recorded_ring
 from kit.builders.remote_log import FAR, Rows, content, run
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import find_faults
@@ -18,13 +19,13 @@ from tierd.archive.segments.producer_state import load_seed
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.remote import crc
 from tierd.remote.errors import KeyMissing
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.txn_index import parse_txn_index
-from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
+from tierd.tiering.remote_reads.options import ReaderOptions
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 from tierd.tiering.startup.encryption_key_check import require_key_ids
 
 OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, read_ahead=3)

@@ -11,13 +11,15 @@ import pytest
 from kit.builders.aiven_buckets import recorded_bucket, recorded_ring
 from kit.builders.remote_log import FAR, PART, SMALL, bodies, content, read_all, reader_of, run, synthetic
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.config.topic_settings import MIB
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.wrappers.availability import MonitoredStore
-from tierd.tiering.remote_reads import ReaderOptions, RemoteReader, download_queue
+from tierd.tiering.remote_reads import download_queue
 from tierd.tiering.remote_reads.download_queue import Download, DownloadQueue
 from tierd.tiering.remote_reads.download_rate import MIN_BUDGET_BYTES, DownloadRate
+from tierd.tiering.remote_reads.options import ReaderOptions
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 
 def record_log_downloads(store: MemoryStore, clock: FakeClock, bytes_per_s: int) -> list[int]:

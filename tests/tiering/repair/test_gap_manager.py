@@ -27,8 +27,8 @@ from tierd.storage.view import LogSlice, PartitionView
 from tierd.tiering.core.upload_pause import Pause
 from tierd.tiering.model.command_results import CommandOutcome
 from tierd.tiering.model.gap_rows import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
-from tierd.tiering.remote_reads import RemoteReader
 from tierd.tiering.remote_reads.range_fetcher import SegmentGone
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 
 def spans(missing: list[MissingRange]) -> list[tuple[int, int]]:

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, no_report, run_identity, run_with_tierer
 from tierd.archive.catalog.lost_segments import Fault, FaultKind, LostSegments
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.claims import CLAIM, OwnerClaim
 from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.status.views import ClaimState

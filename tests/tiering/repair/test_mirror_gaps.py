@@ -3,8 +3,8 @@
 import asyncio
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import TiererHarness, run_identity
-from tierd.remote.memory_store import MemoryStore
 from tierd.tiering.model.mirror_options import MirrorOptions
 
 

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity, run_with_tierer
 from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.verify import VerifyHarness, topic_of, verdicts
@@ -23,7 +24,6 @@ from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import HEAD, read_head
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.tiering.erase.own_eraser import OwnEraser
 from tierd.tiering.model.erasure import EraseTarget, Erasure
 from tierd.tiering.startup.catalog_rebuild import rebuild_catalog

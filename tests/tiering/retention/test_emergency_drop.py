@@ -21,7 +21,7 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tierer.admin_handlers import explain_partition
 from tierd.tiering.admin.status import status_notes
 from tierd.tiering.core.upload_pause import Pause
-from tierd.tiering.remote_reads import RemoteReader
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 from tierd.tiering.retention.emergency_drop import DROP_SETTING, EmergencyDropper, describe_dropped, select_oldest
 from tiering.repair.test_gap_manager import not_ok
 

@@ -9,12 +9,12 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import view_of
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, no_report, run_identity
 from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, flip, replaced
 from tierd.archive.verify.findings import Verdict
 from tierd.base.errors import StartRefused
 from tierd.remote.errors import ObjectArchived
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.store_factory import Bucket
 from tiering.admin.test_key_rotation import key, ring

@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
 from tierd.archive.catalog.refused_deletes import RefusedDeletes
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -13,7 +14,6 @@ from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.model.command_results import CommandOutcome
 

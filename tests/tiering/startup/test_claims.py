@@ -12,6 +12,7 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import FakeLocalTier
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
 from tierd.archive.catalog.catalog import Catalog
@@ -21,7 +22,6 @@ from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import EpochTaken, WrongBucket
 from tierd.remote.file.store import FileStore
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.claims import read_newest_claim
 from tierd.remote.metadata.heads import read_head

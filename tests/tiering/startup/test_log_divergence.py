@@ -12,7 +12,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.metadata.claims import TopicStart
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.tiering.startup.log_divergence import (
     add_unclaimed,
     find_diverged,

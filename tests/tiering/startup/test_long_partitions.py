@@ -25,7 +25,7 @@ from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.remote.metadata.heads import HEAD, page_key
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 
 @asynccontextmanager

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from kit.builders.remote_log import bare_segment
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import TiererHarness, no_report, run_identity
 from tierd.archive.catalog.lost_segments import Fault, FaultKind
 from tierd.archive.catalog.overlap_resolution import OverlapCriteria, select_segments
@@ -16,7 +17,6 @@ from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.command_results import CommandOutcome
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RequestRefused
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.status.views import ClaimState

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.claims import read_newest_claim
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.storage.view import PartitionView

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import TiererHarness, run_identity
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult

@@ -3,9 +3,9 @@
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.remote.errors import NotFound
 from tierd.remote.http.retry import Retrier, RetryPolicy
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.startup.response_timer import ResponseTimer

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.remote.memory_store import MemoryStore
 from tierd.tiering.model.command_results import CommandOutcome
 
 

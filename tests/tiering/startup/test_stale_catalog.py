@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.status.views import ClaimState
 from tierd.storage.format.file_names import log_file

@@ -9,12 +9,12 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from tierd.archive.wal import conversion
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.state_files import WAL_STAGING
 from tierd.config.topic_settings import MIB
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing

@@ -7,13 +7,13 @@ from itertools import chain
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.aged_tierer import HOUR_MS, RECORDS, build_row, open_aged, record_query_sizes, restart, unload
 from kit.harnesses.many_partitions import record_requests, segment_listings
 from kit.harnesses.own_tierer import KEYS, REMOTE, run_with_tierer
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import RequestRefused
-from tierd.remote.memory_store import MemoryStore
 from tierd.tiering.sweep.listing_windows import iter_windows
 
 SEGMENTS = 120

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.bucket import BucketFixture, in_folder, in_s3
 from kit.harnesses.many_partitions import require_overlap, upload_partitions
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
@@ -17,7 +18,6 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome, ObjectStore
 from tierd.storage.view import PartitionView

@@ -7,13 +7,14 @@ from dataclasses import replace
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.bucket import in_s3
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import SystemClock
-from tierd.config.model import S3, RemoteSettings
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import S3
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import head_pages, purge_record
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.store_factory import open_store

@@ -8,10 +8,10 @@ import pytest
 
 from kit.builders.logs_without_topic_id import make_batch, make_v1_message, recreate, write_segments
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.topic_ids import list_topic_ids, read_topic_ids
 from tierd.remote.object_keys import Keys, TopicIdsKey
 from tierd.remote.store_factory import Bucket

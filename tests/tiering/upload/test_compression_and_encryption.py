@@ -30,7 +30,8 @@ from tierd.storage.format.compression import Codec
 from tierd.storage.format.offset_index import IndexEntry, encode_index
 from tierd.storage.format.records import Record
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
+from tierd.tiering.remote_reads.options import ReaderOptions
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 from tierd.tiering.upload.log_object import is_worth_compressing
 from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
 

@@ -14,9 +14,11 @@ import pytest
 from kit.builders.logs import T0, DataDirectory, batch
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import view_of
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden, partitions
 from kit.harnesses import compaction
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload as settle
 from tierd.archive.catalog.refused_deletes import RefusedDeletes
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.segments.open_transactions import read_producers
@@ -26,7 +28,6 @@ from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.index_bundle import split_indexes
 from tierd.remote.segment.manifest import parse_manifest
@@ -38,7 +39,6 @@ from tierd.storage.format.records import Record, iter_records
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.retention import remote_deleter
-from tierd.tiering.startup.bucket_reconciler import resolve_interrupted_upload as settle
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.archive_history import ArchiveHistory
 from tierd.tiering.upload.producer_snapshots import snapshot_at

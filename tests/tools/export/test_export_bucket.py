@@ -9,9 +9,9 @@ from itertools import count
 import pytest
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from tierd.archive.records.events import RecordBlock
 from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket

@@ -4,7 +4,8 @@ from pathlib import Path
 
 from kit.servers.archive_daemon import aiven_bucket
 from tierd.cli.common.bucket_scan import scan_bucket
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.storage.format.batch import iter_batches
 from tierd.tools.handover.export import encode_batches, encode_values, plan_export
 

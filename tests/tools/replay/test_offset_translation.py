@@ -6,7 +6,7 @@ import pytest
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.group_offset_files import GroupOffset
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.tools.replay.offset_translation import select_offsets, translate
 from tierd.tools.replay.progress import Progress, ReplayedRange

@@ -8,8 +8,8 @@ from kit.fakes.clock import FakeClock
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
-from tierd.storage.format.batch import encode_batch, parse_header
-from tierd.storage.format.batch_header import ATTRIBUTES_AT
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import ATTRIBUTES_AT, parse_header
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
 from tierd.tools.replay.progress import ReplayedRange

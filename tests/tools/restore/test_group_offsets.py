@@ -7,14 +7,14 @@ import pytest
 import zstandard
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.restore import RestoreHarness
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote import crc
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import Series
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record

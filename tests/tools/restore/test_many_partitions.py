@@ -5,9 +5,9 @@ from pathlib import Path
 
 from kit.builders.aiven_buckets import KEYS
 from kit.builders.small_partitions import RequestLog, small_partitions
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import flip
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import PARTITION_METADATA
 from tierd.storage.fs.posix_disk import PosixDisk

@@ -12,6 +12,7 @@ import pytest
 from kit.builders.aiven_buckets import KEYS, VARIANTS, recorded_bucket, recorded_ring
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
+from kit.fakes.memory_store import MemoryStore
 from kit.golden import golden
 from kit.harnesses.own_tierer import KEYS as OURS
 from kit.harnesses.own_tierer import TiererHarness, run_identity, run_with_tierer
@@ -20,7 +21,6 @@ from kit.harnesses.verify import flip, replaced
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, UsageError
 from tierd.base.ids import TopicPartition
 from tierd.remote.errors import KeyMissing
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names

@@ -5,9 +5,9 @@ import sys
 from types import SimpleNamespace
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.remote.features.glacier import ColdObject
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 from tierd.tools.thaw.needed_objects import NeededObjects, find_cold_objects
 

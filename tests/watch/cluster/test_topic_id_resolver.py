@@ -8,9 +8,9 @@ from kit.builders.kafka_log_dirs import write_partition, write_segment
 from kit.builders.logs_without_topic_id import make_batch
 from kit.fakes.clock import FakeClock
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.ids import TopicPartition
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.watch.cluster.topic_id_resolver import FOLLOWER_WAIT_MS
 

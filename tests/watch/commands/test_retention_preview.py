@@ -7,13 +7,14 @@ import pytest
 
 from kit.builders.kafka_log_dirs import CLUSTER_ID, write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.fakes.metadata_client import Cluster
 from kit.harnesses.watch_tierer import WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.daemon.offline.retention_preview import preview_bucket
-from tierd.remote.memory_store import MemoryStore
 from tierd.watch.commands.retention_preview import preview_cluster
 
 NAME = TopicPartition("orders", 0)

@@ -12,6 +12,7 @@ from kit.builders.kafka_log_dirs import CLUSTER_ID, write_partition
 from kit.builders.legacy import T0_MS
 from kit.fakes.clock import FakeClock
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock_guard import ClockGuard
@@ -20,7 +21,6 @@ from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
 from tierd.kafka_client.admin import ClusterUnavailable
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import ARCHIVE, read_archive
 from tierd.remote.metadata.claims import CLAIM, ClaimHolder, OwnerClaim, TopicStart
 from tierd.remote.metadata.heads import HEAD, Head, read_head

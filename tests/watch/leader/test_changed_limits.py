@@ -5,13 +5,13 @@ from dataclasses import replace
 from unittest.mock import AsyncMock
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
+from kit.fakes.versioned_memory_store import VersionedMemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_precedence import TopicDefaults
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.heads import HEAD, read_head
-from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.tiering.model.erasure import EraseTarget
 from tierd.watch.commands.eraser import WatchEraser
 

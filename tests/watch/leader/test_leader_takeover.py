@@ -7,15 +7,15 @@ import pytest
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import ClaimLost
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import Head, update_head
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.watch.leader.leader_takeover import LeaderTakeover, TakeoverResult
 

@@ -11,6 +11,7 @@ import pytest
 from kit.builders.kafka_log_dirs import remove_segment, write_partition, write_segment
 from kit.builders.paged_partition import record_requests
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -20,7 +21,6 @@ from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import HEAD, Gap, Head, page_key, read_head
 from tierd.tiering.metadata.replaced_pages import REPLACED_PAGE_DELAY_MS
 from tierd.tiering.retention.remote_deleter import delete_segments

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 from tierd.tiering.model.command_results import CommandOutcome
 from tierd.watch.commands.copy_command import WatchCopy

@@ -5,11 +5,11 @@ import hashlib
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote import object_limits
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 from tierd.tiering.model.command_results import CommandOutcome
 from tierd.watch import pipeline

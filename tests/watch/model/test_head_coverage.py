@@ -10,7 +10,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.watch.model.head_coverage import (
     divergence_start,
     find_reused_start,

@@ -4,10 +4,10 @@ from pathlib import Path
 
 from kit.builders.plugin_bucket import PartitionBuilder
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_loader import list_segments, load_row
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.posix_disk import PosixDisk

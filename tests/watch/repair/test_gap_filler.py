@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
 from tierd.remote.metadata.heads import update_head
 

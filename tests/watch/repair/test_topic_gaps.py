@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import HEAD, read_head
 
 _FIRST = f"orders.{Uuid(b'a' * 16)}"

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.archive.inventory.holder_index import HolderIndex
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.node_reports import STALE_AFTER_MS, put_node
 from tierd.remote.status.gap_holders import HoldState
 from tierd.watch.reports import held_ranges

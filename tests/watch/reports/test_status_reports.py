@@ -14,6 +14,7 @@ import pytest
 from kit.builders import legacy
 from kit.builders.kafka_log_dirs import remove_segment, write_partition, write_segment
 from kit.fakes.kafka_cluster import FakeClusterClient
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.watch_tierer import WatchTiererHarness
 from kit.harnesses.watched_replica import WatchedReplica, fail_uploads, with_watched_replica
 from tierd.base.clock import SystemClock
@@ -21,7 +22,6 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.kafka_client.admin import ClusterUnavailable
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.status.failures import Operation
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tierer.admin_handlers import explain_partition

@@ -28,13 +28,9 @@ from tierd.archive.catalog.range_cache import Key, SegmentRangeCache, to_key
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.row_cache import RowCache
 from tierd.archive.catalog.schema import (
-    ADOPTED,
     COLUMNS,
     INSERT_SEGMENT,
-    OPTIONAL_COLUMNS,
-    RANGES,
-    SCHEMA,
-    TRANSFORMS,
+    MIGRATIONS,
     CatalogPartition,
     CatalogSegment,
     from_row,
@@ -43,8 +39,7 @@ from tierd.archive.catalog.schema import (
     truncate_segments,
 )
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.catalog.segment_queries import MAX_OFFSET as MAX_OFFSET
-from tierd.archive.catalog.segment_queries import OF, OF_SEGMENT, READABLE, UNFINISHED, SegmentQueries
+from tierd.archive.catalog.segment_queries import MAX_OFFSET, OF, OF_SEGMENT, READABLE, UNFINISHED, SegmentQueries
 from tierd.archive.catalog.segment_totals import Block, SegmentTotals, store_full_blocks
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.catalog.unloaded_pages import CatalogPages
@@ -133,7 +128,7 @@ class Catalog(SegmentQueries):
     @classmethod
     def open(cls, path: Path) -> Self:
         """Open or create the catalog. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
-        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED, RANGES), "catalog", OPTIONAL_COLUMNS), path)
+        return cls(open_database(path, MIGRATIONS, "catalog"), path)
 
     @property
     def directory(self) -> Path | None:

@@ -19,7 +19,7 @@ from itertools import pairwise
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, uncovered
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 
 def newest_segment(segments: Iterable[CatalogSegment]) -> CatalogSegment | None:

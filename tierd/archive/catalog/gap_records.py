@@ -90,12 +90,7 @@ class DroppedOffsets:
 
 
 def _to_json(gaps: GapsByPartition) -> str:
-    return json.dumps({part: [_to_fields(gap) for gap in ranges] for part, ranges in gaps.items()})
-
-
-def _to_fields(gap: Gap) -> dict[str, object]:
-    """Unset fields are omitted, because release 0.2.0 fails on one that it does not know."""
-    return {name: value for name, value in asdict(gap).items() if value is not None}
+    return json.dumps({part: [asdict(gap) for gap in ranges] for part, ranges in gaps.items()})
 
 
 def subtract_committed(gaps: Iterable[Gap], committed: Sequence[tuple[int, int]]) -> tuple[Gap, ...]:

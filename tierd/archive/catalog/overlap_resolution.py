@@ -97,7 +97,7 @@ from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, with_fitted_expiry
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.head_pages import Page
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, read_page
 from tierd.remote.metadata.json_document import NewerFormat
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 

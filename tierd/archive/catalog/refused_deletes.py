@@ -121,9 +121,7 @@ class RefusedDeletes:
         return [row for row in self._catalog.segments(part, CopyState.DELETE_STARTED) if row.due_ms in due]
 
     def _save(self) -> None:
-        sweep = None
-        if self._sweep is not None:  # earlier releases refuse unknown keys, and the sweep has no topic
-            sweep = {key: value for key, value in asdict(self._sweep).items() if key not in ("topic", "partition")}
+        sweep = None if self._sweep is None else asdict(self._sweep)
         self._catalog.put(_META_KEY, json.dumps({"parts": self._parts, "sweep": sweep}))
 
 

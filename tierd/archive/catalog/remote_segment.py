@@ -5,8 +5,8 @@ from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.object_keys import SegmentName
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexLayout
-from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.view import LogSlice, SegmentView, TimestampOffset
 
 

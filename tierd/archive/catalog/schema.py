@@ -9,9 +9,9 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.byte_range import ByteRange
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexLayout
-from tierd.remote.segment.manifest import EpochStart
-from tierd.storage.fs.database import OptionalColumn
+from tierd.storage.fs.database import Migration
 
 SCHEMA = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
@@ -88,13 +88,25 @@ END;
 """
 """What is known of whole ranges of a partition: see segment_totals.py and unloaded_pages.py."""
 
-OPTIONAL_COLUMNS = (
-    OptionalColumn("segments", "smallest_timestamp_ms", "INTEGER"),
-    OptionalColumn("segments", "manifest_etag", "TEXT"),
-    OptionalColumn("segments", "manifest_crc", "INTEGER"),
-    OptionalColumn("segments", "is_kept", "INTEGER"),
-    OptionalColumn("topics", "revisions", "TEXT"),
+_UNVERSIONED_COLUMNS = (
+    ("segments", "smallest_timestamp_ms", "INTEGER"),
+    ("segments", "manifest_etag", "TEXT"),
+    ("segments", "manifest_crc", "INTEGER"),
+    ("segments", "is_kept", "INTEGER"),
+    ("topics", "revisions", "TEXT"),
 )
+"""Releases up to 0.4.0 added these without a schema version, so an older catalog can have any of them."""
+
+
+def add_missing_columns(db: sqlite3.Connection) -> str:
+    return "".join(
+        f"ALTER TABLE {table} ADD COLUMN {name} {sql_type};"
+        for table, name, sql_type in _UNVERSIONED_COLUMNS
+        if not db.execute("SELECT 1 FROM pragma_table_info(?) WHERE name = ?", (table, name)).fetchall()
+    )
+
+
+MIGRATIONS: tuple[Migration, ...] = (SCHEMA, TRANSFORMS, ADOPTED, lambda db: add_missing_columns(db) + RANGES)
 
 COLUMNS = (
     "topic_id, partition, base, segment_id, state, next_base, topic, stem, size_bytes, indexes_bytes, manifest_bytes,"

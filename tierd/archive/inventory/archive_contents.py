@@ -45,7 +45,7 @@ from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_histories import next_history_id
 from tierd.remote.object_keys import HeadKey, SegmentName
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
 from tierd.storage.format.file_names import is_topic

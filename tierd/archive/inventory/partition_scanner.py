@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.epoch_history import epochs_from_manifests, last_epoch, missing_ranges, newest_segment
 from tierd.archive.catalog.lost_segments import find_fault
 from tierd.archive.catalog.overlap_resolution import (
@@ -20,6 +20,7 @@ from tierd.archive.catalog.overlap_resolution import (
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import ListedSegment, load_row, rows_from_head
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.segments.producer_state import load_seed
@@ -32,7 +33,8 @@ from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.metadata.stored_time import find_stored_ms
 from tierd.remote.object_keys import ObjectKind, SegmentName
-from tierd.remote.segment.manifest import EpochStart, parse_manifest
+from tierd.remote.segment.epoch_start import EpochStart
+from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.status.views import ArchivedPartition, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.checkpoint_files import parse_epochs

@@ -11,8 +11,9 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogPartition
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.unloaded_pages import NotLoaded, ScanNeeded, read_with_pages
 from tierd.archive.listing.intact_rows import has_offsets_of, load_intact_rows
 from tierd.base.errors import CorruptFile

@@ -8,7 +8,6 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from itertools import takewhile
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tierd.archive.inventory.archive_contents import ArchiveContents, find_topic
@@ -67,7 +66,7 @@ class ArchiveReader:
         scan_options: ScanOptions = DEFAULT_OPTIONS,
         read_depth: ScanDepth | None = FOR_READING,
         listing_depth: ScanDepth | None = FOR_LISTING,
-        cuts: Mapping[PartitionId, PartitionCut] = MappingProxyType({}),
+        cuts: Mapping[PartitionId, PartitionCut] = frozendict(),
         wal: WalSource | None = None,
     ) -> None:
         """A depth of None scans completely. Each read looks up in *cuts* where it must end those partitions.
@@ -159,7 +158,7 @@ class ArchiveReader:
         self,
         name: str,
         selection: Selection,
-        resume_at: Mapping[int, int] = MappingProxyType({}),
+        resume_at: Mapping[int, int] = frozendict(),
         *,
         decoder: FieldDecoder | None = None,
         epochs: Mapping[int, ResumeEpoch] = frozendict(),

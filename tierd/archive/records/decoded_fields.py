@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
-from types import MappingProxyType
 from typing import Literal, NamedTuple, Protocol
 
 from tierd.storage.format.record_columns import RecordColumns
@@ -37,7 +36,7 @@ class Caveat(Enum):
 
 Caveats = Mapping[Caveat, str]
 """Each has a detail for the user, which may be empty."""
-NO_CAVEATS: Caveats = MappingProxyType({})
+NO_CAVEATS: Caveats = frozendict()
 
 
 class Decoded(NamedTuple):

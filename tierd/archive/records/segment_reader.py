@@ -10,8 +10,7 @@ from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun, RecordFilter, to_int64
 from tierd.archive.records.batch_splitter import BatchSplitter
 from tierd.archive.records.downloads import ReadAhead
-from tierd.archive.records.events import UNREADABLE, Formatter, MissingCause, MissingRecords, explain
-from tierd.archive.records.events import Event as Event
+from tierd.archive.records.events import UNREADABLE, Event, Formatter, MissingCause, MissingRecords, explain
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.plan import SegmentRead
 from tierd.archive.records.segment_indexes import Seek, load_sparse_indexes

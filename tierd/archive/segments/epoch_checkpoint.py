@@ -6,7 +6,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.segment_objects import IndexKind, SegmentObjects
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived, RequestRefused
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.checkpoint_files import parse_epochs
 

@@ -47,7 +47,7 @@ class Cursor:
 
 
 AFTER_PARTITIONS = PartitionKey("~", Uuid(bytes(16)), 0)
-"""The position of the cursor while the WAL is verified. It sorts after every partition, also for release 0.2.0."""
+"""The position of the cursor while the WAL is verified. It sorts after every partition."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

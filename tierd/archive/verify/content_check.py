@@ -17,8 +17,8 @@ from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.missing_offsets import Coverage, indexed_offsets
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles
-from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format.batch import ControlType, parse_marker
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.checkpoint_files import parse_epochs

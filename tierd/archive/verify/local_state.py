@@ -4,7 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.archive.listing.folders import PartitionKey

@@ -24,7 +24,7 @@ from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncov
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.loss_map import LossMap
 from tierd.remote.object_keys import Keys
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 LOST_IN_SOURCE = "these offsets were already missing from the source log when it was copied"
 _NO_SEGMENT = "no segment has these offsets"

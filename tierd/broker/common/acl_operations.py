@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from tierd.wire.acl_codes import Operation as Operation
+from tierd.wire.acl_codes import Operation
 
 
 def operation_bits(*operations: Operation) -> int:

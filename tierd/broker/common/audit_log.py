@@ -17,9 +17,9 @@ from typing import Any, Final, TextIO
 from tierd.base.clock import Clock
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.session import Session
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.storage.fs.file_modes import choose_file_mode
+from tierd.wire.acl_codes import Operation
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader

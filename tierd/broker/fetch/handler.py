@@ -4,7 +4,6 @@ the child process that accesses the bucket."""
 import asyncio
 from typing import NamedTuple
 
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.counters import Counters
 from tierd.broker.fetch.fast_path import FetchFastPath
 from tierd.broker.fetch.limits import LargeFetchLimiter
@@ -18,6 +17,7 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.security.permissions import RequestAuth
 from tierd.storage.view import LogSlice
+from tierd.wire.acl_codes import Operation
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchRequest, PartitionFetched, decode_fetch, encode_fetch_response
 from tierd.wire.fetch_fast_path import create_fetch_template

@@ -9,7 +9,8 @@ from tierd.broker.groups.consumer.records import ConsumerReplay
 from tierd.broker.groups.pending_offsets import PendingOffsets, supersedes
 from tierd.broker.groups.record_codec import decode_group
 from tierd.broker.topics.internal_topic_loader import CorruptRecords, iter_checked_records
-from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
+from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import Record
 from tierd.wire.offset_records import CommitKey, OffsetCommit, decode_commit, decode_key, group_of
 

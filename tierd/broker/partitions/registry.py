@@ -92,7 +92,6 @@ CREATE TABLE passwords (
 """
 _MIGRATIONS = (_SCHEMA, _SCHEMA_2, _SCHEMA_3, _SCHEMA_4)
 """The migration to each schema version from the previous one."""
-SCHEMA_VERSION = len(_MIGRATIONS)
 _OTHERS = 0o007
 PasswordRow = tuple[str, int, bytes, int, bytes, bytes]
 """User, mechanism, and the fields of a SCRAM credential."""
@@ -101,7 +100,7 @@ _COLUMNS = "SELECT id, name, partitions, created_ms, config, adopted, deleted_ms
 _LIVE = _COLUMNS + "WHERE deleted_ms IS NULL ORDER BY name"
 _DELETED = _COLUMNS + "WHERE deleted_ms IS NOT NULL ORDER BY name, id"
 _REVISIONS = "revisions:"
-"""Starts the meta key of a topic's revisions. A column would keep earlier releases from adding topics."""
+"""Starts the meta key of a topic's revisions."""
 _ACCESS_REVISION = "access.revision"
 INHERITED = "inherited"
 """Meta key that is set from a restore or the start of a recovery until the earlier transactions are ended."""

@@ -3,11 +3,8 @@
 from dataclasses import dataclass
 from typing import Final
 
-from tierd.broker.common.acl_operations import Operation
 from tierd.remote.metadata.acl_quota_files import AclRow
-from tierd.wire.acl_codes import PatternType as PatternType
-from tierd.wire.acl_codes import PermissionType as PermissionType
-from tierd.wire.acl_codes import ResourceType as ResourceType
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 
 WILDCARD: Final = "*"
 """Matches any host, or any resource when used as a literal name."""

@@ -7,11 +7,11 @@ from itertools import groupby
 from typing import Any
 
 from tierd.base.errors import DiskFull
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.coordinator_ports import Fields
 from tierd.broker.common.handler_types import ControlHandler
-from tierd.broker.security.acl_binding import AclBinding, AclFilter, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import AclBinding, AclFilter
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader

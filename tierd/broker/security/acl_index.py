@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.acl_binding import WILDCARD, AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import WILDCARD, AclBinding
+from tierd.wire.acl_codes import Operation, PatternType, PermissionType, ResourceType
 
 _IMPLIED = {
     Operation.DESCRIBE: frozenset({Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER}),

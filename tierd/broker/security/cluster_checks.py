@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.security.api_authorization import ApiCheck, Fields, Proceed, Response
 from tierd.broker.security.permissions import CLUSTER_DENIED, RequestAuth
 from tierd.broker.security.topic_checks import cluster_operations, denied_rows
+from tierd.wire.acl_codes import Operation
 from tierd.wire.api_versions import ApiKey
 
 _DENIED: Fields = {"error_code": CLUSTER_DENIED, "error_message": "Cluster authorization failed."}

@@ -2,12 +2,12 @@
 
 from typing import Any
 
-from tierd.broker.common.acl_operations import GROUP_OPERATION_TYPES, Operation
+from tierd.broker.common.acl_operations import GROUP_OPERATION_TYPES
 from tierd.broker.common.coordinator_ports import NO_OFFSET
-from tierd.broker.security.acl_binding import ResourceType
 from tierd.broker.security.api_authorization import ApiCheck, Fields, Proceed, Response, split, with_fields
 from tierd.broker.security.permissions import GROUP_DENIED, TOPIC_DENIED, TXN_DENIED, RequestAuth
 from tierd.broker.security.topic_checks import denied_rows
+from tierd.wire.acl_codes import Operation, ResourceType
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 

@@ -5,11 +5,12 @@ from dataclasses import replace
 from typing import Final
 
 from tierd.base.session import Session
-from tierd.broker.common.acl_operations import Operation, operation_bits
+from tierd.broker.common.acl_operations import operation_bits
 from tierd.broker.common.audit_log import Denial
-from tierd.broker.security.acl_binding import CLUSTER_NAME, ResourceType
+from tierd.broker.security.acl_binding import CLUSTER_NAME
 from tierd.broker.security.acl_index import AccessRequest, AclIndex, Decision
 from tierd.remote.metadata.displaced_topics import may_have_origin
+from tierd.wire.acl_codes import Operation, ResourceType
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 

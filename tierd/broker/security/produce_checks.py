@@ -3,9 +3,8 @@
 from collections.abc import Mapping
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.acl_binding import ResourceType
 from tierd.broker.security.permissions import ClientPermissions, RequestAuth
+from tierd.wire.acl_codes import Operation, ResourceType
 from tierd.wire.errors import ErrorCode
 from tierd.wire.produce import ProduceRequest
 from tierd.wire.produce_fast_path import ProduceTemplate

@@ -7,11 +7,10 @@ broker and can still be changed.
 from collections.abc import Mapping
 from typing import Final
 
-from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.acl_binding import ResourceType
 from tierd.broker.security.acl_index import AclIndex, Decision
 from tierd.broker.security.api_authorization import ApiCheck, Handler, with_check
 from tierd.broker.security.permissions import ClientPermissions, RequestAuth
+from tierd.wire.acl_codes import Operation, ResourceType
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.header import RequestHeader
 

@@ -2,13 +2,12 @@
 
 from typing import Any
 
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.security.acl_binding import ResourceType
 from tierd.broker.security.api_authorization import ApiCheck, Fields, Proceed, Response, split, with_fields
 from tierd.broker.security.group_checks import commit_readable_topics
 from tierd.broker.security.permissions import CLUSTER_DENIED, GROUP_DENIED, TOPIC_DENIED, TXN_DENIED, RequestAuth
 from tierd.broker.security.topic_checks import denied_rows
+from tierd.wire.acl_codes import Operation, ResourceType
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 

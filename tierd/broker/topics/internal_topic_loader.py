@@ -8,7 +8,8 @@ from typing import Any, Final, Protocol
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
-from tierd.storage.format.batch import BatchHeader, check_crc, iter_batches
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import BatchHeader, check_crc
 from tierd.storage.format.records import Record, iter_records
 
 

@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator
 from tierd.base.errors import TierdError
 from tierd.base.offset_ranges import Span
 from tierd.broker.common.tasks import iter_yielding
-from tierd.storage.format.batch import BatchHeader, is_commit_marker
+from tierd.storage.format.batch import is_commit_marker
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.log.log import Log
 from tierd.storage.state.producer_state import CompletedTxn, apply_batch
 

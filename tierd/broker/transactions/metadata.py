@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 from enum import IntEnum
-from types import MappingProxyType
 from typing import Final
 
 from tierd.base.ids import TopicPartition
@@ -20,7 +19,7 @@ class State(IntEnum):
 
 
 _COMPLETE: Final = frozenset({State.COMPLETE_COMMIT, State.COMPLETE_ABORT})
-VALID_TRANSITIONS: Final = MappingProxyType(
+VALID_TRANSITIONS: Final = frozendict(
     {
         State.EMPTY: frozenset({State.ONGOING, State.PREPARE_ABORT}),
         State.ONGOING: frozenset({State.PREPARE_COMMIT, State.PREPARE_ABORT}),

@@ -15,7 +15,7 @@ from tierd.cli.common.options import (
     remote_option,
     set_option,
 )
-from tierd.config.load import CommandLineOptions
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.model import ARCHIVE
 
 

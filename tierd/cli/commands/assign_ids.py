@@ -14,7 +14,8 @@ from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import dry_run_option, json_option, location_options, set_option, topic_option
 from tierd.cli.common.output import print_json
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY

@@ -15,9 +15,9 @@ from tierd.cli.common.environment_file import find_environment_file, find_ignore
 from tierd.cli.common.options import daemon_options, json_option, location_options
 from tierd.cli.common.output import print_json
 from tierd.cli.common.topic_lookup import resolve_topic
-from tierd.config.command_line import SET
+from tierd.config.command_line import SET, CommandLineOptions
 from tierd.config.listeners import Endpoint
-from tierd.config.load import CommandLineOptions, SettingsError, load, load_report
+from tierd.config.load import SettingsError, load, load_report
 from tierd.config.model import SettingField, Settings, daemon_settings, format_value, get_value
 from tierd.config.reload import UNCHANGED, Change
 from tierd.config.section import Section

@@ -6,7 +6,8 @@ from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_result, progress_bar
 from tierd.cli.common.parameter_types import DurationType
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 
 
 @click.command("copy", epilog="Example: tierd copy --data data --roll --wait")

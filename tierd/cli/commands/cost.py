@@ -15,14 +15,15 @@ from tierd.base.files import path_exists
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import READABLE_PATH, json_option, location_options
-from tierd.cli.common.output import counting_bar, money, plain_table, print_document, size
+from tierd.cli.common.output import counting_bar, plain_table, print_document
 from tierd.cli.common.parameter_types import MonthType
 from tierd.cli.common.stored_remote import add_stored_remote
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.modes import find_stored_mode, mode_of
 from tierd.config.state_files import CATALOG, USAGE
-from tierd.status.text import describe_prices
+from tierd.status.text import describe_prices, money, size
 from tierd.storage.fs.database import DatabaseDamaged
 
 if TYPE_CHECKING:

@@ -13,9 +13,11 @@ from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import DaemonExited, RequestFailed, send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options, yes_option
-from tierd.cli.common.output import format_lock, print_json, progress_bar, size
+from tierd.cli.common.output import print_json, progress_bar
 from tierd.cli.common.parameter_types import TimeType
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
+from tierd.status.text import format_lock, size
 from tierd.tiering.model.erasure import RemainderKind, TopicLiveness
 
 _MAX_LINE_CHARS = 2_000
@@ -79,7 +81,7 @@ def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
     has_several_ids = len({row["topic_id"] for row in result["partitions"]}) > 1
     for row in rows:
         topic_id = f" (topic id {row['topic_id']})" if has_several_ids else ""
-        where = f"{_name_topic(result, row)}-{row['partition']}{topic_id}"
+        where = f"{row['topic']}-{row['partition']}{topic_id}"
         echo(f"{where}: offsets below {row['erased_to']}: found {_format_sizes(row)}")
     totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_bytes", "local_bytes")}
     label = "would be erased" if result["dry_run"] else "erased" if result["complete"] else "NOT completely erased"
@@ -97,7 +99,7 @@ def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
 def _describe_topics(result: Mapping[str, Any]) -> Iterator[str]:
     """Name each topic that the erasure covers, the live one first."""
     states = {row["topic_id"]: row["topic_state"] for row in result["partitions"]}
-    names = {row["topic_id"]: _name_topic(result, row) for row in result["partitions"]}
+    names = {row["topic_id"]: row["topic"] for row in result["partitions"]}
     labels = {
         TopicLiveness.LIVE: "the LIVE topic",
         TopicLiveness.DELETED: "the deleted topic",
@@ -107,11 +109,6 @@ def _describe_topics(result: Mapping[str, Any]) -> Iterator[str]:
         yield f"covers {labels.get(states[topic_id], 'the possibly LIVE topic')} {names[topic_id]}.{topic_id}"
     if result["dry_run"] and len(states) > 1:
         yield f"to erase only one of these {len(states)} topics, pass its name as shown above"
-
-
-def _name_topic(result: Mapping[str, Any], row: Mapping[str, Any]) -> str:
-    """A daemon of an earlier release names only the whole result."""
-    return str(row.get("topic", result["topic"]))
 
 
 def _format_outcome(result: Mapping[str, Any], segments: int) -> str:

@@ -5,7 +5,8 @@ import click
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_result, progress_bar
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 
 
 @click.command("evict", epilog="Example: tierd evict --data data --dry-run")

@@ -31,11 +31,13 @@ from tierd.cli.common.options import (
     set_option,
     topic_option,
 )
-from tierd.cli.common.output import format_offsets, print_json, progress_bar, size
+from tierd.cli.common.output import format_offsets, print_json, progress_bar
 from tierd.cli.common.parameter_types import IntegerType
 from tierd.cli.common.read_notes import print_message
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.remote.store_factory import Bucket
+from tierd.status.text import size
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tools.handover.export import (

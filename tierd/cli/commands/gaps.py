@@ -13,7 +13,8 @@ from tierd.cli.common.control_client import Reply, send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import format_offsets, print_json
 from tierd.cli.common.parameter_types import OffsetRangeType, TopicOrPartitionType
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.remote.status.gap_holders import GapHolder, HoldState, describe_holders
 
 

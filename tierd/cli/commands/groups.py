@@ -22,7 +22,7 @@ from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
 from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.options import json_option
-from tierd.cli.common.output import age, plain_table, print_document
+from tierd.cli.common.output import plain_table, print_document
 from tierd.cli.common.record_options import archive_options
 from tierd.cli.common.thaw_options import Thaw, thaw_and_dry_run_options
 from tierd.remote.errors import NotFound
@@ -33,6 +33,7 @@ from tierd.remote.metadata.kafka_snapshots import list_snapshots
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
+from tierd.status.text import age
 from tierd.tiering.metadata.group_and_acl_backups import list_files
 from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.archived_metadata import add_deleted_offsets, read_metadata

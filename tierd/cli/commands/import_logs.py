@@ -29,10 +29,11 @@ from tierd.cli.common.options import (
     set_option,
     topic_option,
 )
-from tierd.cli.common.output import format_offsets, print_json, progress_bar, size
+from tierd.cli.common.output import format_offsets, print_json, progress_bar
 from tierd.cli.common.parameter_types import PathListType, flatten
 from tierd.cli.common.state_lock import lock_state_dir
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsError, load
 from tierd.config.model import Settings
 from tierd.config.safety import ACTIVE_KEY
 from tierd.config.state_files import CATALOG, REGISTRY
@@ -42,6 +43,7 @@ from tierd.daemon.offline.state_reader import require_directories
 from tierd.remote.open_bucket import open_bucket
 from tierd.remote.segment.keyring import load_writer_key_ring
 from tierd.remote.store_factory import Bucket, open_store, parse_location
+from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tiering.admin.cost_forecast import count_upload_requests
 from tierd.tiering.model.command_results import CommandOutcome, CommandProgress

@@ -13,12 +13,13 @@ from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
 from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.cli.common.options import dry_run_option, json_option, location_options, remote_option, set_option
-from tierd.cli.common.output import print_document, progress_bars, size
+from tierd.cli.common.output import print_document, progress_bars
 from tierd.cli.common.parameter_types import PartitionListType
 from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import interrupt_on_sigterm, locate_archive
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_options
-from tierd.config.load import CommandLineOptions
+from tierd.config.command_line import CommandLineOptions
+from tierd.status.text import size
 from tierd.tiering.indexing.topic_indexer import index_topic, open_for_indexing
 from tierd.tools.thaw.needed_objects import NeededObjects
 from tierd.tools.thaw.record_rehearsal import list_download_keys

@@ -16,10 +16,12 @@ from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.file_ownership import Owner, act_as_owner, find_owner
 from tierd.cli.common.options import dry_run_option, json_option, location_options
-from tierd.cli.common.output import print_json, print_result, progress_bar, size
+from tierd.cli.common.output import print_json, print_result, progress_bar
 from tierd.cli.common.parameter_types import LocalPathType
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import with_environment
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.load import load
+from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 KEY_BITS = 3072

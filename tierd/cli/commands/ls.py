@@ -15,10 +15,11 @@ from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
 from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.options import json_option
-from tierd.cli.common.output import format_offsets, format_range, plain_table, print_json, size
+from tierd.cli.common.output import format_offsets, format_range, plain_table, print_json
 from tierd.cli.common.read_notes import print_not_covered
 from tierd.cli.common.record_options import archive_options
 from tierd.cli.common.thaw_options import Thaw, thaw_and_dry_run_options
+from tierd.status.text import size
 
 _TOPIC_COLUMNS = ("topic", "partitions", "offset count", "size", "gaps", "oldest (UTC)", "newest (UTC)", "")
 _PARTITION_COLUMNS = ("partition", "offsets", "size", "gaps", "oldest (UTC)", "newest (UTC)", "")

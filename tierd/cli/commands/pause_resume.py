@@ -9,8 +9,10 @@ import click
 from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
-from tierd.cli.common.output import print_json, size
-from tierd.config.load import CommandLineOptions, load
+from tierd.cli.common.output import print_json
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
+from tierd.status.text import size
 
 
 @click.command("pause", epilog="Example: tierd pause --data data --why 'network maintenance'")
@@ -33,7 +35,7 @@ def pause(options: CommandLineOptions, why: str, dry_run: bool, as_json: bool) -
         click.echo(_format_result(reply.result, dry_run=dry_run))
         if why and not reply.result["changed"] and why != (current := reply.result["why"]):
             click.echo(f"the pause keeps its reason ({current!r}); to change it, resume and pause again", err=True)
-    if topics := reply.result.get("bucket_topics"):  # A daemon of an earlier release does not send it.
+    if topics := reply.result["bucket_topics"]:
         effect = "topics with tierd.acks.durability=bucket reject writes with acks=all until `tierd resume`"
         click.echo(f"warning: {effect}: {', '.join(topics)}", err=True)
     return reply.exit

@@ -13,9 +13,10 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, UsageError
 from tierd.base.text import counted
 from tierd.cli.common.options import READABLE_PATH, config_option, json_option, pass_options, set_option
-from tierd.cli.common.output import money, print_json, size
+from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import ByteRateType, IntegerType, PathListType, flatten
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
@@ -31,7 +32,7 @@ from tierd.daemon.offline.state_reader import (
     require_directories,
     scan_data_directory,
 )
-from tierd.status.text import describe_prices
+from tierd.status.text import describe_prices, money, size
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, forecast_costs

@@ -17,11 +17,13 @@ from tierd.base.ids import Uuid
 from tierd.base.text import counted
 from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import dry_run_option, json_option, location_options, require_registry
-from tierd.cli.common.output import format_offsets, print_document, size, stderr_console
+from tierd.cli.common.output import format_offsets, print_document, stderr_console
 from tierd.cli.common.state_lock import lock_state_dir
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
+from tierd.status.text import size
 
 
 @click.command("rebuild", epilog="Example: tierd rebuild --data data --dry-run")

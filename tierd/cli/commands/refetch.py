@@ -7,7 +7,8 @@ import click
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import format_offsets, plain_table, print_document
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 
 
 @click.command("refetch", epilog="Example: tierd refetch orders --data data --dry-run")

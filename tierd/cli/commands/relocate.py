@@ -15,14 +15,16 @@ from tierd.base.text import counted, printable
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import dry_run_option, json_option, location_options, require_registry, set_option
-from tierd.cli.common.output import print_document, size
+from tierd.cli.common.output import print_document
 from tierd.cli.common.state_lock import lock_state_dir
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, REGISTRY
 from tierd.daemon import remote_binding
 from tierd.daemon.registry_state import archive_id, stored_remote
 from tierd.remote.open_bucket import open_bucket
+from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.admin.relocation_check import check_copy
 

@@ -14,15 +14,17 @@ from tierd.base.shell_command import ShellCommand
 from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
-from tierd.cli.common.output import format_offsets, print_document, size
+from tierd.cli.common.output import format_offsets, print_document
 from tierd.cli.common.parameter_types import DurationType
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.forgotten_units import TOTAL_LIMITS
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.load import SettingsError, load
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode, find_stored_mode
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic_settings import DAY_MS
 from tierd.config.units import show_ms
+from tierd.status.text import size
 
 
 @click.command("retention", epilog="Example: tierd retention --data data --within 7d")

@@ -16,7 +16,8 @@ from tierd.cli.common.file_ownership import act_as_daemon_user
 from tierd.cli.common.options import PATH, daemon_options
 from tierd.cli.common.parameter_types import PathListType, flatten
 from tierd.cli.common.serve_command import completing_serve_command, list_lasting_options
-from tierd.config.load import CommandLineOptions, SettingsReport, load_report
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import SettingsReport, load_report
 from tierd.config.model import OWN, Settings
 from tierd.config.modes import describe_mode, mode_of
 from tierd.config.problems import list_variables

@@ -19,7 +19,8 @@ from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.options import has_files, json_option, location_options, remote_option, set_option, topic_option
 from tierd.cli.common.output import print_document, print_json
 from tierd.cli.common.stored_remote import add_stored_remote
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode
 from tierd.config.topic_names import find_unmatched, matches_any

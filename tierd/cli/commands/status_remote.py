@@ -20,7 +20,8 @@ from tierd.base.text import counted, printable
 from tierd.cli.commands.status_text import format_commands, format_recovery
 from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.options import require_bucket_url
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket, advise_on_empty_location

@@ -9,8 +9,10 @@ from tierd.base.clock import format_timestamp
 from tierd.base.text import counted, printable
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
-from tierd.cli.common.output import format_lock, format_reason, format_refused_delete, print_json, progress_bar, size
-from tierd.config.load import CommandLineOptions, load
+from tierd.cli.common.output import print_json, progress_bar
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
+from tierd.status.text import format_lock, format_reason, format_refused_delete, size
 
 _MAX_KEY_CHARS = 1024
 
@@ -60,12 +62,12 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
     click.echo(f"{label}: {result['deleted']} of {counted(result['found'], 'leftover')}, {size(result['bytes'])}")
     if result["unexplained"]:
         click.echo(f"kept {counted(result['unexplained'], 'unexplained leftover')} for you to review", err=True)
-    if result.get("kept_version_bytes"):  # a daemon of release 0.2.0 does not report it
+    if result["kept_version_bytes"]:
         _print_kept_versions(result)
     if result["versions"] and not purge:
         summary = f"{counted(result['versions'], 'noncurrent version')}, {size(result['version_bytes'])}"
         click.echo(f"the bucket holds {summary}: delete them with --purge-versions")
-    for reason in () if purge else result.get("not_checked", ()):  # a purge has it in `detail`
+    for reason in () if purge else result["not_checked"]:  # a purge has it in `detail`
         click.echo(f"not checked: {reason}", err=True)
     if purge and result["versions"] is None and not result["detail"]:
         click.echo(

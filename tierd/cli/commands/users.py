@@ -24,8 +24,9 @@ from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import READABLE_PATH, dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType, ListType, flatten
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.input_files import MAX_CREDENTIAL_BYTES, decode_text, read_input_file
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory

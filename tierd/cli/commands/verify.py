@@ -38,18 +38,20 @@ from tierd.cli.common.control_client import NoStateDirectory, RequestFailed, sen
 from tierd.cli.common.damage_advice import advising_on_damage, print_damage_advice
 from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import PATH, READABLE_PATH, json_option, location_options, set_option, topic_option
-from tierd.cli.common.output import format_offsets, print_json, progress_bar, size
+from tierd.cli.common.output import format_offsets, print_json, progress_bar
 from tierd.cli.common.parameter_types import BrokerListType, IntegerType, PercentType, SizeType
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_and_dry_run_options
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import selects_installation
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.load import load
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, VERIFY
 from tierd.remote.open_bucket import open_bucket
 from tierd.remote.store_factory import Bucket
+from tierd.status.text import size
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.model.options import TiererOptions
 from tierd.tools.source_check.inputs import CheckRequest

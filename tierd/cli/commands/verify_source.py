@@ -13,12 +13,13 @@ from tierd.archive.verify.findings import Verdict, choose_exit_code
 from tierd.base.clock import SystemClock, format_timestamp
 from tierd.base.text import counted, printable
 from tierd.cli.common.bucket_scan import scan_bucket
-from tierd.cli.common.output import format_offsets, print_json, progress_bars, size
+from tierd.cli.common.output import format_offsets, print_json, progress_bars
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint
 from tierd.config.model import Settings
 from tierd.kafka_client.admin import TIMEOUT_S, create_admin
 from tierd.kafka_client.client_properties import load_connection_properties
 from tierd.remote.metadata.kafka_access import TABLE_NOUNS
+from tierd.status.text import size
 from tierd.tools.source_check.inputs import CheckRequest
 from tierd.tools.source_check.results import (
     AccessResult,

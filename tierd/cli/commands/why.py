@@ -12,11 +12,12 @@ from tierd.base.exit_codes import Exit
 from tierd.base.ids import TopicPartition
 from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options
-from tierd.cli.common.output import age, format_offsets, print_document, size
+from tierd.cli.common.output import format_offsets, print_document
 from tierd.cli.common.parameter_types import TopicOrPartitionType
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
-from tierd.status.text import format_wait, sanitize
+from tierd.status.text import age, format_wait, sanitize, size
 
 _MESSAGES = {
     "copy": ("are in no uploaded segment", "everything is uploaded"),

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tierd import __version__
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.files import is_directory
@@ -57,7 +58,7 @@ def send_request(
     """Send one request and wait for its result without a timeout. Raise NotRunning or RequestFailed."""
     with _connect(path) as connection, connection.makefile("rwb") as stream:
         try:
-            stream.write(json.dumps({"do": command, **fields}).encode() + b"\n")
+            stream.write(json.dumps({"version": __version__, "command": command, **fields}).encode() + b"\n")
             stream.flush()
             for line in stream:
                 response = json.loads(line)

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from tierd.base.text import counted, printable
-from tierd.cli.common.output import age, size
+from tierd.status.text import age, size
 
 _MAX_LISTED_PARTITIONS = 4  # per node; --json lists all
 _MAX_PROBLEMS, _MAX_PROBLEM_CHARS = 50, 4_000

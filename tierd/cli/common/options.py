@@ -14,8 +14,8 @@ from tierd.base.files import path_exists
 from tierd.cli.common.control_client import NoStateDirectory
 from tierd.cli.common.environment_file import apply_environment_file, find_environment_file
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType, ListType, LocalPathType, PathListType, flatten
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import with_environment
-from tierd.config.load import CommandLineOptions
 from tierd.config.model import MODE_NAMES, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.remote.errors import AccessRefused

@@ -11,12 +11,7 @@ import click
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
 from tierd.status.findings import StatusFinding, group_findings
-from tierd.status.text import age as age
-from tierd.status.text import format_lock as format_lock
-from tierd.status.text import format_reason as format_reason
-from tierd.status.text import format_refused_delete as format_refused_delete
-from tierd.status.text import money as money
-from tierd.status.text import size as size
+from tierd.status.text import format_reason, size
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -23,8 +23,9 @@ from tierd.cli.common.options import include_deleted_option, location_options, r
 from tierd.cli.common.parameter_types import ChoiceType, DurationType, IntegerType, PartitionListType, TimeType
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.cli.common.thaw_options import print_thaw_hint, suggesting_thaw
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import selects_installation
-from tierd.config.load import CommandLineOptions, load_for_reading
+from tierd.config.load import load_for_reading
 from tierd.config.model import Settings
 
 _OFFSET = IntegerType()

@@ -17,7 +17,7 @@ from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.metadata.kafka_group_offsets import LogPosition
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format.batch import BatchHeader
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import Record
 from tierd.storage.format.segment_scan import SegmentScan
 from tierd.storage.recovery.directory_inspection import (

@@ -6,7 +6,6 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
-from functools import reduce
 from typing import Any
 
 from tierd.base.clock import format_utc
@@ -68,8 +67,7 @@ def _parse_baseline(fields: Mapping[str, Any]) -> GroupBaseline:
 def save_baseline(registry: Registry, run_epoch: int, baseline: GroupBaseline) -> None:
     """Call this before the first commit, unless the bucket is known to have nothing later."""
     runs = {run_epoch: baseline} | load_baselines(registry)
-    merged = reduce(GroupBaseline.merge_earlier, (runs[epoch] for epoch in sorted(runs, reverse=True)))
-    registry.put(_KEY, json.dumps({**asdict(merged), "runs": {epoch: asdict(one) for epoch, one in runs.items()}}))
+    registry.put(_KEY, json.dumps({"runs": {epoch: asdict(saved) for epoch, saved in runs.items()}}))
 
 
 def list_outdated_partitions(

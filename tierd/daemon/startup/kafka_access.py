@@ -6,11 +6,12 @@ from tierd.base.errors import CorruptFile
 from tierd.base.text import counted, list_some, printable
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.quotas.entities import decode_entity, encode_entity, validate_entity, validate_value
-from tierd.broker.security.acl_binding import AclBinding, PermissionType
+from tierd.broker.security.acl_binding import AclBinding
 from tierd.config.authorization import AccessSettings
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.remote.metadata.acl_quota_files import QuotaRow
 from tierd.tools.restore.access_policy import AccessPlan, AccessTarget, ArchivedAccess, plan_access
+from tierd.wire.acl_codes import PermissionType
 
 
 async def read_kafka_access(backups: MetadataBackupClient) -> ArchivedAccess:

@@ -17,8 +17,9 @@ from tierd.base.files import is_directory
 from tierd.broker.network.sasl.listener_config import load_token_validator
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.broker.partitions.registry import Registry
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.file_access import advise_on_denied_access
-from tierd.config.load import CommandLineOptions, NotCompared, SettingsReport
+from tierd.config.load import NotCompared, SettingsReport
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, source_of

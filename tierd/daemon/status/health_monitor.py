@@ -289,7 +289,6 @@ class HealthMonitor:
             yield Sample("tierd_disk_free_bytes", None if space is None else space[1], label)
             if (throttle := self._broker.components.disk_throttle).enabled:
                 yield Sample("tierd_disk_pause_seconds", throttle.delay_for(directory) / 1000, label)
-                yield Sample("tierd_disk_pause_milliseconds", throttle.delay_for(directory), label)
         yield Sample("tierd_moves", len(list(self._broker.moves)))
 
     def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
@@ -309,9 +308,7 @@ class HealthMonitor:
             *(Sample("tierd_claim", int(self._tierer.claim.state is state), (str(state),)) for state in ClaimState),
             Sample("tierd_tierer_up", int(self._tierer.ready and self._tierer.heartbeat.unresponsive_reason is None)),
             Sample("tierd_tierer_silent_seconds", self._tierer.heartbeat.unresponsive_ms / 1000),
-            Sample("tierd_tierer_silent_milliseconds", self._tierer.heartbeat.unresponsive_ms),
             Sample("tierd_bucket_silent_seconds", self._tierer.heartbeat.health.bucket_unresponsive_ms / 1000),
-            Sample("tierd_bucket_silent_milliseconds", self._tierer.heartbeat.health.bucket_unresponsive_ms),
             Sample("tierd_tierer_starts", 1 + self._tierer.restarts),
             Sample("tierd_copies_paused", int(self._tierer.heartbeat.health.pause is not None)),
             Sample("tierd_pinned_bytes", self._tierer.heartbeat.health.pinned_bytes),

@@ -1,7 +1,6 @@
 """Builds the documents of `tierd topics list` and `describe`, for a running or a stopped daemon. No I/O."""
 
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import Any
 
 from tierd.base.errors import UsageError
@@ -18,7 +17,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopi
 
 Policies = Mapping[Uuid, SourcePolicy]
 """The cleanup policies in Kafka, by topic id."""
-_NO_POLICIES: Policies = MappingProxyType({})
+_NO_POLICIES: Policies = frozendict()
 
 
 class UnknownTopic(UsageError):

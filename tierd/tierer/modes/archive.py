@@ -12,7 +12,7 @@ from tierd.tierer.poller_handlers import register_archive_handlers, register_pol
 from tierd.tierer.process import TiererProcess
 from tierd.tierer.read_handlers import ReadHandlers
 from tierd.tiering.model.options import TiererOptions
-from tierd.tiering.remote_reads import RemoteReader
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 if TYPE_CHECKING:
     from tierd.archive.wal.view.follower import WalFollower

@@ -20,7 +20,7 @@ from tierd.tierer.process import TiererProcess
 from tierd.tierer.recovery_handler import RecoveryHandler
 from tierd.tierer.resources import Resources, reader_options
 from tierd.tiering.model.options import TiererOptions
-from tierd.tiering.remote_reads import RemoteReader
+from tierd.tiering.remote_reads.remote_reader import RemoteReader
 
 if TYPE_CHECKING:
     from tierd.tiering.engine.base_tierer import BaseTierer

@@ -8,12 +8,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import HELD_EPOCH, MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.archive.catalog.lost_segments import LostSegments, find_faults
 from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.archive.catalog.segment_memory import reserve_for_segments
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.known_segments import list_pages
 from tierd.base.errors import CorruptFile

@@ -12,7 +12,8 @@ from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.segment_scans import iter_summary
 from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
 from tierd.storage.retention import SegmentRemoval, iter_total_retention, measure_log

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.head_end import END_SEGMENTS
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.segment_totals import HAS_RECORDS
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.segments.producer_state import build_seed, load_seed

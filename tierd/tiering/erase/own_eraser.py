@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_memory import count_partitions_at_once
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import Head, update_head, with_erased_to

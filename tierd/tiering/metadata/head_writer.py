@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 
-from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.overlap_resolution import limit_to_own_run, list_run_starts
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid

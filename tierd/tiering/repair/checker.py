@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.lost_segments import Fault, FaultKind, find_faults
 from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.segment_scans import iter_live_ids
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId, Uuid

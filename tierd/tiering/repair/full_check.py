@@ -9,7 +9,8 @@ A partition that is not loaded is skipped, because loading lists its segments to
 
 from collections.abc import Iterator
 
-from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.segment_scans import iter_object_sizes
 from tierd.archive.catalog.unloaded_pages import NotLoaded
 from tierd.archive.listing.request_plan import PAGE_SEGMENTS

@@ -8,10 +8,10 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.lost_segments import LostSegment, find_faults
 from tierd.archive.catalog.schema import CatalogPartition
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.segments.open_transactions import read_aborted
 from tierd.archive.segments.transaction_history import TransactionOutcome, outcome_of, select_aborts
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError

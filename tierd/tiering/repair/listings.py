@@ -5,9 +5,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.segment_scans import read_window
 from tierd.archive.listing.known_segments import list_intact, list_pages
 from tierd.archive.listing.request_plan import PAGE_SEGMENTS, ListingGroup, plan_listings, split_into_rounds

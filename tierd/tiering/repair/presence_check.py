@@ -9,8 +9,9 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
-from tierd.archive.catalog.catalog import ARCHIVE_ID, MAX_OFFSET
+from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.verify.object_check import check_object
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import NO_ID, PartitionId, Uuid

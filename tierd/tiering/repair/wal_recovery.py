@@ -30,10 +30,10 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
 from tierd.archive.catalog.overlap_resolution import list_run_starts
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.converted import ConvertedSegment
 from tierd.archive.wal.plan import PartitionPlan, build_plan

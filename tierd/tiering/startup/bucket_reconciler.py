@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
-from types import MappingProxyType
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, OTHER_OWNER, Catalog
 from tierd.archive.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
@@ -685,7 +684,7 @@ def _to_head_repair(stored: StoredHead) -> Repair:
     return Repair(RepairKind.REWRITE_HEAD, stored.head.topic, stored.head.topic_id, stored.head.partition)
 
 
-def recover_topics(catalog: Catalog, partition_counts: Mapping[Uuid, int] = MappingProxyType({})) -> list[TopicState]:
+def recover_topics(catalog: Catalog, partition_counts: Mapping[Uuid, int] = frozendict()) -> list[TopicState]:
     """Return all topics of the bucket, including deleted ones, with all partitions that any owner has created.
 
     A topic without a topic file is marked as adopted, so that its lost settings default to unlimited retention.

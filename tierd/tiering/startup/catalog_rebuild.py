@@ -7,12 +7,13 @@ from itertools import groupby
 from pathlib import Path
 
 from tierd.archive.catalog import erased_offsets, expiry_records
-from tierd.archive.catalog.catalog import GAPS, MAX_OFFSET, Catalog
+from tierd.archive.catalog.catalog import GAPS, Catalog
 from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.archive.catalog.partition_loader import FaultySegment
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.files import path_exists

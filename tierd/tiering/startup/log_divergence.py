@@ -12,7 +12,7 @@ from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.view import PartitionView

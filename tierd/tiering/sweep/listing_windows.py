@@ -10,7 +10,7 @@ the full check lists their segments separately.
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.object_keys import OFFSET_DIGITS, Keys, SegmentName, SegmentObject

@@ -16,7 +16,7 @@ from crc32c import crc32c
 
 from tierd import native
 from tierd.base.errors import CorruptFile
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format.batch_header import (
     CONTROL,
     CRC_START,

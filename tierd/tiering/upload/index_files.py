@@ -13,8 +13,8 @@ from tierd.archive.segments.batch_replay import select_aborts
 from tierd.archive.segments.local_files import read_file, read_valid_txn_index
 from tierd.archive.segments.transaction_history import TransactionOutcome, read_marker
 from tierd.base.errors import CorruptFile
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.segment.index_bundle import IndexFiles
-from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs, parse_epochs

@@ -13,7 +13,7 @@ Event loop thread only.
 from collections.abc import Container
 from dataclasses import dataclass
 
-from tierd.archive.catalog.catalog import MAX_OFFSET
+from tierd.archive.catalog.segment_queries import MAX_OFFSET
 from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid

@@ -7,10 +7,9 @@ from functools import partial
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.decoded_fields import FieldDecoder
-from tierd.archive.records.events import MissingRecords, RecordBlock
+from tierd.archive.records.events import Event, MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.resume_epochs import EpochFinder
-from tierd.archive.records.segment_reader import Event
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable

@@ -391,7 +391,7 @@ def encode_checkpoint(
 
 
 def _encode_missing(missing: MissingRecords) -> dict[str, Any]:
-    """Earlier releases refuse a range with any further field."""
+    """`is_accepted` is not part of the stored format."""
     return {name: value for name, value in asdict(missing).items() if name != "is_accepted"}
 
 

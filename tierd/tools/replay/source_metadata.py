@@ -4,7 +4,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from types import MappingProxyType
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.errors import ArchiveIncomplete
@@ -91,7 +90,7 @@ class SourceMetadata:
         return plan_target_settings(topic.config, self._settings.get(topic.topic_id))
 
     def offsets(
-        self, topic: ArchivedTopic, partitions: Collection[int], stops: Mapping[int, int] = MappingProxyType({})
+        self, topic: ArchivedTopic, partitions: Collection[int], stops: Mapping[int, int] = frozendict()
     ) -> list[SourceOffset]:
         """Return the groups' committed offsets and the share groups' start offsets in *topic*.
 

@@ -5,7 +5,6 @@ Blocking, with time limits. Everything here raises TargetError.
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from types import MappingProxyType
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
@@ -39,7 +38,7 @@ _PRODUCER = {
 
 
 def find_nonempty(
-    cluster: TargetCluster, topics: Sequence[TargetTopic], below: Mapping[tuple[str, int], int] = MappingProxyType({})
+    cluster: TargetCluster, topics: Sequence[TargetTopic], below: Mapping[tuple[str, int], int] = frozendict()
 ) -> set[str]:
     """Return the names of the topics that have a committed record. *below* limits the offsets of some partitions."""
     found = set()

@@ -24,7 +24,7 @@ from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import HeadKey, Key, ObjectKind, TopicFileKey
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket

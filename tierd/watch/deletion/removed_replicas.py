@@ -17,7 +17,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.metadata.json_document import DocumentCodec, Id
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.log_boundaries import read_log_end
 from tierd.watch.cluster.cluster_poller import ClusterPoller

@@ -20,7 +20,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.node_reports import read_recovery_points
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import SegmentView

@@ -23,7 +23,7 @@ from tierd.remote.metadata.heads import Gap, Head, load_head, load_head_as, upda
 from tierd.remote.metadata.notices import Displacement, Notice, create_notice, list_notices, read_notices
 from tierd.remote.metadata.topic_files import TopicFile, put_topic, read_topic
 from tierd.remote.object_keys import NoticeKey
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.erase.topic_objects import TopicObjects

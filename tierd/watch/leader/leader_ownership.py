@@ -28,7 +28,7 @@ from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head, read_head
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import Ownership

@@ -22,7 +22,7 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, StoredHead, with_omitted_entries
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import HeadKey
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 from tierd.watch.bucket_owner_check import SharedUnclaimedCheck

@@ -25,7 +25,7 @@ from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.node_reports import read_recovery_points
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.failures import is_unavailability
 from tierd.storage.format import file_names
 from tierd.storage.view import PartitionView

@@ -12,7 +12,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head
 from tierd.remote.metadata.node_reports import read_nodes, read_recovery_points
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.unverified import UnverifiedReason
 from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView

@@ -14,7 +14,7 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile
 from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
 from tierd.storage.format.file_names import Suffix

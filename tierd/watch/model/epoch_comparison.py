@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 
 class LastRecord(NamedTuple):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head, HeadFields, with_erased_to
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.tiering.model.erasure import ErasedPartition
 
 

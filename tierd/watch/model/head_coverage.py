@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.tiering.metadata.head_writer import add_accepted_gaps
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 from tierd.watch.model.epoch_comparison import LastRecord, merge_epochs

@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect, merge_spans
 from tierd.remote.metadata.displaced_topics import reused_ids
 from tierd.remote.metadata.heads import ALL_OFFSETS, HeadFields
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format.file_names import log_file
 from tierd.tiering.upload.log_boundaries import open_log
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs

@@ -14,7 +14,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, subtract, uncovered
 from tierd.base.text import counted
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
 from tierd.watch.broker_state import BrokerState

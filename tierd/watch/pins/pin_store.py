@@ -21,7 +21,7 @@ from tierd.base.disk import Disk, write_atomically
 from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.view import SegmentView

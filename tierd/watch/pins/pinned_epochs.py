@@ -7,7 +7,7 @@ from pathlib import Path
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.offset_ranges import merge_spans
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.view import SegmentView

@@ -19,7 +19,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.files import path_exists
 from tierd.base.offset_ranges import Span, covers, merge_spans
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Mark, Suffix
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment

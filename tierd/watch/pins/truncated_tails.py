@@ -17,7 +17,7 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, uncovered
 from tierd.remote.metadata.displaced_topics import displaced_name
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.unverified_recorder import UnverifiedRecorder

@@ -11,7 +11,7 @@ from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import Head
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.watch.model.epoch_comparison import (
     LastRecord,
     begins_after,

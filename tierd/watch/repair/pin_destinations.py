@@ -15,7 +15,7 @@ from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.displaced_topics import displaced_name
 from tierd.remote.metadata.heads import Head, read_head, update_head
 from tierd.remote.metadata.notices import Displacement, Notice, create_notice
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.watch.leader.displaced_records import write_displaced_topic_file
 from tierd.watch.model.erased_records import ErasedRecords

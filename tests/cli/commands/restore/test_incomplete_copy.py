@@ -15,7 +15,7 @@ from tierd.daemon.offline.restore import writer
 from tierd.remote.metadata import head_pages
 from tierd.remote.metadata.heads import Gap, update_head
 from tierd.remote.metadata.node_reports import ArchivedEnds, put_node, read_node
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 
 MONTH_MS = 30 * 24 * 60 * MINUTE_MS
 

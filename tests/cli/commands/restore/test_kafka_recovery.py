@@ -15,7 +15,7 @@ from tierd.broker.partitions.registry import Registry
 from tierd.daemon.offline.restore import writer
 from tierd.remote.metadata.node_reports import ReportedSelection, put_node, read_node
 from tierd.remote.object_keys import KafkaSeries
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.records import iter_records
 from tierd.tools.restore import planner
 from tools.restore.test_kraft_bootstrap import FORMATTED

@@ -10,6 +10,7 @@ from kit.builders.competing_segments import PART, TOPIC_ID, CompetingSegments
 from kit.builders.long_partition import record_selections
 from kit.builders.small_partitions import RequestLog
 from kit.fakes.clock import FakeClock
+from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.verify import replaced
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
@@ -17,7 +18,6 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.ids import Uuid
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import TopicSettings
-from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.metadata.cut_record import read_cut_record
 from tierd.remote.metadata.heads import read_head

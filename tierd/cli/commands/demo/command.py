@@ -17,12 +17,13 @@ from rich.table import Table
 from tierd.base.errors import TierdError
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import READABLE_PATH, json_option
-from tierd.cli.common.output import format_range, print_document, progress_bars, size, stderr_console
+from tierd.cli.common.output import format_range, print_document, progress_bars, stderr_console
 from tierd.cli.common.parameter_types import IntegerType
 from tierd.cli.common.server_process import environment_without, start_daemon
 from tierd.config.state_files import CONTROL_SOCKET
 from tierd.config.topic_settings import MIB
 from tierd.config.units import show_bytes
+from tierd.status.text import size
 
 TOPIC = "demo"
 _TIMEOUT_S = 120

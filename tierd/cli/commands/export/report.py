@@ -10,9 +10,10 @@ from tierd.archive.records.not_covered import NotCovered
 from tierd.archive.records.selection import Selection
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
-from tierd.cli.common.output import plain_table, print_document, size
+from tierd.cli.common.output import plain_table, print_document
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
 from tierd.remote.status.unverified import UnverifiedRange
+from tierd.status.text import size
 from tierd.tools.export.progress import Omission
 
 _NOT_STARTED = "not started"

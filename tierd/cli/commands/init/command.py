@@ -25,10 +25,10 @@ from tierd.cli.common.options import (
 )
 from tierd.cli.common.output import print_document
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType, PathListType, flatten
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.environment import list_setting_variables
-from tierd.config.load import CommandLineOptions
-from tierd.config.location_types import absolute
 from tierd.config.model import MIRROR, OWN, WATCH
+from tierd.config.paths import absolute
 
 
 @click.command("init", epilog="Example: tierd init --remote s3://my-bucket/logs/")

@@ -26,9 +26,10 @@ from tierd.cli.commands.init.unit import (
 )
 from tierd.cli.common.environment_file import environment_file_of, find_environment_file, read_environment_file
 from tierd.cli.common.file_ownership import named_files, written_directories
+from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import DEFAULT_CONFIG, with_environment
 from tierd.config.file_access import group_name, user_name
-from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.load import SettingsError, load
 from tierd.config.location_types import FilePath, FilePaths
 from tierd.config.model import OWN, Settings, get_value
 from tierd.config.modes import mode_of, source_of

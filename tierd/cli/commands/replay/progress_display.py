@@ -10,7 +10,8 @@ from contextlib import contextmanager
 
 from tierd.base.clock import Clock
 from tierd.base.text import counted
-from tierd.cli.common.output import age, progress_bars, size
+from tierd.cli.common.output import progress_bars
+from tierd.status.text import age, size
 from tierd.tools.replay.request import ReplayRequest
 from tierd.tools.replay.topic_replay import TopicReplay
 

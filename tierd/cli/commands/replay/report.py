@@ -12,10 +12,11 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted, printable
 from tierd.cli.common.next_steps import NextStep, format_steps, to_steps_json
-from tierd.cli.common.output import plain_table, print_json, size
+from tierd.cli.common.output import plain_table, print_json
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
 from tierd.kafka_client.admin import describe_names
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
+from tierd.status.text import size
 from tierd.tiering.metadata.offset_clamping import describe_lowered, describe_unverified_commits
 from tierd.tools.replay.group_offsets import GroupOutcome
 from tierd.tools.replay.record_checker import ALTERATIONS

@@ -35,7 +35,8 @@ from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import IntegerType, ListType, TimeType, flatten
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_options
 from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
-from tierd.config.load import CommandLineOptions, load_for_reading, load_for_restore
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load_for_reading, load_for_restore
 from tierd.config.model import Settings
 from tierd.daemon.offline.restore.writer import write_restore
 from tierd.remote.errors import KeyMissing

@@ -21,7 +21,8 @@ from tierd.cli.commands.restore.groups import (
     other_groups_document,
 )
 from tierd.cli.commands.restore.topic_settings import describe_replicas, describe_settings, settings_document
-from tierd.cli.common.output import format_offsets, size
+from tierd.cli.common.output import format_offsets
+from tierd.status.text import size
 from tierd.tiering.metadata.offset_clamping import describe_lowered, describe_unverified_commits
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import list_names

@@ -16,7 +16,8 @@ from tierd.cli.common.control_client import DaemonExited, NoStateDirectory, NotR
 from tierd.cli.common.options import dry_run_option, json_option, location_options, require_registry, yes_option
 from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import IntegerType
-from tierd.config.load import CommandLineOptions, load
+from tierd.config.command_line import CommandLineOptions
+from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.topic_names import MAX_CHARS

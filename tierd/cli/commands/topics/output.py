@@ -5,12 +5,13 @@ from typing import Any
 
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
-from tierd.cli.common.output import format_offsets, plain_table, size
+from tierd.cli.common.output import format_offsets, plain_table
 from tierd.config.cleanup_policy import CleanupPolicy
 from tierd.config.modes import describe_mode
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import Source
 from tierd.config.units import show_bytes, show_ms
+from tierd.status.text import size
 
 _Document = Mapping[str, Any]
 
@@ -45,8 +46,8 @@ def _belongs_to_kafka(topic: _Document, mode: str) -> bool:
 
 
 def _format_cleanup(topic: _Document, mode: str) -> str:
-    """Kafka's policy decides whether general limits apply. A daemon of an earlier release does not send it."""
-    policy = topic.get("kafka_cleanup_policy") if _belongs_to_kafka(topic, mode) else topic["cleanup_policy"]
+    """Kafka's policy decides whether general limits apply."""
+    policy = topic["kafka_cleanup_policy"] if _belongs_to_kafka(topic, mode) else topic["cleanup_policy"]
     return "unknown" if policy is None else policy or "-"
 
 

@@ -13,7 +13,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, Suffix, segment_file

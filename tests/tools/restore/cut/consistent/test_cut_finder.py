@@ -15,7 +15,7 @@ from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import flip, replaced
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format.batch import parse_header
+from tierd.storage.format.batch_header import parse_header
 from tierd.tools.restore.cut.consistent.cut_finder import ConsistentCutFinder
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.end_offset_history import ClusterEnds, EndOffsetHistory

@@ -17,7 +17,8 @@ from kit.harnesses.verify import flip, replaced
 from tierd.base.ids import TopicPartition
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
-from tierd.storage.format.batch import BatchHeader, iter_batches
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.checkpoint_files import EpochEntry, parse_checkpoint, parse_epochs
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import parse_txn_index

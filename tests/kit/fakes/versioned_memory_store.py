@@ -4,10 +4,10 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from kit.fakes.memory_store import MemoryObject, MemoryStore
 from tierd.base.clock import Clock
 from tierd.remote.errors import NotFound
 from tierd.remote.features.versioning import NULL_VERSION, ObjectVersion
-from tierd.remote.memory_store import MemoryObject, MemoryStore
 from tierd.remote.store import DeleteOutcome, ObjectInfo
 
 

@@ -33,7 +33,7 @@ tierd.toml - the settings of tierd
 _SEE_ALSO = """
 # SEE ALSO
 
-{other}, and the manual in /usr/share/doc/tierd/docs/README.md
+{other}, and the manual in /usr/share/doc/tierd/README.md
 """
 _TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 

@@ -20,7 +20,7 @@ PAGES = [
     *(ROOT / "storage").glob("*.md"),
     *(ROOT / "remote").glob("*.md"),
 ]
-MANUAL = sorted(set((ROOT / "docs").rglob("*.md")) - {ROOT / "docs" / "README.md"})
+MANUAL = sorted((ROOT / "docs").rglob("*.md"))
 MODES = ("mirror", "watch", "own", "archive")
 MAX_COLUMNS = 120
 LINK = re.compile(r"\]\(([^)#:]*)(?:#([^)]+))?\)")
@@ -108,10 +108,9 @@ def test_glossary_is_sorted_and_has_each_term_once() -> None:
     assert terms == sorted(set(terms), key=str.lower)
 
 
-def test_index_links_every_page() -> None:
-    index = ROOT / "docs" / "README.md"
-    linked = {index.parent / link for link, _ in LINK.findall(index.read_text())}
-    assert set(index.parent.rglob("*.md")) - linked == {index}
+def test_readme_links_every_page() -> None:
+    table = (ROOT / "README.md").read_text().partition("## Documentation")[2]
+    assert set(MANUAL) - {ROOT / link for link, _ in LINK.findall(table)} == set()
 
 
 def test_every_guarantee_names_a_test() -> None:

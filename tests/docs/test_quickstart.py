@@ -1,4 +1,4 @@
-"""Runs the commands of the quick start pages as written, with tierd installed from its wheel, and compares the output.
+"""Runs the commands of the quick starts as written, with tierd installed from its wheel, and compares the output.
 
 They run in new network and PID namespaces, so the pages' ports are free and no process outlives the test. Where a page
 relies on time passing, as in its `sleep` commands, the test waits for the event instead.
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(TIMEOUT_S + 180)
 UNSHARE = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 LOOPBACK_UP = "import fcntl, socket, struct; fcntl.ioctl(socket.socket(), 0x8914, struct.pack('16sH22x', b'lo', 1))"
 """`ip link set lo up`, without needing iproute2."""
-MIRROR_PAGE = "docs/start/quickstart-mirror.md"
+MIRROR_PAGE = "docs/modes/mirror-mode.md"
 MARKER = "--- next command ---"
 READY = {
     "minio": "grep -qs '^API:' /proc/$!/fd/1",
@@ -195,7 +195,7 @@ def test_own_mode_page_works_as_written(tmp_path):
     require_kcat()
     if minio.command() is None:
         pytest.skip("needs MinIO")
-    work = follow(read_steps("docs/start/quickstart.md"), tmp_path, Path(minio.command()).parent)
+    work = follow(read_steps("docs/modes/own-mode.md"), tmp_path, Path(minio.command()).parent)
     uploaded = (work / "minio/archive/quickstart").glob("orders-*/0/*.log")
     assert {int(path.name[:20]) for path in uploaded} >= {0, 1000}
 
@@ -217,7 +217,7 @@ def test_mirror_mode_page_runs_the_documented_replay_and_the_steps_that_it_print
 @pytest.mark.e2e
 @pytest.mark.kafka
 def test_watch_mode_page_works_as_written(tmp_path):
-    work = follow(read_steps("docs/start/quickstart-watch.md"), tmp_path, write_kafka_scripts(tmp_path / "bin"))
+    work = follow(read_steps("docs/modes/watch-mode.md"), tmp_path, write_kafka_scripts(tmp_path / "bin"))
     segment = "orders-0/00000000000000000000.log"
     assert (work / "restored-logs" / segment).read_bytes() == (work / "kafka-logs" / segment).read_bytes()
 
@@ -225,7 +225,7 @@ def test_watch_mode_page_works_as_written(tmp_path):
 @pytest.mark.e2e
 def test_archive_mode_page_works_as_written(tmp_path):
     require_kcat()
-    work = follow(read_steps("docs/start/quickstart-archive.md"), tmp_path)
+    work = follow(read_steps("docs/modes/archive-mode.md"), tmp_path)
     assert [path.relative_to(work).parts[0] for path in work.rglob("orders-*/**/*.log")] == ["bucket"]
 
 

@@ -120,7 +120,7 @@ def test_package_installs_serves_upgrades_and_is_purged_without_its_data(host):
     check_tools(host)
 
     before = host.service("MainPID")
-    assert host.follow("operate/upgrading.md", "Upgrading the package", directory=f"{SHARED}/later").startswith("OK")
+    assert host.follow("start/install.md", "Upgrading the package", directory=f"{SHARED}/later").startswith("OK")
     assert host.service("MainPID") not in ("0", before)
     assert host.service("ActiveState", "tierd-watch") == "inactive"
     assert host.consume() == list(range(1, RECORDS + 1))
@@ -173,17 +173,17 @@ def test_package_takes_over_a_pip_installation_and_returns_it(host):
     host.run(f"seq {RECORDS + 1} {2 * RECORDS} | kcat -P -b {host.address} -t orders")
 
     assert "to switch to the package" in host.run("apt install ./tierd_*.deb 2>&1")
-    status = host.follow("operate/upgrading.md", "Switching from pip to the package")
+    status = host.follow("start/install.md", "Switching from pip to the package")
     assert status.startswith(f"OK: tierd {__version__}")
     host.run(f"seq {2 * RECORDS + 1} {3 * RECORDS} | kcat -P -b {host.address} -t orders; tierd copy --wait --roll")
     host.run(f"tierd evict; seq {3 * RECORDS + 1} {4 * RECORDS} | kcat -P -b {host.address} -t orders")
 
-    status = host.follow("operate/upgrading.md", "Switching from the package back to pip")
+    status = host.follow("start/install.md", "Switching from the package back to pip")
     assert status.startswith("OK: tierd 0.3.0")
     assert host.consume() == list(range(1, 4 * RECORDS + 1))
     host.run("tierd verify --deep; apt install ./tierd_*.deb")
 
-    assert host.follow("operate/upgrading.md", "Switching from pip to the package").startswith("OK")
+    assert host.follow("start/install.md", "Switching from pip to the package").startswith("OK")
     host.run("rm -r /opt/tierd /etc/tierd/old.service; systemctl restart tierd; tierd verify --deep")
     assert host.service("FragmentPath") == "/lib/systemd/system/tierd.service"
     assert host.service("UnitFileState") == "enabled"

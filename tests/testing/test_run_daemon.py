@@ -36,7 +36,7 @@ def check_records_are_served_from_the_bucket(daemon):
 
 @pytest.mark.e2e
 def test_manual_example_passes(tmp_path):
-    (example,) = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/start/testing.md").read_text(), re.DOTALL)
+    (example,) = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/modes/own-mode.md").read_text(), re.DOTALL)
     (tmp_path / "test_example.py").write_text(example)
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

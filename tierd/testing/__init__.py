@@ -1,4 +1,4 @@
-"""Runs a real tierd daemon in the tests of an application. See docs/start/testing.md."""
+"""Runs a real tierd daemon in the tests of an application. See docs/modes/own-mode.md."""
 
 from tierd.cli.common.server_process import ServerStartFailed
 from tierd.testing.daemon import CommandFailed, Daemon, run_daemon

@@ -153,7 +153,7 @@ def _plan_unit_file(unit: Unit, program: Program, directory: Path | None) -> Pla
     if os.path.lexists(path):
         raise UsageError(
             f"nothing was written, because {path} would hide the package's unit: remove it first; "
-            "to keep an existing configuration, see docs/operate/upgrading.md"
+            "to keep an existing configuration, see docs/start/install.md"
         )
     return PlannedFile(Path(f"{path}.d", _DROP_IN_NAME), 0o644, render_drop_in(unit))
 

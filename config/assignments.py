@@ -39,7 +39,7 @@ class DraftWriter:
         if draft.is_full or self._refuse_removed(path, path):
             return
         if field is None:
-            draft.wrong(path, None, describe_unknown(path, value))
+            draft.wrong(path, None, describe_unknown(path))
             return
         if self.skips_installation and describes_installation(path):
             return
@@ -77,7 +77,7 @@ class DraftWriter:
         if self.draft.is_full or self._refuse_removed(path, name):
             return
         if rule is None:
-            reason = describe_unknown_topic_setting(name, value)
+            reason = describe_unknown_topic_setting(name)
             tail = max((known for known in BY_NAME if name.endswith(f".{known}")), key=len, default=None)
             if path.startswith("topics.") and tail is not None and reason == UNKNOWN:
                 reason += f"; did you mean {tail}?; a topic name with dots needs quotes"

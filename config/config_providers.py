@@ -113,7 +113,7 @@ class ConfigProviders:
 
     def _read_file(self, file: Path) -> str:
         try:
-            text = read_properties_text(file, "utf-8")
+            text = read_properties_text(file, "utf-8-sig")
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else "its name or encoding is invalid"
             raise UnresolvedVariable(f"cannot read {printable(str(file))}: {reason}") from None

@@ -1,15 +1,7 @@
 """Kafka's broker settings that tierd does not have under the same name: their equivalent, or why there is none."""
 
-import json
 import re
-from collections.abc import Iterator, Mapping
-
-from tierd.config.listeners import PROTOCOLS
-from tierd.config.location_types import FilePaths, Secret
-from tierd.config.setting_names import FIELDS
-from tierd.config.spelling import parse_list
-from tierd.config.topic_definitions import BY_NAME
-from tierd.config.value_types import Text
+from collections.abc import Mapping
 
 _LISTENER_NAMES = (
     "connection.failed.authentication.delay.ms",
@@ -117,52 +109,7 @@ _ADVICE = (
 )
 """Patterns for the families of Kafka's other settings, and the advice for each. The first match applies."""
 
-_UNIT_MS = {"hours": 3_600_000, "minutes": 60_000}
-_LISTENER = re.compile(r"([\w-]+)://([\w.-]*|\[[\da-fA-F:]+\]):(\d{1,5})", re.ASCII)
-
 
 def find_kafka_advice(name: str) -> str | None:
     """Return what to do about a Kafka setting that has no entry in EQUIVALENTS, or None if *name* is not Kafka's."""
     return next((advice for pattern, advice in _ADVICE if re.fullmatch(pattern, name)), None)
-
-
-def describe_equivalent(name: str, value: object) -> str:
-    """Return the TOML that replaces the setting *name* of EQUIVALENTS, with the value if it is valid and public."""
-    target = EQUIVALENTS[name]
-    try:
-        if name.endswith("listeners"):
-            return ", ".join(_convert_listeners(value, target.removeprefix("listener."))) or target
-        return f"{target} = {json.dumps(_convert(name, target, value), ensure_ascii=False)}"
-    except ValueError:
-        return target
-
-
-def _convert(name: str, target: str, value: object) -> object:
-    """Return *value* as it is written for *target*. Raise ValueError."""
-    kind = BY_NAME[target].kind if target in BY_NAME else FIELDS[target].setting.kind
-    if isinstance(kind, Secret | Text):  # free text needs no conversion, and could be anything
-        raise ValueError
-    if isinstance(kind, FilePaths):
-        return parse_list(value)
-    if (factor := _UNIT_MS.get(name.rpartition(".")[2])) is not None:
-        count = int(str(value))
-        value = -1 if count < 0 else count * factor
-    typed = kind.read(value)
-    if typed is None:
-        return int(str(value))  # the number that means unlimited
-    text = kind.show(typed)
-    return typed if isinstance(typed, bool) or (text == str(typed) and isinstance(typed, int | float)) else text
-
-
-def _convert_listeners(value: object, setting: str) -> Iterator[str]:
-    """Yield the assignments for Kafka's NAME://HOST:PORT list. In Kafka, an empty host means all interfaces."""
-    for number, url in enumerate(parse_list(value)):
-        if (match := _LISTENER.fullmatch(url)) is None:
-            raise ValueError
-        name, host, port = match[1].upper(), match[2], match[3]
-        if name == "CONTROLLER":
-            continue
-        table = f"listeners.{name}" if number else "listener"
-        yield f'{table}.{setting} = "{host or ("0.0.0.0" if setting == "address" else "HOST")}:{port}"'  # noqa: S104
-        if setting == "address" and name in PROTOCOLS and name != "PLAINTEXT":
-            yield f'{table}.security.protocol = "{name}"'

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from tierd.config.assignments import DraftWriter
-from tierd.config.input_files import MAX_TOML_BYTES, decode_text, read_input_file
+from tierd.config.input_files import MAX_TOML_BYTES, read_input_file
 from tierd.config.problems import SettingsDraft
 from tierd.config.toml_syntax import parse_toml
 
@@ -15,9 +15,9 @@ FILE = "file"
 def parse_file(path: Path) -> dict[str, Any]:
     """Return the file's tables. Raise OSError, or ValueError with a reason that does not name the file."""
     try:
-        return parse_toml(decode_text(read_input_file(path, MAX_TOML_BYTES), "utf-8"))
+        return parse_toml(read_input_file(path, MAX_TOML_BYTES).decode("utf-8-sig"))
     except UnicodeDecodeError as error:
-        raise ValueError(f"invalid TOML: byte {error.start} is not {error.encoding.upper()}") from None
+        raise ValueError(f"invalid TOML: byte {error.start} is not UTF-8; save the file as UTF-8") from None
 
 
 def read_tables(draft: SettingsDraft, tables: Mapping[str, Any], base: Path, *, skips_installation: bool) -> None:

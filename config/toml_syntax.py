@@ -1,8 +1,7 @@
-"""Parses TOML text within the nesting limit, and explains the common syntax errors."""
+"""Parses TOML text within the nesting limit."""
 
 import re
 import tomllib
-import unicodedata
 from itertools import accumulate
 from typing import Any
 
@@ -17,9 +16,6 @@ _STRING_OR_COMMENT = re.compile(
     re.DOTALL,
 )
 _LONG_KEY = re.compile(rf"(?:\.[^.=,\[\]{{}}\n]*+){{{MAX_NESTING}}}")
-_UNQUOTED = re.compile(r"""\s*+([\w.-]{1,100})\s*+=\s*+([^\s"'\[{#][^#]*+)""")
-_TYPOGRAPHIC = re.compile("[\u00a0\u2000-\u200f\u2018-\u201f\u202f\u3000\ufeff]")
-_QUANTITY = re.compile(r"\d[\d.]{0,9} ?[A-Za-z][\w/]{0,9}")
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -28,7 +24,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ValueError(f"invalid TOML: {error}{_suggest_remedy(text, str(error))}") from error
+        raise ValueError(f"invalid TOML: {error}") from error
     except ValueError:  # Python's limit on the digits of an integer
         raise ValueError("invalid TOML: a number is too large") from None
     _check_value(tables, 0)
@@ -52,17 +48,3 @@ def _check_value(value: object, depth: int) -> None:
             _check_value(item, depth + 1)
     elif isinstance(value, int) and value.bit_length() > 1024:
         raise ValueError("invalid TOML: a number is too large")
-
-
-def _suggest_remedy(text: str, error: str) -> str:
-    """Return advice if *error* is at a pasted character or an unquoted value. Only a duration or size is repeated."""
-    position = re.search(r"\(at line (\d+), column (\d+)\)$", error)
-    line = text.split("\n")[int(position[1]) - 1 if position else -1]
-    if position and (pasted := _TYPOGRAPHIC.match(line, int(position[2]) - 1)):
-        return f"; the character there is a {unicodedata.name(pasted[0]).lower()}: use plain spaces and quotes"
-    match = _UNQUOTED.match(line)
-    if match is None or not error.startswith(("Invalid value", "Expected newline")):
-        return ""
-    name, value = match[1], match[2].strip()
-    is_quantity = name.endswith(("ms", "bytes", "second", "minutes", "size")) and _QUANTITY.fullmatch(value)
-    return f'; put the value in quotes: {name} = "{value}"' if is_quantity else "; put the value in quotes"

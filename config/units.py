@@ -5,6 +5,7 @@ docs/reference/values.md lists the accepted spellings. Arithmetic is exact, and 
 
 import re
 from collections.abc import Iterator
+from datetime import timedelta
 from fractions import Fraction
 
 from tierd.base.text import counted
@@ -14,37 +15,32 @@ BYTE_UNITS = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 <
 MS_UNITS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 
 _MS_WORDS = {"ms": "millisecond", "s": "second", "m": "minute", "h": "hour", "d": "day"}
-_BINARY_PREFIXES = ("kibi", "mebi", "gibi", "tebi", "pebi", "exbi")
 _SIZE_NAMES = dict.fromkeys(("", "b", "byte", "bytes"), 1) | {
-    name: 1024**power
-    for power, prefix in enumerate(_BINARY_PREFIXES, 1)
-    for name in (f"{prefix[0]}i", f"{prefix[0]}ib", f"{prefix}byte", f"{prefix}bytes")
+    f"{prefix}{suffix}": 1024**power for power, prefix in enumerate("kmgtpe", 1) for suffix in ("i", "ib")
 }
 _DURATION_NAMES = {
-    name: Fraction(factor)
+    name: factor
     for names, factor in (
-        ("ns nanosecond nanoseconds", Fraction(1, 1_000_000)),
-        ("us \u00b5s \u03bcs microsecond microseconds", Fraction(1, 1_000)),
-        ("ms msec msecs milli millis millisecond milliseconds", MS_UNITS["ms"]),
+        ("ms millisecond milliseconds", MS_UNITS["ms"]),
         ("s sec secs second seconds", MS_UNITS["s"]),
         ("m min mins minute minutes", MS_UNITS["m"]),
         ("h hr hrs hour hours", MS_UNITS["h"]),
         ("d day days", MS_UNITS["d"]),
-        ("w wk wks week weeks", MS_UNITS["w"]),
-        ("y yr yrs year years", 365 * MS_UNITS["d"]),
+        ("w week weeks", MS_UNITS["w"]),
+        ("y year years", 365 * MS_UNITS["d"]),
     )
     for name in names.split()
 }
-_MONTH_NAMES = ("mo", "mos", "mon", "mth", "mths", "month", "months")
-_DECIMAL_SIZE = re.compile(r"([kmgtp])b?|(kilo|mega|giga|tera|peta)bytes?")
-_BIT_SIZE = re.compile(r"([kmgtp]i?|kilo|mega|giga)?bits?")
-_NUMBER = r"(?:\d{1,3}(?: \d{3})+(?!\d)|\d++(?>[_,]\d++)*+|(?=\.\d))(?:\.\d++(?>_\d++)*+|\.)?(?:[eE][+-]?\d++)?"
+_MONTH_NAMES = ("mo", "month", "months")
+_DECIMAL_SIZE = re.compile(r"[kmgtp]b?")
+_NUMBER = r"(?:\d++(?>[_,]\d++)*+(?:\.\d++)?|\.\d++)(?:[eE][+-]?\d++)?"
 _QUANTITY = re.compile(rf"([+-]?)({_NUMBER}) ?([^\W\d_]*)")
-_DURATION_PART = re.compile(rf"({_NUMBER}) ?([^\W\d_]*+)(?:,? and (?=.)|, ?(?=.)| )?")
-_ISO_DURATION = re.compile("P(?=.)(#Y)?(#M)?(#W)?(#D)?(?:T(?=.)(#H)?(#M)?(#S)?)?".replace("#", r"\d[\d.,]*+"), re.I)
-_ISO_UNITS = ("y", "months", "w", "d", "h", "m", "s")
-_RATE = re.compile(r"(.+?)(?: ?/ ?| per )([^\W\d_]+)|(.+B)ps")
+_DURATION_PART = re.compile(rf"({_NUMBER}) ?([^\W\d_]*+) ?")
+_STANDARD_DURATION = re.compile(r"P[^TM]*(T.+)?|\d+:\d\d:\d\d")
+"""ISO 8601 without months, or a clock time with seconds."""
+_RATE = re.compile(r"(.+?) ?/ ?([^\W\d_]+)")
 _MAX_EXPONENT = 400
+_EXPECTED_DURATION = "expected a number or a duration such as 7d, 1h30m or 500ms"
 
 
 def parse_number(text: str) -> Fraction:
@@ -66,7 +62,7 @@ def parse_integer(text: str) -> int:
 
 def parse_percent(text: str) -> Fraction:
     """Parse `12.5%` or `12.5` to 12.5."""
-    return parse_number(re.sub(r"(%|percent)$", "", normalize(text).lower()))
+    return parse_number(normalize(text).removesuffix("%"))
 
 
 def parse_bytes(text: str) -> int:
@@ -79,10 +75,7 @@ def parse_bytes(text: str) -> int:
 
 def parse_byte_rate(text: str, per: str = "s") -> int:
     """Parse a rate such as `10MiB/s` to bytes per *per*, which is also the period of a plain size."""
-    text = normalize(text)
-    if re.search(r"(?i:[kmgt]i?)bps$|[\d ]bps$", text):
-        raise ValueError("bps usually means bits per second: write the rate in bytes, such as 10MiB/s")
-    amount, factor = _split_rate(text, per)
+    amount, factor = _split_rate(normalize(text), per)
     return _round(_parse_size(amount) * factor, f"byte/{per}")
 
 
@@ -103,8 +96,7 @@ def parse_ms(text: str, plain_unit: str = "ms") -> int:
             if parts[0][0].denominator != 1:
                 raise ValueError("a plain number is milliseconds and must be whole: add a unit, such as 1.5h")
         parts = [(parts[0][0], plain_unit)]
-    has_clock_unit = any(_DURATION_NAMES.get(unit.lower()) == MS_UNITS["h"] for _, unit in parts[:-1])
-    total = sum(number * _duration_factor(unit, has_clock_unit) for number, unit in parts)
+    total = sum(number * _duration_factor(unit) for number, unit in parts)
     return _round(Fraction(-total if text.startswith("-") else total), "ms")
 
 
@@ -138,7 +130,7 @@ def _read_number(text: str) -> Fraction:
         raise ValueError(
             "a comma is ambiguous (decimal mark or thousands separator): write 1.5 for a fraction and 1500 without it"
         )
-    digits = re.sub("[ _,]", "", text).lower()
+    digits = re.sub("[_,]", "", text).lower()
     if abs(int(digits.partition("e")[2] or 0)) > _MAX_EXPONENT:
         raise ValueError("the exponent is out of range")
     return Fraction(digits)
@@ -157,8 +149,6 @@ def _parse_size(text: str) -> Fraction:
     if _DECIMAL_SIZE.fullmatch(name):
         prefix = name[0].upper()
         raise ValueError(f"{unit} is ambiguous (powers of 1000 or 1024); sizes use binary units: write {prefix}iB")
-    if _BIT_SIZE.fullmatch(name):
-        raise ValueError(f"{unit} counts bits: write the value in bytes, with {', '.join(BYTE_UNITS)}")
     if name not in _SIZE_NAMES:
         raise ValueError(f"unknown unit {unit!r}: use {', '.join(BYTE_UNITS)}")
     _refuse_period_as_separator(text)
@@ -172,30 +162,36 @@ def _split_rate(text: str, per: str) -> tuple[str, Fraction]:
     match = _RATE.fullmatch(text)
     if match is None:
         return text, Fraction(1)
-    return match[1] or match[3], _DURATION_NAMES[per] / _duration_factor(match[2] or "s")
+    return match[1], Fraction(_DURATION_NAMES[per], _duration_factor(match[2]))
 
 
 def _split_duration(text: str) -> Iterator[tuple[Fraction, str]]:
     """Yield the number and unit of each part of an unsigned duration."""
-    if match := _ISO_DURATION.fullmatch(text):
-        for part, unit in zip(match.groups(), _ISO_UNITS, strict=True):
-            if part and (number := parse_number(part[:-1].replace(",", "."))):
-                yield number, unit
-    elif match := re.fullmatch(r"(\d+):([0-5]\d):([0-5]\d(?:\.\d+)?)", text):
-        yield from zip(map(Fraction, match.groups()), "hms", strict=True)
-    elif match := re.fullmatch(r"(\d+):(\d\d)", text):
+    if _STANDARD_DURATION.fullmatch(text):
+        yield Fraction(_parse_timedelta(text) // timedelta.resolution, 1000), "ms"
+        return
+    if match := re.fullmatch(r"(\d+):(\d\d)", text):
         raise ValueError(f"ambiguous (hours or minutes): write {match[1]}h{match[2]}m or {match[1]}m{match[2]}s")
-    else:
-        position = 0
-        while position == 0 or position < len(text):
-            if (match := _DURATION_PART.match(text, position)) is None:
-                raise ValueError("expected a number or a duration such as 7d, 1h30m or 500ms")
-            yield _read_number(match[1]), match[2]
-            position = match.end()
+    position = 0
+    while position == 0 or position < len(text):
+        if (match := _DURATION_PART.match(text, position)) is None:
+            raise ValueError(_EXPECTED_DURATION)
+        yield _read_number(match[1]), match[2]
+        position = match.end()
 
 
-def _duration_factor(unit: str, after_hours: bool = False) -> Fraction:
-    if unit == "M" and not after_hours:
+def _parse_timedelta(text: str) -> timedelta:
+    from pydantic_core import SchemaValidator, ValidationError  # slow to import
+
+    try:
+        duration: timedelta = SchemaValidator({"type": "timedelta"}).validate_python(text)
+    except ValidationError:
+        raise ValueError(_EXPECTED_DURATION) from None
+    return duration
+
+
+def _duration_factor(unit: str) -> int:
+    if unit == "M":
         raise ValueError("M is ambiguous (minutes or months): write m for minutes, or days such as 30d for a month")
     if unit.lower() in _MONTH_NAMES:
         raise ValueError("months are ambiguous, because their length varies: write days, such as 30d")

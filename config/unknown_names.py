@@ -1,14 +1,14 @@
 """Explains a name that is not a setting.
 
 A wrong suggestion can lose data, so a name is suggested only if it is a known synonym or differs by a typing error. The
-value may be a secret under a misspelled name; it is repeated only when it was converted from a Kafka setting.
+value is never repeated, because it may be a secret under a misspelled name.
 """
 
 import re
 from collections.abc import Iterable
 from difflib import SequenceMatcher, get_close_matches
 
-from tierd.config.kafka_names import EQUIVALENTS, describe_equivalent, find_kafka_advice
+from tierd.config.kafka_names import EQUIVALENTS, find_kafka_advice
 from tierd.config.removed_settings import REMOVED, describe_removed
 from tierd.config.setting_names import FIELDS, find_field, find_table
 from tierd.config.topic_definitions import BY_NAME
@@ -42,18 +42,18 @@ _SYNONYMS = {
 _TIME_UNIT = re.compile(r"\.(seconds?|minutes?|hours?|days?)$")
 
 
-def describe_unknown(name: str, value: object) -> str:
+def describe_unknown(name: str) -> str:
     """Return the reason for refusing *name* among the daemon's settings."""
     if name in BY_NAME:
         return 'is a topic setting: put it under [defaults] or [topics."NAME"]'
-    return _describe(name, value, in_topic_table=False)
+    return _describe(name, in_topic_table=False)
 
 
-def describe_unknown_topic_setting(name: str, value: object) -> str:
+def describe_unknown_topic_setting(name: str) -> str:
     """Return the reason for refusing *name* in `[defaults]` or `[topics."NAME"]`."""
     if name in FIELDS:
         return f"is not a topic setting: {_describe_place(name)}"
-    return _describe(name, value, in_topic_table=True)
+    return _describe(name, in_topic_table=True)
 
 
 def find_intended(name: str) -> str | None:
@@ -63,7 +63,7 @@ def find_intended(name: str) -> str | None:
     return None if intended is None else EQUIVALENTS.get(intended, intended)
 
 
-def _describe(name: str, value: object, *, in_topic_table: bool) -> str:
+def _describe(name: str, *, in_topic_table: bool) -> str:
     if name in REMOVED:
         return describe_removed(name)
     dotted = _to_dotted(name)
@@ -73,9 +73,9 @@ def _describe(name: str, value: object, *, in_topic_table: bool) -> str:
         return UNKNOWN if advice is None else f"{UNKNOWN}; Kafka's setting of this kind {advice}"
     target = EQUIVALENTS.get(intended, intended)
     place = " under [defaults]" if target in BY_NAME and not in_topic_table else ""
-    if dotted in EQUIVALENTS:
-        return f"is Kafka's broker-level name; in tierd, set {describe_equivalent(dotted, value)}{place}"
     unit = ' It takes a unit, such as "7d".' if _TIME_UNIT.search(dotted) and target.endswith(".ms") else ""
+    if dotted in EQUIVALENTS:
+        return f"is Kafka's broker-level name; in tierd, set {target}{place}.{unit}"
     if dotted.endswith(f".{target}") and not in_topic_table and dotted.removesuffix(f".{target}") in _TABLES:
         unit = f" In TOML, a key belongs to the last [table] above it: {_describe_place(target)}."
     return f"{UNKNOWN}; did you mean {target}{place}?{unit}"

@@ -19,7 +19,6 @@ _BUCKET_NAME: Final = re.compile(r"[\w.-]{1,255}|arn:.+|.*\$\{.*", re.ASCII)
 _ACCESS_POINT: Final = re.compile(r"arn:(?:[^:/]*:){4}(?:outpost[:/][^:/]+[:/])?accesspoint[:/][^/]+")
 """The only bucket names that may contain a slash."""
 _HOST_LABEL: Final = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
-_AWS_HOST: Final = re.compile(r"(?:(?P<bucket>.+)\.)?s3(?:[.-][a-z0-9-]+){0,3}\.amazonaws\.com(?:\.cn)?")
 _CONTAINER_NAME: Final = re.compile(r"(?!.*--)[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
 ALTERED_BLOB_NAME: Final = re.compile(r"\\|\.(/|\Z)")
 """Azure takes a backslash for a slash and drops trailing periods, so such a path would name another blob."""
@@ -74,7 +73,8 @@ def _parse_by_scheme(text: str, scheme: str, rest: str) -> BucketLocation:
     if scheme == "file":
         return _parse_file(rest)
     if scheme in ("http", "https"):
-        raise ValueError(f"this is the address of a server, not a bucket URL: {_advise_on_http_url(text)}")
+        remedy = "write s3://BUCKET/PREFIX/; a server other than AWS belongs in remote.s3.endpoint"
+        raise ValueError(f"this is the address of a server, not a bucket URL: {remedy}")
     if scheme in ("gs", "gcs", "r2", "b2", "oss", "minio"):
         raise ValueError(f"{scheme}:// is not supported: write s3://, and set remote.s3.endpoint to the S3 endpoint")
     raise ValueError("not a bucket URL")
@@ -187,17 +187,3 @@ def _parse_file(rest: str) -> BucketLocation:
     if not rest or "\0" in rest:
         raise ValueError("the directory is missing or invalid: write file:DIR")
     return BucketLocation("file", rest, "")
-
-
-def _advise_on_http_url(text: str) -> str:
-    """Return the settings that probably name the same location."""
-    try:
-        url = parse_http_url(without_credentials(text))
-    except ValueError:
-        return "write s3://BUCKET/PREFIX/, and put the server in remote.s3.endpoint"
-    host, path = url.hostname or "", url.path.strip("/")
-    if aws := _AWS_HOST.fullmatch(host):
-        return f"write s3://{'/'.join(filter(None, (aws['bucket'], path))) or 'BUCKET/PREFIX'}/"
-    if host.endswith("console.aws.amazon.com"):
-        return "write s3://BUCKET/PREFIX/, which the console shows as the S3 URI"
-    return f"write s3://{path or 'BUCKET/PREFIX'}/ and set remote.s3.endpoint={url.scheme}://{url.netloc}"

@@ -1,6 +1,7 @@
 """Size and nesting limits of the files that settings name, and files that are pipes, devices or directories."""
 
 import os
+import re
 import resource
 import subprocess
 import sys
@@ -10,12 +11,13 @@ from pathlib import Path
 import pytest
 
 from kit.builders.certificates import CertificateAuthority
+from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties
 from tierd.broker.network.tls.certificates import make_context
-from tierd.config import input_files
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.listeners import Tls
 from tierd.config.load import load, load_report
+from tierd.kafka_client.client_properties import load_connection_properties
 
 MEMORY_CAP_BYTES = 1024**3
 CHECK = "config check --data d --set "
@@ -33,8 +35,6 @@ COMMANDS = [
 RUN_EACH = """
 import sys
 from tierd.cli.main import run
-from tierd.config import input_files
-input_files._WRITER_WAIT_MS = 0
 for line in sys.argv[1:]:
     print(run(line.split()), file=sys.stderr)
 """
@@ -71,12 +71,10 @@ def run_capped(directory: Path, commands: list[str]) -> list[tuple[str, str]]:
 def test_unusable_files_are_refused_in_one_line_under_a_memory_cap(tmp_path):
     (tmp_path / "huge").touch()
     os.truncate(tmp_path / "huge", 3 * 1024**3)
-    os.mkfifo(tmp_path / "fifo")
     (tmp_path / "folder").mkdir()
     reasons = {
         "huge": "larger than the limit",
         "/dev/zero": "larger than the limit",
-        "fifo": "pipe",
         "folder": "direct",
     }
     cases = [(command.format(file), file) for command in COMMANDS for file in reasons]
@@ -123,32 +121,32 @@ def test_properties_with_many_continuation_lines():
     assert parse_properties("a=" + "b\\\n" * 200_000 + "c") == {"a": "b" * 200_000 + "c"}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_byte_order_marks_and_crlf(tmp_path, encoding):
     (tmp_path / "t.toml").write_text('mode = "watch"\r\nwatch.kafka.config = "k"\r\nremote.url = "file:b"', encoding)
-    (tmp_path / "k").write_text("node.id=7\r\nlog.dirs=/kafka\r\n", encoding)
+    (tmp_path / "k").write_text("node.id=7\r\nlog.dirs=/kafka\r\n")
     settings = load(CommandLineOptions(config=tmp_path / "t.toml"))
     assert (settings.node_id, settings.watch.log_dirs) == (7, (Path("/kafka"),))
 
 
-@pytest.mark.parametrize(
-    ("line", "advice"),
-    [
-        ("retention.ms = 7d # a week\n", ': retention.ms = "7d"'),
-        ("segment.bytes=1 GiB", ': segment.bytes = "1 GiB"'),
-        ("password = 1hush\r\n", ""),
-        ("aHVzaA==", ""),
-        ("data = /var/lib/tierd\n", ""),
-    ],
-)
-def test_unquoted_value_is_one_problem_that_suggests_quotes(tmp_path, line, advice):
-    (tmp_path / "t.toml").write_text(f"[defaults]\n{line}")
+def test_other_encoding_is_refused_with_its_remedy(tmp_path):
+    (tmp_path / "t.toml").write_text('data = "d"', "utf-16")
+    (problem,) = load_report(CommandLineOptions(config=tmp_path / "t.toml")).problems
+    assert str(problem).endswith("save the file as UTF-8")
+    (tmp_path / "client").write_text("sasl.password=h\xfcsh", "latin-1")
+    with pytest.raises(UsageError, match=r"client.*byte 15 is not UTF-8; save the file as UTF-8$"):
+        load_connection_properties(tmp_path / "client", {})
+
+
+@pytest.mark.parametrize("line", ["retention.ms = 7d", "password = 1hush\r\n", "hush==", "data = \u201chush\u201d"])
+def test_syntax_error_names_the_file_and_the_line_but_not_the_value(tmp_path, line):
+    (tmp_path / "t.toml").write_text(f"[defaults]\n{line}\n")
     (problem,) = load_report(CommandLineOptions(config=tmp_path / "t.toml"), need_data=True).problems
-    assert str(problem).endswith(f"put the value in quotes{advice}")
+    assert re.search(r"t\.toml: invalid TOML: .*at line 2", str(problem))
+    assert "hush" not in str(problem)
 
 
-def test_pipe_with_a_slow_writer_is_read_once(monkeypatch):
-    monkeypatch.setattr(input_files, "_WRITER_WAIT_MS", 0)
+def test_pipe_with_a_slow_writer_is_read_once():
     reader, writer = os.pipe()
     timer = threading.Timer(0.05, lambda: (os.write(writer, b'data = "/d"'), os.close(writer)))
     timer.start()
@@ -165,25 +163,6 @@ def test_named_pipe_waits_for_a_late_writer(tmp_path):
     writer.daemon = True
     writer.start()
     assert load(CommandLineOptions(config=fifo)).data_dirs == (Path("/d"),)
-
-
-def test_named_pipe_without_a_writer_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(input_files, "_WRITER_WAIT_MS", 0)
-    os.mkfifo(tmp_path / "fifo")
-    assert "no process opened the pipe" in str(load_report(CommandLineOptions(config=tmp_path / "fifo")).problems[0])
-
-
-@pytest.mark.parametrize(
-    ("text", "cause"),
-    [
-        ('data =\u00a0"d"', "no-break space"),
-        ('\u200bdata = "d"', "zero width space"),
-        ("data = \u201cd\u201d\n", "left double quotation mark"),
-    ],
-)
-def test_pasted_character_is_named(tmp_path, text, cause):
-    (tmp_path / "t.toml").write_text(text)
-    assert cause in str(load_report(CommandLineOptions(config=tmp_path / "t.toml")).problems[0])
 
 
 def test_tls_key_may_be_a_pipe(tmp_path):

@@ -31,16 +31,9 @@ def test_unambiguous_time_is_accepted(text, expected_ms):
     ("text", "advice"),
     [
         ("20261212", "2026-12-12T00:00:00Z"),
-        ("2026121215", "2026-12-12T15:00:00Z"),
-        ("202612121530", "2026-12-12T15:30:00Z"),
-        ("20261212153045", "2026-12-12T15:30:45Z"),
-        ("1700000015", "1700000015000"),
-        ("1700000015000123", "it is 1700000015000"),
-        ("1700000015000123456", "it is 1700000015000"),
-        *(
-            (digits, "not a plausible time")
-            for digits in ("0", "2026", "202612", "12122026", "0000020261212", "9" * 14)
-        ),
+        ("1700000015", "write @1700000015"),
+        *((digits, "expected a time") for digits in ("202612121530", "20261212153045", "1700000015000123")),
+        *((digits, "expected a time") for digits in ("0", "2026", "202612", "12122026", "0000020261212", "9" * 14)),
         ("2026-12-12", "with its zone"),
     ],
 )
@@ -62,34 +55,21 @@ def test_age_counts_back_from_now_only_where_that_is_allowed(text, age_ms):
 @pytest.mark.parametrize(
     "text",
     [
-        "2026-07-01t09:05:00z",
-        "2026-07-01 9:05 utc",
-        "2026/7/1 09:05:00,000 GMT",
+        "2026-07-01 09:05:00,000 GMT",
         "2026\u201107\u201101\u00a009:05 UTC",
-        "2026-07-01 11:05:00 +0200 CEST",
+        "2026-07-01 11:05:00 +0200",
         "2026-07-01 04:05 \u221205:00",
-        "2026-07-01 14:35 UTC+5:30",
         "2026-07-01 11:05 Europe/Berlin",
-        "2026-07-01T11:05+02:00[Europe/Berlin]",
-        "2026-07-01 9:05 PM +12",
         "2026-W27-3T09:05Z",
         "Wed Jul  1 09:05:00 UTC 2026",
-        "Wed Jul  1 09:05:00 AM UTC 2026",
-        "Wed Jul 1 11:05:00 2026 +0200",
-        "Wed, 01 Jul 2026 09:05:00 GMT",
-        "July 1, 2026, 09:05 UTC",
         "@1782896700",
-        "1_782_896_700_000",
-        "1782896700000 ms",
     ],
 )
 def test_spellings_of_one_time(text):
     assert parse_time_ms(text) == parse_time_ms(text, now_ms=10**12) == 1_782_896_700_000
 
 
-@pytest.mark.parametrize(
-    "text", ["2026-07-01Z", "2026-07-01 UTC", "2026-07-01+00:00", "2026-07-01T00Z", "1 Jul 2026 GMT"]
-)
+@pytest.mark.parametrize("text", ["2026-07-01Z", "2026-07-01 UTC", "2026-07-01T00Z"])
 def test_date_with_a_zone_is_its_midnight(text):
     assert parse_time_ms(text) == 1_782_864_000_000
 
@@ -102,13 +82,14 @@ def test_date_with_a_zone_is_its_midnight(text):
         ("2026-07-01 09:05 Mars/Olympus", "unknown time zone"),
         ("2026-10-25 02:30 Europe/Berlin", "clocks change"),
         ("2026-03-29 02:30 Europe/Berlin", "clocks change"),
-        ("2026-02-30T00:00Z", "not a valid date"),
+        ("2026-02-30T00:00Z", "expected a time"),
+        ("2026-07-01+02:00 UTC", "expected a time"),
+        ("2026-07-01 09:05 +02:00 UTC", "two zones"),
         ("0001-01-01T00:00+01:00", "out of range"),
         ("01/07/2026 09:05 UTC", "order of day and month"),
-        ("yesterday", "without a date"),
-        ("09:05 UTC", "without a date"),
+        ("yesterday", "expected a time"),
+        ("09:05 UTC", "expected a time"),
         ("6M", "minutes or months"),
-        ("1,5h ago", "comma"),
         *((text, "expected a time") for text in ("", "-5", "1.5", "+2h", "1782896700.5", "1.7e12", "soon")),
     ],
 )
@@ -117,7 +98,7 @@ def test_ambiguous_time_is_refused_with_its_cause(text, cause):
         parse_time_ms(text, now_ms=10**12)
 
 
-@pytest.mark.parametrize("text", ["1.5h", "90 Minutes Ago", "PT1H30M", "now-90m", "NOW - 1h30m", "\u221290m"])
+@pytest.mark.parametrize("text", ["1.5h", "90 Minutes Ago", "PT1H30M", "\u221290m"])
 def test_age_takes_every_spelling_of_a_duration(text):
     assert parse_time_ms(text, 10**12) == 10**12 - 5_400_000
 

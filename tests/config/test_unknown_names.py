@@ -7,7 +7,7 @@ import pytest
 
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.kafka_names import EQUIVALENTS
-from tierd.config.load import load, load_report
+from tierd.config.load import load_report
 from tierd.config.setting_names import FIELDS
 from tierd.config.topic_definitions import BY_NAME
 
@@ -35,35 +35,14 @@ def test_equivalents_map_kafka_names_to_tierd_names():
 @pytest.mark.parametrize(
     ("assignment", "expected"),
     [
-        ("log.retention.hours=168", 'retention.ms = "7d" under [defaults]'),
-        ("log.retention.minutes=90", 'retention.ms = "90m" under [defaults]'),
-        ("log.retention.hours=-1", "retention.ms = -1 under [defaults]"),
-        ("log.retention.hours=many", "retention.ms under [defaults]"),
-        ("LOG_RETENTION_BYTES=1073741824", 'retention.bytes = "1GiB" under [defaults]'),
-        ("log.local.retention.ms=-2", "local.retention.ms = -2 under [defaults]"),
-        ("log.roll.hours=24", 'segment.ms = "1d" under [defaults]'),
-        ("log.cleanup.policy=compact", 'cleanup.policy = "compact" under [defaults]'),
-        ("defaults.message.max.bytes=2097152", 'max.message.bytes = "2MiB"'),
-        ("log.dirs=/a,/b", 'data = ["/a", "/b"]'),
-        ("broker.id=3", "node.id = 3"),
-        ("ssl.key.password=hush", "listener.ssl.key.password"),
-        ("listeners=PLAINTEXT://:9092,CONTROLLER://:9093", 'listener.address = "0.0.0.0:9092"'),
-        (
-            "listeners=A://localhost:1,SSL://[::1]:2",
-            'listener.address = "localhost:1", listeners.SSL.address = "[::1]:2", '
-            'listeners.SSL.security.protocol = "SSL"',
-        ),
-        ("advertised.listeners=PLAINTEXT://kafka:9092", 'listener.advertised = "kafka:9092"'),
+        ("log.retention.hours=168", 'retention.ms under [defaults]. It takes a unit, such as "7d".'),
+        ("LOG_RETENTION_BYTES=1073741824", "retention.bytes under [defaults]."),
+        ("defaults.message.max.bytes=2097152", "max.message.bytes."),
+        ("ssl.key.password=hush", "listener.ssl.key.password."),
     ],
 )
-def test_kafka_value_is_converted(assignment, expected):
+def test_equivalent_of_a_kafka_setting_is_named(assignment, expected):
     assert reason(assignment).endswith(f"in tierd, set {expected}")
-
-
-def test_suggested_assignment_can_be_pasted(tmp_path):
-    file = tmp_path / "tierd.toml"
-    file.write_text('data = "d"\n[defaults]\n' + reason("defaults.log.retention.hours=36").partition("set ")[2])
-    assert load(CommandLineOptions(config=file)).defaults == {"retention.ms": str(36 * 3_600_000)}
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,7 @@ def test_renewal_takes_effect_once_key_and_certificate_are_complete(stores, capl
     assert client() is not None, "requests of other threads may be in flight"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_pem_may_come_from_windows_and_have_the_traditional_encryption(stores, encoding):
     stores.run(f"openssl ec -in client.key -out locked.key -aes128 -passout pass:{KEY_PASSWORD}")
     file = stores.join("all.pem", "locked.key", "client.chain")

@@ -5,8 +5,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from tierd.config.input_files import decode_text
-
 CERTIFICATE: Final = "CERTIFICATE"
 _BLOCK = re.compile(
     r"-----BEGIN (?P<label>[A-Z0-9 ]+)-----\s*+"
@@ -28,7 +26,7 @@ class Block(NamedTuple):
 
 def parse_pem(raw: bytes) -> list[Block]:
     """Return the blocks, of which a binary file has none. Raises ValueError if one is incomplete."""
-    text = decode_text(raw, "latin-1")
+    text = raw.decode("latin-1")
     if _BEGIN.search(_BLOCK.sub("", text)):
         raise ValueError("a PEM block is incomplete or corrupt")
     return [Block(found["label"], b64decode(found["base64"]), found["cipher"]) for found in _BLOCK.finditer(text)]

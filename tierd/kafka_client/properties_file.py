@@ -54,9 +54,12 @@ def read_client_file(file: Path) -> dict[str, str]:
 
 
 def _read_entries(file: Path) -> dict[str, str]:
-    """Unlike Java, prefer UTF-8 to Latin-1, because the file may be that of a librdkafka client."""
+    """Unlike Java, read UTF-8 instead of Latin-1, because the file may be that of a librdkafka client."""
     with _explain_unreadable(file, "--client-config"), explain_invalid("--client-config", str(file)):
-        text = read_properties_text(file, "utf-8")
+        try:
+            text = read_properties_text(file, "utf-8-sig")
+        except UnicodeDecodeError as error:  # its message quotes a byte, which may be part of a password
+            raise ValueError(f"byte {error.start} is not UTF-8; save the file as UTF-8") from None
         entries = {name: trim(value) for name, value in parse_properties(text).items()}
     unescaped = {char for char in text if not char.isascii()}
     for name, value in entries.items():

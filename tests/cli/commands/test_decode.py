@@ -98,7 +98,7 @@ def test_byte_filters_get_one_note_that_names_where(cat, bucket):
     assert "--where" not in cat("--decode").err
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252"])
 def test_avro_file_needs_no_registry(cat, bucket, tmp_path, encoding):
     path = tmp_path / "a:b.AVSC"
     path.write_text(json.dumps(ROW | {"doc": "é"}, indent=1, ensure_ascii=False), encoding, newline="\r\n")

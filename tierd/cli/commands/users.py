@@ -25,7 +25,7 @@ from tierd.cli.common.options import READABLE_PATH, dry_run_option, json_option,
 from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType, ListType, flatten
 from tierd.config.command_line import CommandLineOptions
-from tierd.config.input_files import MAX_CREDENTIAL_BYTES, decode_text, read_input_file
+from tierd.config.input_files import MAX_CREDENTIAL_BYTES, read_input_file
 from tierd.config.load import load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY
@@ -136,7 +136,7 @@ def _warn_if_no_state_directory(settings: Settings) -> None:
 def _read_password(file: Path | None) -> str:
     if file is not None:
         try:
-            lines = decode_text(read_input_file(file, MAX_CREDENTIAL_BYTES), "utf-8").splitlines()
+            lines = read_input_file(file, MAX_CREDENTIAL_BYTES).decode("utf-8-sig").splitlines()
         except OSError as error:
             raise UsageError(f"cannot read the password from {file}: {error.strerror}") from error
         except UnicodeDecodeError:  # its message quotes a byte of the password

@@ -1,6 +1,5 @@
 """Loads the schema of --key-schema or --value-schema: an .avsc file, a .proto file or a descriptor set. Blocking."""
 
-import codecs
 import re
 from collections.abc import Collection, Sequence
 from functools import partial
@@ -126,10 +125,4 @@ def _read_import(importer: Path, name: str) -> str | None:
 
 def _decode_text(raw: bytes) -> str:
     """Names are ASCII, so bytes of another encoding can only be in comments and documentation."""
-    if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif b"\0" in raw[:2]:
-        encoding = "utf-16-le" if raw[0] else "utf-16-be"
-    else:
-        encoding = "utf-8-sig"
-    return raw.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n")
+    return raw.decode("utf-8-sig", "replace").replace("\r\n", "\n").replace("\r", "\n")

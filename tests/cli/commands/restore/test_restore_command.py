@@ -341,7 +341,7 @@ def test_group_offsets_are_restored_and_limited_to_the_log_end(restore: RestoreC
 
 
 def test_warns_about_incomplete_transactions_and_corrupt_topic_files(restore: RestoreCommand) -> None:
-    assert "1798172000000" in restore("--until", "1798172000").err
+    assert "write @1798172000" in restore("--until", "1798172000").err
     assert "note: the archive of txn-0 ends at" in restore("--dry-run", "--until", "2999-01-01T00:00Z").err
     corrupt = restore.bucket / Keys("").topic_file("plain", PLAIN)
     corrupt.parent.mkdir(parents=True)

@@ -55,7 +55,7 @@ def parse_setting_name(key: str, value: str | None = None) -> str:
     if key in _SHORTCUTS:
         return _SHORTCUTS[key][0]
     if key not in BY_NAME:
-        reason = describe_unknown_topic_setting(key[:_MAX_ECHO_CHARS], value)
+        reason = describe_unknown_topic_setting(key[:_MAX_ECHO_CHARS])
         raise UsageError(f"{printable(key, _MAX_ECHO_CHARS)}: {reason} (see `tierd topics describe NAME --all`)")
     return key
 

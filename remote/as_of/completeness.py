@@ -136,10 +136,15 @@ class CompletenessCheck:
                     return
         raise self.refusal(what)
 
-    def _follows_kept_window(self) -> bool:
-        """Return whether a purge has passed the time, but kept earlier versions that seem current without links."""
+    def _may_follow_purged_version(self, after: ObjectVersion) -> bool:
+        """Return whether a purge may have removed the predecessor of *after*, and kept an earlier version.
+
+        Without a link in *after*, that one would seem to have been current at the time.
+        """
         record, time_ms = self._purge_record, self.index.time_ms
-        return not record.is_complete_at(time_ms) and any(damage.last_ms < time_ms for damage in record.damage)
+        if record.is_complete_at(time_ms) or record.is_complete_at(after.modified_ms - 1):
+            return False
+        return any(damage.last_ms < time_ms for damage in record.damage)
 
     @cached_property
     def _purge_record(self) -> PurgeRecord:
@@ -181,15 +186,20 @@ class CompletenessCheck:
             return False  # an older version of these is out of date, but not wrong
         write = self._read_write(after)
         if write is None or write.link is None:
-            may_replace_null_version = after.version_id == NULL_VERSION
-            return may_replace_null_version or (write is not None and self._follows_kept_window())
+            if after.version_id == NULL_VERSION:  # it may have replaced another null version
+                return True
+            return write is not None and self._may_follow_purged_version(after) and not self._is_old_copy(state, after)
         # A link to an older version than the last one is not enough, because that may have been put back in between.
         follows_directly = state.before is not None and write.link.names(state.before.etag)
-        older = (version for version in self.index.list_all(state) if version.modified_ms <= self.index.time_ms)
-        if write.link.replaced_etag is None or follows_directly or any(old.etag == after.etag for old in older):
+        if write.link.replaced_etag is None or follows_directly or self._is_old_copy(state, after):
             return False
         previous = None if state.before is None else self._read_write(state.before)
         return previous is None or write.progress >= previous.progress
+
+    def _is_old_copy(self, state: KeyState, after: ObjectVersion) -> bool:
+        """Return whether *after* repeats an earlier version. If that hid other content, a purge keeps it as damage."""
+        older = (version for version in self.index.list_all(state) if version.modified_ms <= self.index.time_ms)
+        return any(old.etag == after.etag for old in older)
 
     def _read_write(self, version: ObjectVersion) -> _Write | None:
         if isinstance(self.keys.parse(version.key), HeadKey):

@@ -345,6 +345,27 @@ def test_window_that_a_purge_kept_is_readable_until_it_expires(history):
         list(history.as_of(kept).list(KEYS.prefix))
 
 
+@pytest.mark.parametrize("key", [HEAD_KEY, TOPIC_KEY])
+def test_copy_without_a_link_is_no_evidence_of_a_purge(history, key):
+    """Under Object Lock, a purge passes the time and deletes nothing. An upload loses a topic file's link."""
+    history.write_topic()
+    history.write_unlinked_head()
+    raw, damage_ms = history.store.get(key), history.mark()
+    then = history.mark(HOUR_MS)
+    history.put(key, raw)
+    record_purge(history, damage_ms)
+    assert history.as_of(then).get(key) == raw
+
+
+def test_version_without_a_link_is_no_evidence_if_no_purge_has_reached_its_predecessor(history):
+    history.write_unlinked_head(copied_to=1)
+    damage_ms = history.mark()
+    then = history.mark(HOUR_MS)
+    record_purge(history, damage_ms)
+    history.write_unlinked_head(copied_to=9)
+    assert history.head_at(then).copied_to == 1
+
+
 def test_purged_page_is_refused(history):
     history.write_head(entries=PAGED)
     (page,) = history.store.list(KEYS.pages_folder("t", ID, 0))

@@ -3,38 +3,47 @@
 It also adds the purged segments that a head may have lagged behind, so that readers report them as missing.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice, takewhile
 
 from tierd.base.clock import format_timestamp
 from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
 from tierd.remote.as_of.completeness import CompletenessCheck
 from tierd.remote.as_of.erasures import Erasure, find_erasure
 from tierd.remote.as_of.head_lag import HeadLag
 from tierd.remote.as_of.version_index import KeyState, VersionIndex
 from tierd.remote.as_of.version_reads import read_document, read_head_version
-from tierd.remote.errors import HistoryUnavailable
+from tierd.remote.errors import HistoryUnavailable, NotFound
 from tierd.remote.features.versioning import ObjectVersion
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import ALL_OFFSETS, Head, read_page, with_erased_to, with_fitted_expiry
+from tierd.remote.metadata.head_pages import HeadEntry, Page, parse_page
+from tierd.remote.metadata.heads import (
+    ALL_OFFSETS,
+    CorruptPageOfRequiredHead,
+    Head,
+    describe_missing_page,
+    with_erased_to,
+    with_fitted_expiry,
+)
+from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.notices import NOTICE, Notice
 from tierd.remote.metadata.topic_files import TOPIC
-from tierd.remote.object_keys import HeadKey, Keys, SegmentObject
-from tierd.remote.store import ObjectStore
+from tierd.remote.object_keys import HeadKey, Keys, PageKey, SegmentObject
 from tierd.remote.transfer.scheduler import TransferScheduler
 
 
 class HeadView:
-    """Builds the heads that the as-of *store* serves in place of the stored ones. Thread-safe."""
+    """Builds the heads that the as-of store serves in place of the stored ones. Thread-safe."""
 
-    def __init__(self, store: ObjectStore, index: VersionIndex, keys: Keys, transfers: TransferScheduler) -> None:
-        self._store = store
+    def __init__(self, index: VersionIndex, keys: Keys, transfers: TransferScheduler) -> None:
         self._index = index
         self._keys = keys
         self._transfers = transfers
         self._erasures: dict[str, tuple[ObjectVersion, Erasure]] = {}
         """By key: the newest version that was searched, and the result."""
+        self._required_pages: dict[str, dict[Uuid, Page]] = {}
+        """By key and page id: the pages of the served heads that hide erased records."""
 
     def build(self, name: HeadKey, state: KeyState, completeness: CompletenessCheck) -> Head | None:
         """Return the head to serve, or None if the stored state needs no change. Raise HistoryUnavailable."""
@@ -47,14 +56,34 @@ class HeadView:
         if not erasure and state.after is None:
             return None
         stored = read_head_version(self._index.reader, state.visible)
-        if erasure and (stored is None or not self._has_intact_pages(stored)):  # readers ignore a corrupt head
-            raise self._refusal(state.key, "this head or one of its pages was corrupt then; choose an earlier time")
         if stored is None:
+            if erasure:  # readers ignore a corrupt head
+                raise self._refusal(state.key, "this head was corrupt then; choose an earlier time")
             return None
         head = erasure.apply(_add_entries(stored, lag.find_entries(stored.end_offset, erased_to)))
         if head.node is not None:
             head = self._hide_displaced(state.key, head)
+        if erasure or head.erased_end:
+            self._required_pages[state.key] = {page.page_id: page for page in head.pages}
         return None if head == stored else with_fitted_expiry(head)
+
+    def read_page(self, name: PageKey, key: str, download: Callable[[], bytes]) -> bytes:
+        """Return the page that *download* reads. If its head hides erased records, a fault must not discard the head.
+
+        Such a page is therefore checked, and raises CorruptPageOfRequiredHead.
+        """
+        head_key = self._keys.head(name.topic, name.topic_id, name.partition)
+        if (page := self._required_pages.get(head_key, {}).get(name.page_id)) is None:
+            return download()
+        try:
+            parse_page(raw := download(), page, key)
+        except NewerFormat:
+            raise
+        except (NotFound, CorruptFile) as error:
+            cause = error if isinstance(error, CorruptFile) else describe_missing_page(key)
+            refusal = self._refusal(head_key, f"its page {key} was missing or corrupt then; choose an earlier time")
+            raise CorruptPageOfRequiredHead(cause, refusal) from error
+        return raw
 
     def _find_erasure(self, state: KeyState) -> Erasure:
         """Return the erasure that the versions of a head record.
@@ -94,14 +123,6 @@ class HeadView:
             return False
         file, _ = read_document(self._index.reader, TOPIC, version)
         return file is None or name.partition < file.partitions
-
-    def _has_intact_pages(self, head: Head) -> bool:
-        try:
-            with self._transfers.group() as group:
-                list(group.imap(lambda page: len(read_page(self._store, self._keys, head, page)), head.pages))
-        except CorruptFile:
-            return False
-        return True
 
     def _hide_displaced(self, key: str, head: Head) -> Head:
         """Hide the records that a later truncation moved to a displaced topic, where they were erased.

@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import compress, groupby
 
 from tierd.remote.as_of.completeness import CompletenessCheck
@@ -40,7 +41,7 @@ class AsOfStore(WriteRefusingStore):
         self._url = url
         self._transfers = transfers
         self._index = VersionIndex(reader, time_ms)
-        self._heads = HeadView(self, self._index, keys, transfers)
+        self._heads = HeadView(self._index, keys, transfers)
         self._completeness: CompletenessCheck | None = None
         self._check_lock = threading.Lock()
 
@@ -56,9 +57,10 @@ class AsOfStore(WriteRefusingStore):
             info, raw = self.get_with_info(key)
             check_read(key, info.etag, len(raw), start, if_match)
             return raw[start:stop]
-        with self._reading(self._find(key), if_match) as version:
-            condition = if_match or _null_condition(version)
-            return self.version_reader.get(key, start, stop, if_match=condition, version_id=version.version_id)
+        download = partial(self._get_version, key, start, stop, if_match)
+        if isinstance(name := self._parse_metadata(key), PageKey) and start is None and stop is None:
+            return self._heads.read_page(name, key, download)
+        return download()
 
     def pieces[T](
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
@@ -145,6 +147,11 @@ class AsOfStore(WriteRefusingStore):
         if name is not None:
             completeness.check(state)
         return state
+
+    def _get_version(self, key: str, start: int | None, stop: int | None, if_match: str | None) -> bytes:
+        with self._reading(self._find(key), if_match) as version:
+            condition = if_match or _null_condition(version)
+            return self.version_reader.get(key, start, stop, if_match=condition, version_id=version.version_id)
 
     @contextmanager
     def _reading(self, state: KeyState, if_match: str | None = None) -> Iterator[ObjectVersion]:

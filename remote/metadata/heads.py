@@ -12,7 +12,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
@@ -186,6 +186,14 @@ class StoredHead:
     etag: str
 
 
+class CorruptPageOfRequiredHead(CorruptFile):
+    """A reader may rebuild this page or do without it. If it would have to ignore the head, it raises *refusal*."""
+
+    def __init__(self, cause: CorruptFile, refusal: TierdError) -> None:
+        super().__init__(cause.where, cause.position, cause.reason)
+        self.refusal = refusal
+
+
 HEAD = DocumentCodec(Head)
 
 
@@ -241,6 +249,8 @@ def load_head_as[T](
             head, etag = HEAD.now(store, key, on_rotten)
             if etag != failed_etag:
                 continue  # the head was replaced, and its old page was swept
+            if isinstance(error, CorruptPageOfRequiredHead):
+                raise error.refusal from error
             if on_rotten is None:
                 raise
             on_rotten(HEAD.encode(failed), str(error))
@@ -258,7 +268,11 @@ def download_page(store: ObjectStore, key: str) -> bytes:
     try:
         return store.get(key)
     except NotFound as error:
-        raise CorruptFile(key, 0, "this page of the partition's segment list is missing") from error
+        raise describe_missing_page(key) from error
+
+
+def describe_missing_page(key: str) -> CorruptFile:
+    return CorruptFile(key, 0, "this page of the partition's segment list is missing")
 
 
 def _write_pages(store: ObjectStore, keys: Keys, head: Head, old: Sequence[Page]) -> Iterator[Page]:

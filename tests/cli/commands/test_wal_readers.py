@@ -22,13 +22,16 @@ from tierd.base.clock import format_timestamp
 from tierd.remote.as_of.store import AsOfStore
 from tierd.remote.crc import crc32c
 from tierd.remote.file.store import FileStore
+from tierd.remote.metadata import head_pages
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
+from tierd.remote.metadata.heads import HEAD, with_erased_to
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import put_snapshot
 from tierd.remote.metadata.node_reports import NODE, NodeReport
 from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_points
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.mirror_sections import MirrorSections, encode_mirror_sections
 from tierd.remote.wal.time_bounds import TIMES, TimeBound, encode_time_bounds
@@ -381,6 +384,29 @@ def test_as_of_reads_the_wal_of_that_time(capsys, versioned):
     bucket.store.delete([first, wal.fill(), bucket.keys.wal_record])
     assert cat(run) == ["0v0", "1v0"]
     assert [row["stop"] for row in json.loads(run("ls", "--json").out)["topics"][0]["partitions"]] == [1, 1]
+
+
+@pytest.mark.parametrize("can_rebuild", [True, False])
+def test_as_of_hides_erased_records_despite_a_missing_page(capsys, versioned, monkeypatch, can_rebuild):
+    monkeypatch.setattr(head_pages, "MAX_HEAD_ENTRIES", 1)
+    bucket, clock = versioned
+    wal, stems = WalArchive(bucket), []
+    for _ in range(3):
+        wal.fill()
+        stems += wal.roll(wal.logs[0])
+    wal.fill()
+    wal.logs[0].update_head(lineage=(EpochStart(0, 0),))
+    pages = bucket.store.list(bucket.keys.pages_folder("t", wal.logs[0].part.topic_id, 0))
+    bucket.store.delete([page.key for page in pages])
+    if not can_rebuild:
+        bucket.store.keep(f"{stems[1]}.rsm-manifest", b"garbage", None)
+    as_of_ms = clock.now_ms() + 60_000
+    clock.advance(600_000)
+    key = bucket.keys.head("t", wal.logs[0].part.topic_id, 0)
+    HEAD.put(bucket.store, key, with_erased_to(replace(HEAD.get(bucket.store, key)[0], link=None), 1))
+    done = tierd(capsys, "cat", "t", "--partition", "0", "-f", "%s ", "--remote", bucket.url, "--as-of", str(as_of_ms))
+    assert (done.code, done.out.split()) == ((0, ["v1", "v2", "v3"]) if can_rebuild else (4, [])), done
+    assert ("cannot hide" in done.err) is not can_rebuild
 
 
 def test_export_metadata_fails_while_records_are_in_no_segment(mixed, wal, run):

@@ -8,7 +8,7 @@ import zstandard
 from kit.builders.small_partitions import RequestLog
 from kit.fakes.clock import FakeClock
 from kit.fakes.versioned_memory_store import VersionedMemoryStore
-from tierd.base.errors import UsageError
+from tierd.base.errors import CorruptFile, UsageError
 from tierd.base.ids import Uuid
 from tierd.remote.as_of import erasures, version_index
 from tierd.remote.as_of.store import AsOfStore
@@ -18,7 +18,7 @@ from tierd.remote.features.versioning import as_versioned_store
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.expiry import Expiry
 from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import HEAD, Head, list_heads, read_head, update_head
+from tierd.remote.metadata.heads import HEAD, Head, list_heads, load_head, read_head, read_page, update_head
 from tierd.remote.metadata.notices import NOTICE, Displacement, Notice
 from tierd.remote.metadata.purge_record import PURGE_RECORD, Damage, PurgeRecord
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, put_topic, read_topic
@@ -448,11 +448,32 @@ def test_erased_offsets_are_no_longer_kept(history, erased_to, kept_from):
     assert (head.kept_from, head.expiry.start) == (kept_from, erased_to)
 
 
-def test_corrupt_page_does_not_reveal_erased_records(history):
-    history.write_head(entries=PAGED, erased_to=5)
-    history.put(next(history.store.list(KEYS.pages_folder("t", ID, 0))).key)
+def damage_page(history, is_deleted):
+    (page,) = history.store.list(KEYS.pages_folder("t", ID, 0))
+    history.store.delete([page.key]) if is_deleted else history.put(page.key)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+@pytest.mark.parametrize("on_corrupt", [None, lambda raw, why: None])
+def test_corrupt_page_does_not_reveal_erased_records(history, is_deleted, on_corrupt):
+    history.write_head(entries=PAGED)
+    damage_page(history, is_deleted)
+    then = history.mark()
+    history.write_unlinked_head(erased_to=5)
     with pytest.raises(HistoryUnavailable, match="cannot hide"):
-        history.head_at(history.mark())
+        load_head(history.as_of(then), KEYS, HEAD_KEY, on_corrupt)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_corrupt_page_does_not_stop_a_reader_that_keeps_the_head(history, is_deleted):
+    history.write_head(entries=PAGED)
+    damage_page(history, is_deleted)
+    store = history.as_of(history.mark())
+    history.write_unlinked_head(erased_to=5)
+    head = read_head(store, KEYS, "t", ID, 0, omits=lambda page: True).head
+    assert head.erased_to == 5
+    with pytest.raises(CorruptFile):  # a reader then tries to rebuild it from the manifests
+        read_page(store, KEYS, head, head.omitted_pages[0])
 
 
 def test_archived_head_version_is_not_skipped(history):

@@ -163,7 +163,8 @@ def load_summary(
         if page in known:
             return known[page]
         key = page_key(bucket.keys, head, page)
-        if not is_lazy or page.totals is None or page.totals.offsets != page.stop - page.start:
+        has_last_entry = not head.entries and page is head.pages[-1]  # it is read at once, and may need a rebuild
+        if not is_lazy or has_last_entry or page.totals is None or page.totals.offsets != page.stop - page.start:
             raw = download_page(bucket.store, key)
             with _PARSING:
                 entries = parse_page(raw, page, key)

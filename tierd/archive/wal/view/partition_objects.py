@@ -11,6 +11,7 @@ from tierd.archive.wal.plan import WalPlan
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
 from tierd.base.offset_ranges import intersect, merge_spans
+from tierd.remote.errors import HistoryUnavailable
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import HEAD, Head, load_head_as, read_page, with_erased_to, with_fitted_expiry
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
@@ -62,7 +63,7 @@ def build_head_object(
     def encode() -> bytes:
         try:
             head = load_head_as(bucket.store, key, extend)[0] if may_exist else None
-        except CorruptFile:  # the reader reports it, and finds the converted segments by their manifests
+        except CorruptFile, HistoryUnavailable:  # the reader repairs or reports it, and lists the converted segments
             return bucket.store.get(key)
         return HEAD.encode(head or extend(_create_head(wal, partition)))
 

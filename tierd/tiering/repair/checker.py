@@ -3,9 +3,9 @@
 A check is based on a listing (see `listings.py`). A missing manifest is rewritten from the catalog where possible. Any
 other fault is recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
 
-`full_check.py` lists all segments daily. In addition, retention makes a *partition check* after startup, daily and
-after a failed read. That searches for holes, and examines only the segments that are suspected or known to be lost. The
-first one of a run also lists all segments of as many partitions as `_STARTUP_SEGMENTS` allows.
+`full_check.py` lists all segments daily. In addition, retention makes a *partition check* after startup, daily, after a
+failed read, and more often after a loss. That searches for holes, and examines only the segments that are suspected or
+known to be lost. The first one of a run also lists all segments of as many partitions as `_STARTUP_SEGMENTS` allows.
 """
 
 import logging
@@ -36,6 +36,8 @@ from tierd.tiering.upload.segment_uploader import WriterIdentity, build_manifest
 log = logging.getLogger(__name__)
 
 _STARTUP_SEGMENTS = 5_000
+_FIRST_RECHECK_MS = 60_000
+"""A partition with a loss is checked again after this long. The interval then doubles, up to a day."""
 _ALL_BASES = (0, MAX_OFFSET)
 
 
@@ -59,6 +61,8 @@ class IntegrityChecker:
         self._startup_segments = _STARTUP_SEGMENTS
         """How many more segments the first checks of this run may list."""
         self._seen: set[PartitionId] = set()
+        self._lost_since_ms: dict[PartitionId, int] = {}
+        """The monotonic time from which each check of a partition has ended with a loss."""
         context.pages.on_loaded.append(self._on_loaded)
         self.on_attention: Callable[[PartitionId], None] = lambda part: None
         """Receives each partition that has a new suspect, or in which a check has found or cleared a loss."""
@@ -101,9 +105,14 @@ class IntegrityChecker:
 
     def next_check_ms(self, part: PartitionId) -> int | None:
         """Return the monotonic time of the next partition check, or None if it is due."""
-        checked_ms = self._checked_ms.get(part)
-        is_due = checked_ms is None or self._context.clock.monotonic_ms() - checked_ms >= DAY_MS
-        return None if checked_ms is None or is_due else checked_ms + DAY_MS
+        if (checked_ms := self._checked_ms.get(part)) is None:
+            return None
+        interval_ms = DAY_MS
+        if self._context.losses.ids(part):  # nothing else notices that the objects are put back
+            lost_for_ms = checked_ms - self._lost_since_ms.get(part, checked_ms)
+            interval_ms = min(max(lost_for_ms, _FIRST_RECHECK_MS), DAY_MS)
+        due_ms = checked_ms + interval_ms
+        return None if due_ms <= self._context.clock.monotonic_ms() else due_ms
 
     def can_share_listing(self, part: PartitionId) -> bool:
         """Return whether the next partition check lists all segments, and a `ListingPass` would do so too."""
@@ -142,6 +151,10 @@ class IntegrityChecker:
         has_new_work = remaining or self._suspects.has_suspects(part) or part in self._unloaded_suspects
         if not has_new_work and was_loaded == context.catalog.is_loaded(part):
             self._checked_ms[part] = started_ms
+        if context.losses.ids(part):
+            self._lost_since_ms.setdefault(part, started_ms)
+        else:
+            self._lost_since_ms.pop(part, None)
 
     async def _load_suspects(self, part: PartitionId) -> None:
         for start, stop in list(self._unloaded_suspects.get(part, ())):

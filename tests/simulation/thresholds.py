@@ -177,6 +177,12 @@ def lower_for_promotion():
     object.__setattr__(scan_depth.FOR_READING, "partition_entries", 3)
 
 
+def lower_scan_depth():
+    """Make a daemon's scans list only the end of a partition with more than three segments."""
+    object.__setattr__(scan_depth.FOR_SERVING, "partition_entries", 3)
+    object.__setattr__(scan_depth.FOR_SERVING, "total_entries", 0)
+
+
 def remove_wal_grace():
     _replace("tiering.wal.release_policy.GRACE_MS", 0)
 

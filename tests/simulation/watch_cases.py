@@ -5,7 +5,7 @@ import shutil
 from functools import partial
 from itertools import product
 
-from simulation import readers
+from simulation import readers, thresholds
 from simulation.bucket import MAX_DELAY_S
 from simulation.kafka.cluster import Transaction
 from simulation.kernel import kernel
@@ -578,6 +578,32 @@ def leader_rewrites_a_corrupt_topic_file(rng, root):
     assert case.old.command("verify")[0] == 0
 
 
+def leader_reports_a_damaged_older_segment(rng, root, *, is_deleted):
+    """Only the leader's checks find it: scans list the end of a long partition, and read no records."""
+    thresholds.lower_scan_depth()
+    case = Case(rng, root)
+    case.produce(10)
+    case.archive(case.old)
+    case.cluster.delete_records(case.partition, 12)
+    for node in case.nodes:
+        case.cluster.apply_retention(case.partition, node.broker.id, 0)
+    kernel.sleep(90)
+    store, key = case.bucket.store, case.bucket.keys(".log")[0]
+    info, raw = store.get_with_info(key)
+    store.delete([key]) if is_deleted else store.keep(key, raw[::-1], info.metadata)
+
+    def check(*words):
+        case.old.command(*words)
+        kernel.sleep(10)
+        return [(row["kind"], row["offsets"]) for row in case.old.command("status")[1]["problems"]]
+
+    found = check("sweep") if is_deleted else check("verify", "--deep", "--heal")
+    assert found == [("lost in bucket", [0, 1])], found
+    store.keep(key, raw, info.metadata)
+    kernel.sleep(70)
+    assert not (found := check("verify", "--deep")), found
+
+
 def watch_misses_a_discarded_later_value(rng, root, *, stopped, kept="x", ends_with_hole=False):
     """The leader compacts "x" in favor of a value that an unclean election discards, and then leads again.
 
@@ -678,6 +704,8 @@ CASES = {
     "watch_has_no_false_alarm_from_compaction": partial(watch_has_no_false_alarm, is_compacted=True),
     "pin_of_a_lost_replica_is_inside_the_active_segment": pin_of_a_lost_replica_is_inside_the_active_segment,
     "leader_rewrites_a_corrupt_topic_file": leader_rewrites_a_corrupt_topic_file,
+    "leader_reports_a_missing_older_segment": partial(leader_reports_a_damaged_older_segment, is_deleted=True),
+    "leader_reports_a_corrupt_older_segment": partial(leader_reports_a_damaged_older_segment, is_deleted=False),
     "isolated_follower_sees_a_deletion": isolated_follower_sees_a_deletion,
     "pins_of_an_unknown_deleted_topic_block_no_recovery": pins_of_an_unknown_deleted_topic_block_no_recovery,
     "copy_names_the_partition_with_a_gap": copy_names_the_partition_with_a_gap,

@@ -16,6 +16,7 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.offset_ranges import Span
 from tierd.remote.backends import describe_backend
 from tierd.remote.object_keys import TopicFileKey
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus, WaitReason
@@ -123,6 +124,7 @@ class WatchTierer(BaseTierer):
         )
         self.context.node = options.node_id
         self._inventory = inventory
+        self.context.losses.on_changed = lambda part: inventory.damaged.add(part)  # a scan replaces that set
         self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
         self.pipeline = self._build_pipeline(access, inventory, changes)
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
@@ -321,6 +323,11 @@ class WatchTierer(BaseTierer):
         await self.unacquired.refresh()
         owned = [row for row in await super().status() if self.context.ownership.owns(row.remote.id)]
         return [*owned, *self.unacquired.list_rows()]
+
+    def list_losses(self) -> dict[PartitionId, Sequence[Span]]:
+        """Return the offsets of the missing and corrupt segments. Only a leader keeps checking and clearing them."""
+        context = self.context
+        return {part: spans for part, spans in context.losses.list_ranges().items() if context.ownership.owns(part)}
 
     def explain_without_view(self, part: PartitionId) -> Explanation | None:
         return self.unacquired.explain(part)

@@ -6,7 +6,7 @@ segment is evicted. Losses are stored in the catalog and survive a restart. Even
 
 import json
 import logging
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -56,6 +56,7 @@ class LostSegments:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._lost: dict[PartitionId, dict[Uuid, LostSegment]] = {}
+        self.on_changed: Callable[[PartitionId], None] = lambda part: None
         self._log_throttle = FailureLogThrottle()
         self._corrupt: dict[Uuid, Fault] = {
             Uuid.parse(segment_id): Fault(FaultKind.DAMAGED, why)
@@ -78,6 +79,10 @@ class LostSegments:
 
     def ranges(self, part: PartitionId) -> tuple[tuple[int, int], ...]:
         return tuple((loss.base, loss.next_base) for loss in self.of(part))
+
+    def list_ranges(self) -> dict[PartitionId, tuple[tuple[int, int], ...]]:
+        """Return the `ranges` of each partition that has any."""
+        return {part: self.ranges(part) for part, lost in self._lost.items() if lost}
 
     def record_listing(
         self, part: PartitionId, name: str, checked: Iterable[CatalogSegment], faults: Mapping[Uuid, Fault]
@@ -148,6 +153,7 @@ class LostSegments:
         self._catalog.put(_DAMAGED, json.dumps({str(key): fault.why for key, fault in self._corrupt.items()}))
         self._catalog.put(_KINDS, json.dumps({key: fault.kind for key, fault in faults.items()}))
         self._catalog.put(_KEY, json.dumps({key: fault.why for key, fault in faults.items()}))
+        self.on_changed(part)
         return True
 
 

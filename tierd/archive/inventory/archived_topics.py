@@ -1,7 +1,7 @@
 """Combines the results of a scan into the topics that readers see, and names them. No I/O."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.archive.inventory.head_summary import HeadSummary
@@ -11,6 +11,7 @@ from tierd.archive.inventory.topic_history import find_recorded_end_ms
 from tierd.archive.listing.reported_coverage import ReportedCoverage, count_partitions
 from tierd.archive.listing.vanished_partitions import VanishedPartition
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span, intersect, merge_spans
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.topic_files import TopicFile
@@ -114,6 +115,22 @@ def build_topics(
         )
         for topic_id, item in topics.items()
     }
+
+
+def add_losses(
+    topics: Mapping[Uuid, ArchivedTopic], losses: Mapping[PartitionId, Sequence[Span]]
+) -> dict[Uuid, ArchivedTopic]:
+    """Return *topics* with those of the *losses* that are within their partition's offsets."""
+
+    def add(view: ArchivedPartition) -> ArchivedPartition:
+        if not (spans := losses.get(view.remote.id)):
+            return view
+        lost = merge_spans((*view.remote.lost, *intersect(spans, view.log_start, view.log_end)))
+        return replace(view, remote=replace(view.remote, lost=tuple(lost)))
+
+    affected = (topics[topic_id] for topic_id in {part.topic_id for part in losses} & topics.keys())
+    changed = {topic.topic_id: replace(topic, partitions=tuple(map(add, topic.partitions))) for topic in affected}
+    return {**topics, **changed}
 
 
 def _partition_view(

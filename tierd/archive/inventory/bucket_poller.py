@@ -2,13 +2,14 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
+from tierd.archive.inventory.archived_topics import add_losses
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.change_check import ChangeCheck
 from tierd.archive.inventory.scan_depth import FOR_SERVING, ScanDepth
@@ -17,6 +18,7 @@ from tierd.archive.inventory.served_topics import store_served_topics
 from tierd.base.errors import ArchiveNotFound, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.offset_ranges import Span
 from tierd.remote.features.bucket_config import lifecycle_warnings, read_bucket_config
 from tierd.remote.metadata.heads import HeadFields
 from tierd.remote.status.failures import is_unavailability
@@ -94,6 +96,8 @@ class BucketPoller:
         self._purge_cache = purge_cache
         self.on_erased: Callable[[Mapping[PartitionId, HeadFields]], None] = lambda _: None
         """Receives the heads whose erased offset is new to this run."""
+        self.list_known_losses: Callable[[], Mapping[PartitionId, Sequence[Span]]] = dict
+        """Returns the lost segments that an uploader has found. A scan reads no records, and skips most listings."""
         self._erased: dict[PartitionId, _ErasureVersion] = {}
         self._scanning = asyncio.Lock()
         self._topics: dict[Uuid, ArchivedTopic] = {}
@@ -257,7 +261,7 @@ class BucketPoller:
         finally:
             for segment_id in self._inventory.take_removed():
                 self._forget(segment_id)
-        self._queue_changes(topics)
+        self._queue_changes(add_losses(topics, self.list_known_losses()))
 
     def _queue_changes(self, topics: dict[Uuid, ArchivedTopic]) -> None:
         for topic_id, topic in topics.items():

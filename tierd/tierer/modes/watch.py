@@ -53,6 +53,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     )
     assert reader.pages is not None
     tierer.context.pages.share_priority(reader.pages)
+    poller.list_known_losses = tierer.list_losses
     _start_leaderless_retention(process, tierer, inventory, includes_deleted=options.watch.deleted_topics_retention)
     process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
     register_uploader_handlers(process, tierer, partial(list_from_scan, inventory))

@@ -1,10 +1,12 @@
 """The mishaps of a single host that own and mirror mode share: lost files, rollbacks and a wrong clock."""
 
+import json
 from abc import ABC, abstractmethod
 from contextlib import contextmanager
 from pathlib import Path
 
 from simulation import snapshots
+from simulation.head_pages import list_entries
 from simulation.kernel import Violation, kernel
 
 _HOUR_S = 3_600
@@ -128,13 +130,22 @@ class MishapEvents(ABC):
         copies = (node.state / "set-aside").glob("*/*.log.*")
         return any(path.read_bytes() == self.bucket.read_log(f"{stem}.log") for path in copies)
 
+    def _is_preferred(self, stem):
+        """Return whether a damaged manifest is still there and listed, so that readers choose it over a new copy."""
+        store, (folder, partition, name) = self.bucket.store, stem.split("/")
+        if stem + _MANIFEST not in self.bucket.keys(_MANIFEST) or _FIELD in store.get(stem + _MANIFEST):
+            return False
+        key = f"tierd/partitions/{folder}/{partition}.json"
+        entries = list_entries(store, json.loads(store.get(key))) if key in self.bucket.keys(".json") else ()
+        return any(entry["segment_id"] == name[21:] for entry in entries)
+
     def _require_repair(self, node, stem, entries):
-        """Evict until the segment has an intact manifest. Its local copy must stay until then."""
+        """Evict until readers get an intact manifest of the segment. Its local copy must stay until then."""
         for _ in range(_EVICTION_ATTEMPTS):
             kernel.sleep(3)
             node.command("evict", timeout_s=30)
             manifests = [info.key for info in self.bucket.store.list(stem[:-22]) if info.key.endswith(_MANIFEST)]
-            if any(_FIELD in self.bucket.store.get(key) for key in manifests):
+            if any(_FIELD in self.bucket.store.get(key) for key in manifests) and not self._is_preferred(stem):
                 for entry in (entry for entry in entries if entry.damaged_by == _DAMAGED_MANIFEST):
                     entry.damaged_by = None
                 return

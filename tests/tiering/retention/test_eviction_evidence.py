@@ -2,7 +2,7 @@
 
 import asyncio
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 
 import pytest
@@ -13,8 +13,9 @@ from kit.fakes.memory_store import MemoryStore
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, no_report, run_identity
 from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, flip, replaced
 from tierd.archive.verify.findings import Verdict
-from tierd.base.errors import StartRefused
+from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.remote.errors import ObjectArchived
+from tierd.remote.metadata.heads import read_head
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.store_factory import Bucket
 from tiering.admin.test_key_rotation import key, ring
@@ -128,6 +129,35 @@ def require_repair(installation, damaged, delete_local, keys=None):
 @pytest.mark.parametrize("delete_local", [evict, evict_by_retention, evict_for_space])
 def test_every_eviction_uploads_a_damaged_manifest_again(installation, delete_local):
     require_repair(installation, installation.damage("data key"), delete_local)
+
+
+async def confirm_for_retirement(harness, view):
+    with suppress(RemoteUnavailable):
+        await harness.tierer.retention.evictor.require_copies(harness.local.views[view.id])
+        harness.local.set(view.id, closed=())
+
+
+@pytest.mark.parametrize("can_write_head", [True, False])
+@pytest.mark.parametrize("delete_local", [evict, evict_by_retention, confirm_for_retirement])
+def test_repaired_segment_stays_local_until_readers_get_its_new_copy(installation, delete_local, can_write_head):
+    """They prefer the copy that the head lists, and a listing does not show them that it is corrupt."""
+    damaged = installation.damage("log")
+
+    def refuse_heads(operation, key):
+        if operation == "put" and key.startswith(KEYS.partitions_folder):
+            raise RemoteUnavailable("simulated")
+
+    async def work(harness, view):
+        await evict(harness, view)
+        await harness.local.until(lambda: not harness.tierer.context.losses.ids(view.id))
+        if not can_write_head:
+            installation.store.before = refuse_heads
+        await delete_local(harness, view)
+        head = read_head(installation.store, KEYS, view.name.topic, view.id.topic_id, view.id.partition).head
+        is_local = any(segment.base == 0 for segment in harness.local.views[view.id].closed)
+        assert (str(head.entries[0].segment_id) in damaged, is_local) == (not can_write_head, not can_write_head)
+
+    installation.run(work)
 
 
 @pytest.mark.slow

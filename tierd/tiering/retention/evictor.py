@@ -11,7 +11,8 @@ An eviction takes these steps, and deletes nothing if one of them raises:
 3. Make sure that the server supports ranged reads, without which consumers could not read the copies.
 4. Check the contents of the copies that an earlier release uploaded, or whose rows were loaded from the bucket. Their
    recorded ETags prove nothing about the upload.
-5. If a copy lacks some offsets, make sure that the head is written. Only it records empty segments and known losses.
+5. If a copy lacks some offsets or replaces a damaged one, make sure that the head is written. Only it records empty
+   segments and known losses, and readers prefer the copy that it lists.
 6. Verify ownership, and lower the offset if a loss has been recorded since step 2.
 7. Have the broker persist the offset and delete the files.
 
@@ -88,8 +89,8 @@ class Evictor:
 
         await require_ranged_reads(context)
         await self._integrity.confirm(view.id, copies, listing)
-        if any(row.lacks_records for row in copies):
-            # The head must first record empty segments, and any loss that the local indexes prove.
+        if any(row.lacks_records for row in copies) or self._includes_repair(view.id, copies):
+            # The head must first record empty segments, any loss that the local indexes prove, and repairs.
             is_head_current = await self._publisher.ensure_head_current(view.id)
             if not is_head_current:
                 return []
@@ -102,6 +103,14 @@ class Evictor:
         if evicted:
             _warn_of_frozen(view, [row for row in copies if row.remote.base < evicted[-1].next_base], listing)
         return evicted
+
+    def _includes_repair(self, part: PartitionId, copies: Sequence[CatalogSegment]) -> bool:
+        """Return whether one of *copies* has replaced a committed segment that is still in the bucket."""
+        if not copies:
+            return False
+        rows = self._context.catalog.segments_between(part, copies[0].remote.base, copies[-1].remote.next_base)
+        replaced = {(row.remote.base, row.remote.next_base) for row in rows if row.is_superseded}
+        return any((row.remote.base, row.remote.next_base) in replaced for row in copies)
 
     def _is_outdated(self, listing: Listing) -> bool:
         return self._context.clock.monotonic_ms() - listing.started_ms > _MAX_LISTING_AGE_MS
@@ -132,6 +141,8 @@ class Evictor:
         listing = await self._list_and_check(view, start, stop)
         await self._integrity.confirm(view.id, listing.rows, listing)
         self._integrity.schedule_repairs(view.id)
+        if self._includes_repair(view.id, listing.rows) and not await self._publisher.ensure_head_current(view.id):
+            raise RemoteUnavailable(f"{view.name}: a segment was uploaded again, but its head cannot be written yet")
         lost = self._context.losses.ids(view.id)
         return [row for row in listing.rows if row.remote.segment_id not in lost]
 

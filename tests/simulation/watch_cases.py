@@ -10,6 +10,7 @@ from simulation.bucket import MAX_DELAY_S
 from simulation.kafka.cluster import Transaction
 from simulation.kernel import kernel
 from simulation.programs import command
+from simulation.watch_progress import list_pins
 from simulation.watch_scenario import Scenario, Watcher
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
@@ -435,6 +436,27 @@ def log_start_hides_an_election(rng, root, *, is_expired):
     assert not readers.status(case.bucket)["unverified"]
 
 
+def idle_archive_ends_within_a_truncated_pin(rng, root):
+    """The old leader's log is replaced without a truncation, so its pin keeps records that were never replicated."""
+    case = Case(rng, root)
+    cluster, partition = case.cluster, case.partition
+    case.produce(1)
+    for _ in range(4):
+        cluster.produce(partition, [b"k"], roll_bytes=2**20)
+    kernel.sleep(12)
+    case.elect()
+    cluster.produce(partition, [b"k"])
+    cluster.delete_records(partition, partition.leader.end)
+    partition.replicas[case.old.broker.id].restart_at(partition.leader.end)
+    for _ in range(2):
+        cluster.fetch(partition, case.old.broker.id)
+    kernel.sleep(12)
+    case.archive(case.new)
+    kernel.sleep(120)
+    assert not (pins := [path for node in case.nodes for path in list_pins(node)]), pins
+    assert case.read_epochs() == [0, 0, 0, 1]
+
+
 def election_reuses_offsets_of_an_empty_pin(rng, root):
     case = Case(rng, root, is_compacted=True)
     case.bucket.unreachable = {node.name for node in case.nodes}
@@ -711,6 +733,7 @@ CASES = {
     "copy_names_the_partition_with_a_gap": copy_names_the_partition_with_a_gap,
     "delete_records_hides_an_election": partial(log_start_hides_an_election, is_expired=False),
     "retention_hides_an_election": partial(log_start_hides_an_election, is_expired=True),
+    "idle_archive_ends_within_a_truncated_pin": idle_archive_ends_within_a_truncated_pin,
     "election_reuses_offsets_of_an_empty_pin": election_reuses_offsets_of_an_empty_pin,
     "truncation_begins_before_the_log_start": truncation_begins_before_the_log_start,
     "new_replica_outgrows_a_pin_of_the_same_name": new_replica_outgrows_a_pin_of_the_same_name,

@@ -18,11 +18,11 @@ def require_watch_progress(scenario, cluster):
     for broker in cluster.brokers.values():
         cluster.checkpoint(broker)
     kernel.sleep(scenario.nodes[0].settings["watch.rescan.interval.ms"] / 1000 + 1)
-    require_progress(scenario, *scenario.nodes, follow_remedies=_follow_remedies, list_held=_list_pins)
+    require_progress(scenario, *scenario.nodes, follow_remedies=_follow_remedies, list_held=list_pins)
     _require_archived_ends(scenario.bucket, cluster)
 
 
-def _list_pins(node):
+def list_pins(node):
     """The manual says to wait until there are none before a broker is retired."""
     return sorted(map(str, node.data.parent.glob(f"{node.data.name}.tierd-pins/*/*/*.log")))
 

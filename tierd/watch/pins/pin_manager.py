@@ -272,12 +272,13 @@ class PinManager:
                 self._strand_contradicted(part, self.broker.replicas.get(part))
                 reused = (kept_as for kept_as, _ in self.erased.find_reused(part, self.broker.replicas.get(part)))
                 releasable = self.unconnected.list_releasable(part, self.broker.replicas.get(part))
+                ends = self.stranded.find_superseded_ends(part)
                 found: dict[tuple[PartitionId, Span], HeadSummary] = {}
                 for archived_as in (*copies, *reused, *(discarded_id(part, item.last) for item in releasable)):
-                    found |= self._find_sole_copies(part, archived_as, unneeded)
+                    found |= self._find_sole_copies(part, archived_as, unneeded, ends)
                 sole_copies |= found
                 kept = [span for archived_as, span in found if not self.release_check.is_confirmed(archived_as, span)]
-                self.pins.unpin(part, [rest for span in unneeded for rest in uncovered(kept, *span)])
+                self.pins.unpin(part, [rest for span in unneeded for rest in uncovered(kept, *span)], ends)
         self.release_check.request(sole_copies)
         with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
             self._vouch(self.is_vouched_for)
@@ -348,14 +349,18 @@ class PinManager:
         return copies
 
     def _find_sole_copies(
-        self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span]
+        self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span], ends: Mapping[int, int]
     ) -> dict[tuple[PartitionId, Span], HeadSummary]:
-        """Return the *unneeded* pins that Kafka has deleted, so that their objects need a check, with the head."""
+        """Return the *unneeded* pins that Kafka has deleted, so that their objects need a check, with the head.
+
+        For *ends*, see `PinStore.unpin`.
+        """
         head, _ = self.durable_ranges(archived_as)
         if head is None or not unneeded:
             return {}
         deleted_to = max(head.released_to, self.context.catalog.erased.of(archived_as))
-        spans = ((copy.view.base, copy.view.next_base) for copy in self.pins.sole_copies(part))
+        views = (copy.view for copy in self.pins.sole_copies(part) if ends.get(copy.view.base) != copy.view.base)
+        spans = ((view.base, ends.get(view.base, view.next_base)) for view in views)
         return {(archived_as, span): head for span in spans if span[1] > deleted_to and covers(unneeded, *span)}
 
     def _transfer_pins(self, failures: _Failures) -> None:

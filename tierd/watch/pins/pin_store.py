@@ -20,7 +20,7 @@ from pathlib import Path
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.files import path_exists
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, covers
+from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.remote.segment.epoch_start import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
@@ -491,16 +491,36 @@ class PinStore:
                 found.append(StrandedRecords(part, pinned.folder, spans[0][0], spans[-1][1]))
         return found
 
-    def unpin(self, part: PartitionId, unneeded: Sequence[Span]) -> None:
+    def find_superseded_tails(self, part: PartitionId, history: Sequence[EpochStart]) -> dict[int, Span]:
+        """Return the unconfirmable offsets of each segment, by its base offset, that *history* gives to a later leader.
+
+        Each range begins at the election, which may precede the segment.
+        """
+        if (pinned := self._with_closed.get(part)) is None:
+            return {}
+        found = {}
+        for base in pinned.unconfirmable:
+            pin, confirmed_to = pinned.pins[base], pinned.confirmed_to(base)
+            if pin.last is not None and pin.last[1] >= 0:
+                start = next((entry.start for entry in history if entry.epoch > pin.last[1]), pin.view.next_base)
+                start = max(start, confirmed_to) if confirmed_to > base else start
+                if start < pin.view.next_base:
+                    found[base] = start, pin.view.next_base
+        return found
+
+    def unpin(self, part: PartitionId, unneeded: Sequence[Span], ends: Mapping[int, int] | None = None) -> None:
         """Unpin every closed segment whose offsets are all in *unneeded*. Raises OSError.
 
-        Compaction can leave one without any. It is kept only while Kafka's log may still give it an end.
+        Compaction can leave one without any. It is kept only while Kafka's log may still give it an end. *ends* has,
+        by base offset, where the records that matter end in a segment whose later ones are superseded.
         """
         if (pinned := self._parts.get(part)) is None:
             return
         end = max((stop for _, stop in unneeded), default=-1)
 
         def is_needed(view: SegmentView) -> bool:
+            if ends and view.base in ends:
+                return bool(uncovered(unneeded, view.base, ends[view.base]))
             if view.base == view.next_base and not pinned.bases:
                 return False
             return view.base > end or not covers(unneeded, view.base, view.next_base)

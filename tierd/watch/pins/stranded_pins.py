@@ -64,6 +64,24 @@ class StrandedPins:
         pinned = filter(None, (*stranded, self.unconnected.find_stranded(part)))
         return [(item.start, item.stop) for item in pinned if self._is_purged(item)]
 
+    def find_superseded_ends(self, part: PartitionId) -> dict[int, int]:
+        """Return the offset from which a later leader has replaced the records of each stranded pin, by base offset.
+
+        Such unconfirmed records are released once the archive passes them, which an idle partition never does. They go
+        earlier only if the archive has everything from the election to its end, and has a leader to continue it.
+        """
+        stranded = next((item for item in self.records if item.part == part), None)
+        head, durable = self.durable_ranges(part)
+        if stranded is None or head is None or head.node is None or self._is_at_risk(stranded):
+            return {}
+        if divergence_start(head, read_epochs(stranded.folder)) is not None:
+            return {}
+        return {
+            base: max(base, start)
+            for base, (start, stop) in self.pins.find_superseded_tails(part, head.lineage).items()
+            if start <= head.end_offset and not uncovered(durable, start, min(stop, head.end_offset))
+        }
+
     def _is_purged(self, stranded: StrandedRecords) -> bool:
         """Return whether an application has consumed and purged those of the records that the bucket lacks."""
         head, durable = self.durable_ranges(stranded.part)
